@@ -7,6 +7,7 @@ mod autoscaling;
 mod batch;
 mod cluster;
 mod endpoints;
+mod extension;
 mod pod;
 mod policy;
 mod storage;
@@ -22,4 +23,5 @@ pub(crate) const PRINTERS: &[Printers] = &[
     access::PRINTERS,
     storage::PRINTERS,
     policy::PRINTERS,
+    extension::PRINTERS,
 ];

@@ -18,7 +18,7 @@ pub mod key;
 pub mod kinds;
 pub mod meta;
 pub mod names;
-pub mod placement;
+pub mod pod_preset;
 pub mod quantity;
 pub mod selector;
 pub mod status;

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use crate::kinds::Row;
 
 pub mod autoscaling;
+pub mod beta;
 mod events;
 
 /// How objects of a version become stored ones, and back. Both ways work in place on the members that are there, since

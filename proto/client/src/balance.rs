@@ -37,7 +37,7 @@ const LAST_WORDS: Duration = Duration::from_secs(10);
 
 /// What is known of one server.
 #[derive(Clone)]
-struct Place {
+struct KnownServer {
     address: String,
     state: Arc<watch::Sender<State>>,
 }
@@ -61,7 +61,7 @@ impl State {
     }
 }
 
-type Places = Arc<watch::Sender<Vec<Place>>>;
+type Places = Arc<watch::Sender<Vec<KnownServer>>>;
 
 /// Takes connections until `end`, and returns when the last of them has ended. `servers` are URLs, which may change; `ca` is the
 /// cluster's, PEM.
@@ -83,7 +83,7 @@ pub async fn run(
 
 /// Keeps one prober for every server there is.
 async fn probe_all(mut servers: watch::Receiver<Vec<String>>, ca: String, places: Places) {
-    let mut probers: BTreeMap<String, (Place, JoinSet<()>)> = BTreeMap::new();
+    let mut probers: BTreeMap<String, (KnownServer, JoinSet<()>)> = BTreeMap::new();
     loop {
         let urls = servers.borrow_and_update().clone();
         probers.retain(|url, _| urls.contains(url));
@@ -95,7 +95,7 @@ async fn probe_all(mut servers: watch::Receiver<Vec<String>>, ca: String, places
                 tracing::warn!(url, "not a server's URL");
                 continue;
             };
-            let place = Place {
+            let place = KnownServer {
                 address,
                 state: Arc::new(watch::Sender::new(State::Unknown)),
             };
@@ -210,7 +210,7 @@ async fn accept(listener: TcpListener, most: usize, places: Places, end: &Cancel
     while connections.join_next().await.is_some() {}
 }
 
-async fn serve(mut client: TcpStream, places: watch::Receiver<Vec<Place>>) {
+async fn serve(mut client: TcpStream, places: watch::Receiver<Vec<KnownServer>>) {
     let begun = Instant::now();
     let (mut server, place) = loop {
         let known = places.borrow().clone();
@@ -230,7 +230,7 @@ async fn serve(mut client: TcpStream, places: watch::Receiver<Vec<Place>>) {
 }
 
 /// The first server that takes a connection, of those that are ready if one of them does.
-async fn reach(places: &[Place]) -> Option<(TcpStream, Place)> {
+async fn reach(places: &[KnownServer]) -> Option<(TcpStream, KnownServer)> {
     let mut places: Vec<_> = places.iter().collect();
     places.sort_by_cached_key(|place| (*place.state.borrow(), rand::random::<u32>()));
     for place in places {
@@ -242,8 +242,8 @@ async fn reach(places: &[Place]) -> Option<(TcpStream, Place)> {
 }
 
 /// Returns when `place` is gone, or no longer listed, and some other server is ready: where nobody is, any is as good.
-async fn to_be_left(place: &Place, mut places: watch::Receiver<Vec<Place>>) {
-    let same = |other: &Place| Arc::ptr_eq(&other.state, &place.state);
+async fn to_be_left(place: &KnownServer, mut places: watch::Receiver<Vec<KnownServer>>) {
+    let same = |other: &KnownServer| Arc::ptr_eq(&other.state, &place.state);
     loop {
         let mut listed = places.clone();
         tokio::select! {
@@ -270,7 +270,7 @@ async fn gone(mut state: watch::Receiver<State>) {
     }
 }
 
-async fn somebody_ready(places: &[Place]) {
+async fn somebody_ready(places: &[KnownServer]) {
     if places.is_empty() {
         return std::future::pending().await;
     }
@@ -286,10 +286,10 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    async fn server() -> (Place, TcpListener) {
+    async fn server() -> (KnownServer, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let place = Place {
+        let place = KnownServer {
             address,
             state: Arc::new(watch::Sender::new(State::Ready)),
         };

@@ -7,7 +7,8 @@
 
 use crate::connect::{Config, Credential};
 use base64::Engine as _;
-use serde::{Deserialize, Serialize};
+use secrecy::{ExposeSecret as _, SecretString};
+use serde_json::json;
 
 /// The extension of a cluster's entry that names its servers.
 const SERVERS: &str = "caravel.dev/servers";
@@ -37,156 +38,66 @@ pub struct Kubeconfig {
     pub namespace: Option<String>,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct File {
-    #[serde(rename = "apiVersion")]
-    api_version: String,
-    kind: String,
-    current_context: String,
-    clusters: Vec<NamedCluster>,
-    contexts: Vec<NamedContext>,
-    users: Vec<NamedUser>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct NamedCluster {
-    name: String,
-    cluster: ClusterEntry,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct ClusterEntry {
-    server: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    certificate_authority_data: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    certificate_authority: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    extensions: Option<Vec<Extension>>,
-}
-
-/// Anybody's; only our own is understood.
-#[derive(Serialize, Deserialize)]
-struct Extension {
-    name: String,
-    extension: serde_json::Value,
-}
-
-impl ClusterEntry {
-    fn others(&self) -> Vec<String> {
-        let all = self.extensions.iter().flatten();
-        all.filter(|one| one.name == SERVERS)
-            .filter_map(|one| serde_json::from_value(one.extension["urls"].clone()).ok())
-            .flat_map(|urls: Vec<String>| urls)
-            .collect()
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-struct NamedContext {
-    name: String,
-    context: ContextEntry,
-}
-
-#[derive(Serialize, Deserialize)]
-struct ContextEntry {
-    cluster: String,
-    user: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    namespace: Option<String>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct NamedUser {
-    name: String,
-    user: UserEntry,
-}
-
-#[derive(Default, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct UserEntry {
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    client_certificate_data: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    client_key_data: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    client_certificate: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    client_key: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    token: Option<String>,
-}
-
 impl Kubeconfig {
     /// The YAML text. It holds a secret: write it 0600.
     pub fn to_yaml(&self) -> Result<String, KubeconfigError> {
-        let mut user = UserEntry::default();
-        match &self.credential {
-            Credential::Certificate { cert, key } => {
-                user.client_certificate_data = Some(encode(cert.as_bytes()));
-                user.client_key_data = Some(encode(key.as_bytes()));
-            }
-            Credential::Token(token) => user.token = Some(token.clone()),
-            Credential::Anonymous => {}
-        }
-        let context = format!("{}@{}", self.user, self.cluster);
-        let servers = (!self.others.is_empty()).then(|| Extension {
-            name: SERVERS.into(),
-            extension: serde_json::json!({ "urls": self.others }),
-        });
-        let file = File {
-            api_version: "v1".into(),
-            kind: "Config".into(),
-            current_context: context.clone(),
-            clusters: vec![NamedCluster {
-                name: self.cluster.clone(),
-                cluster: ClusterEntry {
-                    server: self.server.clone(),
-                    certificate_authority_data: Some(encode(self.ca.as_bytes())),
-                    certificate_authority: None,
-                    extensions: servers.map(|servers| vec![servers]),
-                },
-            }],
-            contexts: vec![NamedContext {
-                name: context,
-                context: ContextEntry {
-                    cluster: self.cluster.clone(),
-                    user: self.user.clone(),
-                    namespace: self.namespace.clone(),
-                },
-            }],
-            users: vec![NamedUser {
-                name: self.user.clone(),
-                user,
-            }],
+        let user = match &self.credential {
+            Credential::Certificate { cert, key } => json!({
+                "client-certificate-data": encode(cert.as_bytes()),
+                "client-key-data": encode(key.as_bytes()),
+            }),
+            Credential::Token(token) => json!({"token": token}),
+            Credential::Anonymous => json!({}),
         };
+        let ca = encode(self.ca.as_bytes());
+        let mut cluster = json!({"server": self.server, "certificate-authority-data": ca});
+        if !self.others.is_empty() {
+            cluster["extensions"] = json!([{"name": SERVERS, "extension": {"urls": self.others}}]);
+        }
+        let mut context = json!({"cluster": self.cluster, "user": self.user});
+        if let Some(namespace) = &self.namespace {
+            context["namespace"] = json!(namespace);
+        }
+        let name = format!("{}@{}", self.user, self.cluster);
+        let file = json!({
+            "apiVersion": "v1",
+            "kind": "Config",
+            "current-context": name,
+            "clusters": [{"name": self.cluster, "cluster": cluster}],
+            "contexts": [{"name": name, "context": context}],
+            "users": [{"name": self.user, "user": user}],
+        });
         Ok(serde_yaml_ng::to_string(&file)?)
     }
 
     /// The current context of a kubeconfig file's text.
     pub fn parse(text: &str) -> Result<Self, KubeconfigError> {
-        let file: File = serde_yaml_ng::from_str(text)?;
+        let file: kube::config::Kubeconfig = serde_yaml_ng::from_str(text)?;
         let context = file
             .contexts
             .into_iter()
-            .find(|c| c.name == file.current_context)
-            .ok_or(KubeconfigError::Missing("current context"))?
-            .context;
+            .find(|c| Some(&c.name) == file.current_context.as_ref())
+            .and_then(|c| c.context)
+            .ok_or(KubeconfigError::Missing("current context"))?;
         let cluster = file
             .clusters
             .into_iter()
             .find(|c| c.name == context.cluster)
-            .ok_or(KubeconfigError::Missing("cluster of its current context"))?
-            .cluster;
-        let user = file
-            .users
+            .and_then(|c| c.cluster)
+            .ok_or(KubeconfigError::Missing("cluster of its current context"))?;
+        let (name, user) = file
+            .auth_infos
             .into_iter()
-            .find(|u| u.name == context.user)
-            .ok_or(KubeconfigError::Missing("user of its current context"))?
-            .user;
-        let others = cluster.others();
+            .find(|u| Some(&u.name) == context.user.as_ref())
+            .map(|u| (u.name, u.auth_info.unwrap_or_default()))
+            .ok_or(KubeconfigError::Missing("user of its current context"))?;
+        let extensions = cluster.extensions.iter().flatten();
+        let others = extensions
+            .filter(|one| one.name == SERVERS)
+            .filter_map(|one| serde_json::from_value(one.extension["urls"].clone()).ok())
+            .flat_map(|urls: Vec<String>| urls)
+            .collect();
+        let plain = |secret: SecretString| secret.expose_secret().to_owned();
         let ca = text_of(
             cluster.certificate_authority_data,
             cluster.certificate_authority,
@@ -198,16 +109,20 @@ impl Kubeconfig {
             user.client_certificate,
             "client certificate",
         )?;
-        let key = text_of(user.client_key_data, user.client_key, "client key")?;
-        let credential = match (cert, key, user.token) {
+        let key = text_of(
+            user.client_key_data.map(plain),
+            user.client_key,
+            "client key",
+        )?;
+        let credential = match (cert, key, user.token.map(plain)) {
             (Some(cert), Some(key), _) => Credential::Certificate { cert, key },
             (_, _, Some(token)) => Credential::Token(token),
             _ => Credential::Anonymous,
         };
         Ok(Self {
             cluster: context.cluster,
-            user: context.user,
-            server: cluster.server,
+            user: name,
+            server: cluster.server.ok_or(KubeconfigError::Missing("server"))?,
             others,
             ca,
             credential,

@@ -5,26 +5,31 @@
 //! `k8s.io/apiextensions-apiserver/pkg/apiserver/schema`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::ValidationRule;
 use serde_json::Value;
 
 mod defaults;
+mod field_path;
 mod formats;
 mod judge;
 mod lists;
-mod pattern;
 mod prune;
 mod read;
+mod rule;
 mod scalars;
 mod shape;
+mod typing;
+mod validations;
 
 #[cfg(test)]
 mod tests;
 
+pub use caravel_cel::Pattern;
+pub use defaults::{MAX_DEFAULTED, TooManyDefaults};
 pub use formats::is_known as is_known_format;
-pub use pattern::{BadPattern, Pattern};
 pub use read::Unsupported;
+pub use rule::Rule;
 
 /// One node: what a value may be, and what its fields are.
 #[derive(Debug, Default)]
@@ -47,7 +52,9 @@ pub struct Structural {
     /// What a value of the right type must hold to; nothing for most nodes.
     pub limits: Option<Box<Limits>>,
     /// `x-kubernetes-validations`
-    pub rules: Vec<ValidationRule>,
+    pub rules: Vec<Rule>,
+    /// Whether this node or one below has rules.
+    pub has_rules: bool,
 }
 
 /// `type`
@@ -69,7 +76,7 @@ pub enum List {
     #[default]
     Atomic,
     Set,
-    Map(Vec<Box<str>>),
+    Map(Arc<Vec<Box<str>>>),
 }
 
 /// `additionalProperties`
@@ -106,6 +113,9 @@ pub struct Limits {
 /// Members of every object, embedded ones too, whatever the schema says of them.
 pub const META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
+/// No more faults of one value are reported.
+const MAX_FAULTS: usize = 100;
+
 impl Structural {
     /// The node of what lies under a key of an object.
     pub fn child(&self, key: &str) -> Option<&Structural> {
@@ -115,15 +125,9 @@ impl Structural {
         })
     }
 
-    /// Does this node, or one below, hold rules in CEL?
-    pub fn has_rules(&self) -> bool {
-        !self.rules.is_empty()
-            || self.items.as_ref().is_some_and(|items| items.has_rules())
-            || self.properties.values().any(Structural::has_rules)
-            || matches!(&self.additional, Some(Additional::Of(values)) if values.has_rules())
-            || self
-                .limits
-                .as_ref()
-                .is_some_and(|limits| limits.all_of.iter().any(Structural::has_rules))
+    pub(crate) fn format(&self) -> &str {
+        self.limits
+            .as_ref()
+            .map_or("", |limits| limits.format.as_str())
     }
 }

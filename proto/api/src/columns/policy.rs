@@ -1,5 +1,88 @@
-//! Columns of quotas, limits, budgets and priorities.
+//! Columns of quotas, budgets and priorities.
 
-use crate::table::Printers;
+use serde_json::Value;
 
-pub(crate) const PRINTERS: Printers = &[];
+use crate::table::{AGE, Column, NAME, Printer, Printers, age, at, name, number, text};
+
+pub(crate) const PRINTERS: Printers = &[
+    ("", "ResourceQuota", &QUOTA),
+    ("policy", "PodDisruptionBudget", &BUDGET),
+    ("scheduling.k8s.io", "PriorityClass", &PRIORITY),
+];
+
+const QUOTA: Printer = Printer {
+    columns: &[
+        NAME,
+        Column::text("Request", "Used and allowed requests and counts."),
+        Column::text("Limit", "Used and allowed limits."),
+        AGE,
+    ],
+    cells: |quota, now| {
+        vec![
+            name(quota),
+            usage(quota, false),
+            usage(quota, true),
+            age(quota, now),
+        ]
+    },
+};
+
+fn usage(quota: &Value, limits: bool) -> Value {
+    let hard = at(quota, "status.hard").as_object().into_iter().flatten();
+    let shown = hard
+        .filter(|(name, _)| name.starts_with("limits.") == limits)
+        .map(|(name, most)| {
+            let used = at(quota, "status.used")[name].as_str().unwrap_or("0");
+            format!("{name}: {used}/{}", most.as_str().unwrap_or_default())
+        });
+    shown.collect::<Vec<_>>().join(", ").into()
+}
+
+const BUDGET: Printer = Printer {
+    columns: &[
+        NAME,
+        Column::text("Min Available", "Pods that must stay available."),
+        Column::text("Max Unavailable", "Pods that may be unavailable."),
+        Column::number("Allowed Disruptions", "Pods that may be evicted now."),
+        AGE,
+    ],
+    cells: |budget, now| {
+        let amount = |path| match at(budget, path) {
+            Value::Null => "N/A".into(),
+            Value::Number(count) => count.to_string().into(),
+            share => share.clone(),
+        };
+        vec![
+            name(budget),
+            amount("spec.minAvailable"),
+            amount("spec.maxUnavailable"),
+            number(budget, "status.disruptionsAllowed").into(),
+            age(budget, now),
+        ]
+    },
+};
+
+const PRIORITY: Printer = Printer {
+    columns: &[
+        NAME,
+        Column::number("Value", "The priority of pods of this class."),
+        Column {
+            kind: "boolean",
+            ..Column::text(
+                "Global-Default",
+                "Whether pods without a class get this one.",
+            )
+        },
+        AGE,
+        Column::text("PreemptionPolicy", "Whether its pods displace others."),
+    ],
+    cells: |class, now| {
+        vec![
+            name(class),
+            number(class, "value").into(),
+            (class["globalDefault"] == true).into(),
+            age(class, now),
+            text(class, "preemptionPolicy").into(),
+        ]
+    },
+};

@@ -1,39 +1,83 @@
-//! What adds kinds at run time.
+//! What extends the API, and the kinds whose Rust type is not under `k8s_openapi::api`.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
 use super::line::*;
 use super::*;
+use crate::pod_preset::PodPreset;
 
-pub(super) const ROWS: &[Row] = &[Row {
-    group: Text::new("apiextensions.k8s.io"),
-    version: Text::new("v1"),
-    kind: Text::new("CustomResourceDefinition"),
-    plural: Text::new("customresourcedefinitions"),
-    singular: Text::new("customresourcedefinition"),
-    short_names: Words::Fixed(&["crd", "crds"]),
-    categories: Words::Fixed(&["api-extensions"]),
-    scope: Scope::Cluster,
-    verbs: ALL,
-    subresources: &[Subresource {
-        name: "status",
-        verbs: GPU,
-        kind: None,
-    }],
-    storage: Storage::new("apiextensions.k8s.io", "customresourcedefinitions"),
-    definition: Text::new(
-        "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition",
-    ),
-    conversion: None,
-    made: None,
-}];
+pub(super) const ROWS: &[Row] = &[
+    Row {
+        group: Text::new("apiextensions.k8s.io"),
+        version: Text::new("v1"),
+        kind: Text::new("CustomResourceDefinition"),
+        plural: Text::new("customresourcedefinitions"),
+        singular: Text::new("customresourcedefinition"),
+        short_names: Words::Fixed(&["crd", "crds"]),
+        categories: Words::Fixed(&["api-extensions"]),
+        scope: Scope::Cluster,
+        verbs: ALL,
+        subresources: &[Subresource {
+            name: "status",
+            verbs: GPU,
+            kind: None,
+        }],
+        storage: Storage::new("apiextensions.k8s.io", "customresourcedefinitions"),
+        definition: Text::new(
+            "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition",
+        ),
+        conversion: None,
+        made: None,
+    },
+    Row {
+        group: Text::new("apiregistration.k8s.io"),
+        version: Text::new("v1"),
+        kind: Text::new("APIService"),
+        plural: Text::new("apiservices"),
+        singular: Text::new("apiservice"),
+        short_names: Words::Fixed(&[]),
+        categories: Words::Fixed(&["api-extensions"]),
+        scope: Scope::Cluster,
+        verbs: ALL,
+        subresources: &[Subresource {
+            name: "status",
+            verbs: GPU,
+            kind: None,
+        }],
+        storage: Storage::new("apiregistration.k8s.io", "apiservices"),
+        definition: Text::new("io.k8s.kube-aggregator.pkg.apis.apiregistration.v1.APIService"),
+        conversion: None,
+        made: None,
+    },
+    Row {
+        group: Text::new("settings.k8s.io"),
+        version: Text::new("v1alpha1"),
+        kind: Text::new("PodPreset"),
+        plural: Text::new("podpresets"),
+        singular: Text::new("podpreset"),
+        short_names: Words::Fixed(&[]),
+        categories: Words::Fixed(&[]),
+        scope: Scope::Namespaced,
+        verbs: ALL,
+        subresources: &[],
+        storage: Storage::new("settings.k8s.io", "podpresets"),
+        definition: Text::new("io.k8s.api.settings.v1alpha1.PodPreset"),
+        conversion: None,
+        made: None,
+    },
+];
 
-impl Kind for CustomResourceDefinition {
-    fn row() -> &'static Row {
-        static ROW: std::sync::OnceLock<&'static Row> = std::sync::OnceLock::new();
-        ROW.get_or_init(|| {
-            by_kind("apiextensions.k8s.io", "v1", "CustomResourceDefinition")
-                .expect("the table above has it")
-        })
-    }
+macro_rules! typed {
+    ($($Type:ident)*) => {$(
+        impl Kind for $Type {
+            fn row() -> &'static Row {
+                use k8s_openapi::Resource;
+                static ROW: std::sync::OnceLock<&'static Row> = std::sync::OnceLock::new();
+                ROW.get_or_init(|| by_kind(Self::GROUP, Self::VERSION, Self::KIND).expect("the table above has it"))
+            }
+        }
+    )*};
 }
+
+typed!(CustomResourceDefinition APIService PodPreset);

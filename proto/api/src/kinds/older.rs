@@ -5,7 +5,7 @@
 //! else is as the stored kind's row has it. Other groups' lines come after the groups that people mean.
 
 use super::{Row, Storage, Text, Words};
-use crate::versions::{Conversion, autoscaling as hpa};
+use crate::versions::{Conversion, autoscaling as hpa, beta};
 
 /// Writes rows of the lines of each stored kind.
 macro_rules! older {
@@ -26,6 +26,54 @@ older! {
         "autoscaling" "v1" "autoscaling" hpa::V1;
         "autoscaling" "v2beta2" "autoscaling" hpa::V2BETA2;
         "autoscaling" "v2beta1" "autoscaling" hpa::V2BETA1;
+    }
+    workload "Deployment" {
+        "apps" "v1beta2" "apps" beta::APPS_V1BETA2;
+        "apps" "v1beta1" "apps" beta::APPS_DEPLOYMENT;
+        "extensions" "v1beta1" "extensions" beta::EXTENSIONS_DEPLOYMENT;
+    }
+    workload "DaemonSet" {
+        "apps" "v1beta2" "apps" beta::APPS_V1BETA2;
+        "extensions" "v1beta1" "extensions" beta::ON_DELETE;
+    }
+    workload "ReplicaSet" {
+        "apps" "v1beta2" "apps" beta::APPS_V1BETA2;
+        "extensions" "v1beta1" "extensions" beta::REPLICA_SET;
+    }
+    workload "StatefulSet" {
+        "apps" "v1beta2" "apps" beta::APPS_V1BETA2;
+        "apps" "v1beta1" "apps" beta::ON_DELETE;
+    }
+    workload "ControllerRevision" {
+        "apps" "v1beta2" "apps" beta::REVISION;
+        "apps" "v1beta1" "apps" beta::REVISION;
+    }
+    batch "CronJob" {
+        "batch" "v1beta1" "batch" beta::CRON_JOB;
+    }
+    policy "PodDisruptionBudget" {
+        "policy" "v1beta1" "policy" beta::BUDGET;
+    }
+    policy "PriorityClass" {
+        "scheduling" "v1beta1" "scheduling.k8s.io" beta::PRIORITY;
+    }
+    storage "StorageClass" {
+        "storage" "v1beta1" "storage.k8s.io" beta::UNTIL_1_22;
+    }
+    extension "APIService" {
+        "apiregistration" "v1beta1" "apiregistration.k8s.io" beta::UNTIL_1_22;
+    }
+    access "ClusterRole" {
+        "rbac" "v1beta1" "rbac.authorization.k8s.io" beta::RBAC;
+    }
+    access "ClusterRoleBinding" {
+        "rbac" "v1beta1" "rbac.authorization.k8s.io" beta::RBAC;
+    }
+    access "Role" {
+        "rbac" "v1beta1" "rbac.authorization.k8s.io" beta::RBAC;
+    }
+    access "RoleBinding" {
+        "rbac" "v1beta1" "rbac.authorization.k8s.io" beta::RBAC;
     }
 }
 

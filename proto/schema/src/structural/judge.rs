@@ -6,8 +6,9 @@
 use caravel_api::{FieldError, Path};
 use serde_json::{Map, Number, Value};
 
+use super::lists::Before;
 use super::scalars::{fits_int32, go, is_whole, length, plain_text, same};
-use super::{Additional, Limits, List, Structural, Type, formats};
+use super::{Additional, Limits, MAX_FAULTS, Structural, Type, formats};
 
 /// Where a value stands: a chain of borrowed steps, written out only for a fault.
 #[derive(Clone, Copy)]
@@ -61,10 +62,11 @@ struct Judged {
 
 impl Judged {
     fn add(&mut self, fault: Fault) {
-        if !self
-            .faults
-            .iter()
-            .any(|known| known.message == fault.message)
+        if self.faults.len() < MAX_FAULTS
+            && !self
+                .faults
+                .iter()
+                .any(|known| known.message == fault.message)
         {
             self.faults.push(fault);
         }
@@ -163,12 +165,6 @@ impl Structural {
         } else {
             self.kind.name().to_owned()
         }
-    }
-
-    fn format(&self) -> &str {
-        self.limits
-            .as_ref()
-            .map_or("", |limits| limits.format.as_str())
     }
 
     fn mistyped(&self, value: &Value, at: &At<'_>) -> Option<Fault> {
@@ -308,7 +304,11 @@ impl Structural {
             let before = Before::new(&self.list, old);
             for (index, item) in items.iter().enumerate() {
                 let at = At::Item(at, index);
-                judged.merge(schema.node(item, before.of(item), &at));
+                judged.merge(schema.node(
+                    item,
+                    before.index(item).and_then(|at| old?.get(at)),
+                    &at,
+                ));
             }
         }
         let Some(limits) = self.limits.as_deref() else {
@@ -467,31 +467,6 @@ fn best(judged: impl Iterator<Item = Judged>, one_is_enough: bool) -> (usize, Ju
         }
     }
     (valid, success.or(failure).unwrap_or_default())
-}
-
-/// Which old item an item was.
-struct Before<'a> {
-    keys: &'a [Box<str>],
-    items: &'a [Value],
-}
-
-impl<'a> Before<'a> {
-    fn new(list: &'a List, old: Option<&'a Value>) -> Before<'a> {
-        let (keys, items) = match (list, old) {
-            (List::Map(keys), Some(Value::Array(items))) => (keys.as_slice(), items.as_slice()),
-            _ => (&[][..], &[][..]),
-        };
-        Before { keys, items }
-    }
-
-    fn of(&self, item: &Value) -> Option<&'a Value> {
-        let same = |old: &&Value| {
-            self.keys
-                .iter()
-                .all(|key| old.get(&**key) == item.get(&**key))
-        };
-        self.items.iter().find(same)
-    }
 }
 
 fn text_faults(limits: &Limits, text: &str, at: &At<'_>, judged: &mut Judged) {

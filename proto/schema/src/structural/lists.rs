@@ -79,3 +79,31 @@ fn twice(values: impl Iterator<Item = Value>, path: &Path, found: &mut Vec<Field
         }
     }
 }
+
+/// Which old item an item was; only the items of a map list can be told.
+pub(super) struct Before<'a> {
+    keys: &'a [Box<str>],
+    indices: HashMap<Value, usize>,
+}
+
+impl<'a> Before<'a> {
+    pub fn new(list: &'a List, old: Option<&Value>) -> Before<'a> {
+        let (keys, items) = match (list, old) {
+            (List::Map(keys), Some(Value::Array(items))) => (keys.as_slice(), items.as_slice()),
+            _ => (&[][..], &[][..]),
+        };
+        let indices = items
+            .iter()
+            .enumerate()
+            .rev()
+            .map(|(at, item)| (identity(item, keys), at));
+        Before {
+            keys,
+            indices: indices.collect(),
+        }
+    }
+
+    pub fn index(&self, item: &Value) -> Option<usize> {
+        self.indices.get(&identity(item, self.keys)).copied()
+    }
+}

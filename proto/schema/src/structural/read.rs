@@ -5,7 +5,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 use serde_json::Value;
 
-use super::{Additional, Limits, List, Pattern, Structural, Type};
+use super::{Additional, Limits, List, Pattern, Rule, Structural, Type};
 
 /// A part of JSON schema that no definition may use.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,7 +37,7 @@ impl Structural {
                 Some(Additional::Of(Box::new(Structural::read(values)?)))
             }
         };
-        Ok(Structural {
+        let mut node = Structural {
             kind: Type::read(schema.type_.as_deref()),
             nullable: schema.nullable == Some(true),
             int_or_string: schema.x_kubernetes_int_or_string == Some(true),
@@ -48,7 +48,11 @@ impl Structural {
                 Some("set") => List::Set,
                 Some("map") => {
                     let keys = schema.x_kubernetes_list_map_keys.iter().flatten();
-                    List::Map(keys.map(|key| key.as_str().into()).collect())
+                    List::Map(
+                        keys.map(|key| key.as_str().into())
+                            .collect::<Vec<_>>()
+                            .into(),
+                    )
                 }
                 _ => List::Atomic,
             },
@@ -57,8 +61,22 @@ impl Structural {
             properties: properties.collect::<Result<_, _>>()?,
             additional,
             limits: limits(schema)?.map(Box::new),
-            rules: schema.x_kubernetes_validations.clone().unwrap_or_default(),
-        })
+            rules: schema
+                .x_kubernetes_validations
+                .iter()
+                .flatten()
+                .cloned()
+                .map(Rule::new)
+                .collect(),
+            has_rules: false,
+        };
+        let mut below = node
+            .properties
+            .values()
+            .chain(node.element())
+            .chain(node.items.as_deref());
+        node.has_rules = !node.rules.is_empty() || below.any(|below| below.has_rules);
+        Ok(node)
     }
 }
 

@@ -119,7 +119,7 @@ fn unknown_fields_go_and_defaults_come() {
         ]
     );
     schema.drop_nulls(&mut object);
-    schema.fill(&mut object);
+    schema.fill(&mut object, &mut 1000).unwrap();
     assert_eq!(
         object["spec"],
         json!({"known": 1, "open": {"any": 1, "shut": {}}, "map": {"m": {"d": "e"}}, "embedded": {"kind": "Y", "metadata": {"labels": {}}, "spec": {}}})

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
     NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Taint, Toleration,
 };
 
-use crate::selector::{Operator, Requirement, Selector};
+use caravel_api::selector::{Operator, Requirement, Selector};
 
 /// Which nodes a pod must and would like to be on.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -80,6 +80,22 @@ impl NodeRules {
             .iter()
             .all(|requirement| requirement.matches(labels))
             && self.required.as_ref().is_none_or(required)
+    }
+
+    /// The required rules that the node does not meet, written as selectors.
+    pub fn unmet(&self, name: &str, labels: &BTreeMap<String, String>) -> Vec<String> {
+        let missing = self.selector.iter().filter(|rule| !rule.matches(labels));
+        let mut unmet: Vec<String> = missing.map(ToString::to_string).collect();
+        if let Some(terms) = &self.required
+            && !terms.iter().any(|term| term.matches(name, labels))
+        {
+            let written = terms.iter().map(|term| {
+                let rules = term.labels.iter().chain(&term.name);
+                rules.map(ToString::to_string).collect::<Vec<_>>().join(",")
+            });
+            unmet.push(written.collect::<Vec<_>>().join(" or "));
+        }
+        unmet
     }
 
     /// The only nodes that can do, if every required term names them (upstream's `PreFilterResult`).
@@ -161,24 +177,26 @@ fn requirement(written: &NodeSelectorRequirement) -> Option<Requirement> {
 
 /// Does one of the tolerations cover the taint?
 pub fn is_tolerated(taint: &Taint, tolerations: &[Toleration]) -> bool {
-    tolerations.iter().any(|toleration| {
-        let key = toleration.key.as_deref().unwrap_or("");
-        let effect = toleration.effect.as_deref().unwrap_or("");
-        let value = toleration.value.as_deref().unwrap_or("");
-        let taint_value = taint.value.as_deref().unwrap_or("");
-        let compare = |holds: fn(i64, i64) -> bool| {
-            matches!((taint_value.parse(), value.parse()), (Ok(taint), Ok(limit)) if holds(taint, limit))
-        };
-        (effect.is_empty() || effect == taint.effect)
-            && (key.is_empty() || key == taint.key)
-            && match toleration.operator.as_deref().unwrap_or("") {
-                "" | "Equal" => value == taint_value,
-                "Exists" => true,
-                "Lt" => compare(|taint, limit| taint < limit),
-                "Gt" => compare(|taint, limit| taint > limit),
-                _ => false,
-            }
-    })
+    tolerations
+        .iter()
+        .any(|toleration| tolerates(toleration, taint))
+}
+
+pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
+    let key = toleration.key.as_deref().unwrap_or("");
+    let effect = toleration.effect.as_deref().unwrap_or("");
+    let value = toleration.value.as_deref().unwrap_or("");
+    let taint_value = taint.value.as_deref().unwrap_or("");
+    let compare = |holds: fn(i64, i64) -> bool| matches!((taint_value.parse(), value.parse()), (Ok(taint), Ok(limit)) if holds(taint, limit));
+    (effect.is_empty() || effect == taint.effect)
+        && (key.is_empty() || key == taint.key)
+        && match toleration.operator.as_deref().unwrap_or("") {
+            "" | "Equal" => value == taint_value,
+            "Exists" => true,
+            "Lt" => compare(|taint, limit| taint < limit),
+            "Gt" => compare(|taint, limit| taint > limit),
+            _ => false,
+        }
 }
 
 #[cfg(test)]

@@ -1,19 +1,34 @@
 //! Regular expressions as definitions write them: Go's syntax, matched in time linear in the text.
 
 use std::borrow::Cow;
-use std::fmt;
-use std::sync::OnceLock;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::{Arc, LazyLock};
 
+use parking_lot::Mutex;
 use regex::{Regex, RegexBuilder};
 
+const MAX_TEXT: usize = 32 << 10;
 /// A compiled expression may take this much; what is larger is refused when the definition is made.
 const MAX_COMPILED: usize = 4 << 20;
+/// The distinct expressions of one definition together.
+const MAX_TOTAL: usize = 32 << 20;
+/// The cache is emptied when it holds more.
+const MAX_CACHED: usize = 128 << 20;
+/// What a search may remember between calls.
+const SEARCH_MEMORY: usize = 64 << 10;
 
-/// An expression that is compiled when it is first used.
-pub struct Pattern {
-    text: Box<str>,
-    compiled: OnceLock<Option<Regex>>,
+/// Compiled expressions by their text, and the sum of their sizes. Schemas hold none, so this bounds them for the process.
+static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
+
+#[derive(Default)]
+struct Cache {
+    by_text: BTreeMap<Box<str>, Arc<Compiled>>,
+    size: usize,
 }
+
+/// An expression that is compiled when it is used.
+#[derive(Debug)]
+pub struct Pattern(Box<str>);
 
 /// Why a text is no regular expression, in one line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,58 +37,113 @@ pub struct BadPattern(String);
 
 impl Pattern {
     pub fn new(text: &str) -> Pattern {
-        Pattern {
-            text: text.into(),
-            compiled: OnceLock::new(),
-        }
+        Pattern(text.into())
     }
 
     pub fn as_str(&self) -> &str {
-        &self.text
+        &self.0
     }
 
     /// Whether the text contains a match. An expression that cannot be compiled matches nothing.
     pub fn matches(&self, text: &str) -> bool {
-        self.compiled
-            .get_or_init(|| compile(&self.text).ok())
+        compiled(&self.0)
+            .regex
             .as_ref()
-            .is_some_and(|regex| regex.is_match(text))
+            .is_ok_and(|regex| regex.is_match(text))
     }
 
-    /// Compiles an expression only to see whether it is one.
+    /// Whether a text is an expression within the limits.
     pub fn check(text: &str) -> Result<(), BadPattern> {
-        compile(text).map(drop)
+        Patterns::default().add(text)
     }
 }
 
-impl fmt::Debug for Pattern {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.text, f)
+/// Counts the expressions of one definition, or of one object.
+#[derive(Debug, Default)]
+pub struct Patterns {
+    seen: HashSet<Box<str>>,
+    size: usize,
+}
+
+impl Patterns {
+    pub fn add(&mut self, text: &str) -> Result<(), BadPattern> {
+        self.fit().map_err(BadPattern)?;
+        if text.len() > MAX_TEXT {
+            return Err(BadPattern(format!(
+                "expression is longer than {MAX_TEXT} bytes"
+            )));
+        }
+        let compiled = compiled(text);
+        if self.seen.insert(text.into()) {
+            self.size += compiled.size;
+        }
+        compiled.regex.as_ref().map_err(BadPattern::clone)?;
+        self.fit().map_err(BadPattern)
+    }
+
+    pub fn fit(&self) -> Result<(), String> {
+        if self.size > MAX_TOTAL {
+            return Err(format!(
+                "regular expressions must compile to at most {} MiB together",
+                MAX_TOTAL >> 20
+            ));
+        }
+        Ok(())
     }
 }
 
-/// Compiles an expression in Go's syntax.
-pub fn compile(text: &str) -> Result<Regex, BadPattern> {
-    RegexBuilder::new(&translated(text))
-        .size_limit(MAX_COMPILED)
-        .dfa_size_limit(MAX_COMPILED)
-        .build()
-        .map_err(|error| match error {
-            regex::Error::CompiledTooBig(_) => {
-                BadPattern("expression nests or repeats too much".to_owned())
+pub(crate) struct Compiled {
+    pub regex: Result<Regex, BadPattern>,
+    /// Rounded up.
+    pub size: usize,
+}
+
+pub(crate) fn compiled(text: &str) -> Arc<Compiled> {
+    if let Some(known) = CACHE.lock().by_text.get(text) {
+        return known.clone();
+    }
+    let made = Arc::new(compile(&translated(text)));
+    let mut cache = CACHE.lock();
+    if cache.size > MAX_CACHED {
+        *cache = Default::default();
+    }
+    cache.size += text.len() + made.size + SEARCH_MEMORY;
+    cache.by_text.insert(text.into(), made.clone());
+    made
+}
+
+/// The library does not tell an expression's size, so limits are tried from a small one upwards.
+fn compile(text: &str) -> Compiled {
+    let mut size = 16 << 10;
+    let regex = loop {
+        match RegexBuilder::new(text)
+            .size_limit(size)
+            .dfa_size_limit(SEARCH_MEMORY.max(size))
+            .build()
+        {
+            Ok(regex) => break Ok(regex),
+            Err(regex::Error::CompiledTooBig(_)) if size < MAX_COMPILED => size *= 4,
+            Err(regex::Error::CompiledTooBig(_)) => {
+                break Err("expression nests or repeats too much".to_owned());
             }
-            other => {
+            Err(other) => {
                 let text = other.to_string();
                 // The parser draws a picture over several lines; the last one says what is wrong.
                 let last = text.lines().last().unwrap_or_default().trim();
-                BadPattern(last.trim_start_matches("error: ").to_owned())
+                break Err(last.trim_start_matches("error: ").to_owned());
             }
-        })
+        }
+    };
+    Compiled {
+        regex: regex.map_err(BadPattern),
+        size,
+    }
 }
 
-/// Where the two syntaxes differ: in Go a brace that counts nothing and brackets inside of a class stand for themselves.
+/// Where the two syntaxes differ: in Go a brace that counts nothing and brackets inside of a class stand for themselves, and
+/// `\d`, `\w` and `\s` are ASCII.
 fn translated(text: &str) -> Cow<'_, str> {
-    if !text.contains(['{', '[']) {
+    if !text.contains(['{', '[', '\\']) {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len() + 8);
@@ -88,7 +158,17 @@ fn translated(text: &str) -> Cow<'_, str> {
                 {
                     taken = rest.find('}').map_or(taken, |end| end + 1);
                 }
-                out.push_str(&rest[..taken]);
+                out.push_str(match &rest[..taken] {
+                    r"\d" => "[0-9]",
+                    r"\D" => "[^0-9]",
+                    r"\w" => "[0-9A-Za-z_]",
+                    r"\W" => "[^0-9A-Za-z_]",
+                    r"\s" => r"[\t\n\f\r ]",
+                    r"\S" => r"[^\t\n\f\r ]",
+                    r"\<" => "<",
+                    r"\>" => ">",
+                    other => other,
+                });
             }
             ('[', None) => {
                 out.push('[');
@@ -147,6 +227,7 @@ mod tests {
             ("^[a-z]{2,3}$", "abc", "abcd"),
             ("^{{.+}}$", "{{x}}", "{}"),
             ("^[[]x[]]$", "[x]", "x"),
+            (r"^[\w-.]{1,253}$", "a-b.c", "é"),
             ("^[^]]+$", "abc", "a]"),
             ("^[[:alpha:]_&&]+$", "a_&", "1"),
             (r"^\p{Greek}+$", "αβ", "ab"),

@@ -1,0 +1,246 @@
+//! The type of an expression, and an estimate of its cost on the largest values that its variables can have.
+//!
+//! The estimate follows upstream's and errs low, so that what Kubernetes accepts is accepted. The budget is what bounds the work.
+
+use crate::budget::Budget;
+use crate::library;
+use crate::parse::named_type;
+use crate::pattern::Patterns;
+use crate::signatures::{self, takes_pattern};
+use crate::static_type::Type;
+use crate::syntax::{Access, Fold, Loop, Node, unescape};
+use crate::value::Value;
+
+#[derive(Debug)]
+pub struct Checked {
+    pub result: Type,
+    pub cost: u64,
+}
+
+pub(crate) fn check(
+    node: &Node,
+    variables: &[(&str, Type)],
+    patterns: &mut Patterns,
+) -> Result<Checked, String> {
+    Checker {
+        variables: variables.to_vec(),
+        patterns,
+    }
+    .node(node)
+}
+
+struct Checker<'a> {
+    variables: Vec<(&'a str, Type)>,
+    patterns: &'a mut Patterns,
+}
+
+impl<'a> Checker<'a> {
+    /// The type of a node, whose cost is added to `cost`.
+    fn part(&mut self, node: &'a Node, cost: &mut u64) -> Result<Type, String> {
+        let checked = self.node(node)?;
+        *cost = cost.saturating_add(checked.cost);
+        Ok(checked.result)
+    }
+
+    /// The common type of a literal's parts.
+    fn common(
+        &mut self,
+        parts: impl Iterator<Item = (&'a Node, bool)>,
+        cost: &mut u64,
+    ) -> Result<Type, String> {
+        let mut common = None::<Type>;
+        for (node, optional) in parts {
+            let part = self.part(node, cost)?;
+            let part = if optional { part.element() } else { part };
+            common = Some(common.map_or(part.clone(), |it| it.join(&part).unwrap_or(Type::DYN)));
+        }
+        Ok(common.unwrap_or(Type::DYN))
+    }
+
+    fn node(&mut self, node: &'a Node) -> Result<Checked, String> {
+        let mut cost = u64::from(matches!(
+            node,
+            Node::Variable(_) | Node::Select(_, _, Access::Plain)
+        ));
+        let result = match node {
+            Node::Literal(Value::Text(text)) => Type::Simple("string", text.chars().count() as u64),
+            Node::Literal(value) => Type::named(value.type_name()),
+            Node::Variable(name) => match self.variables.iter().rfind(|(known, _)| known == name) {
+                Some((_, found)) => found.clone(),
+                None if named_type(name).is_some() => Type::named("type"),
+                None => return Err(undeclared(name)),
+            },
+            Node::Select(operand, field, access) => {
+                select(&self.part(operand, &mut cost)?, field, *access)?
+            }
+            Node::List(items) => {
+                let item = self.common(items.iter().map(|it| (&it.0, it.1)), &mut cost)?;
+                Type::List(item.into(), items.len() as u64)
+            }
+            Node::Map(entries) => {
+                let key = self.common(entries.iter().map(|it| (&it.0, false)), &mut cost)?;
+                let value = self.common(entries.iter().map(|it| (&it.1, it.2)), &mut cost)?;
+                Type::Map(key.name(), value.into(), entries.len() as u64)
+            }
+            Node::Loop(it) => self.repeat(it, &mut cost)?,
+            Node::Call(name, arguments) => return self.call(name, arguments),
+        };
+        Ok(Checked { result, cost })
+    }
+
+    fn repeat(&mut self, it: &'a Loop, cost: &mut u64) -> Result<Type, String> {
+        let range = self.part(&it.range, cost)?;
+        let optional = matches!(it.fold, Fold::OptMap | Fold::OptFlatMap);
+        let key = match &range {
+            Type::List(..) if !optional => Type::named("int"),
+            Type::Map(key, ..) if !optional => Type::Simple(key, 0),
+            Type::Optional(_) if optional => Type::DYN,
+            Type::Simple("dyn", _) => Type::DYN,
+            other => {
+                return Err(format!(
+                    "expression of type '{}' cannot be range of a comprehension",
+                    other.name()
+                ));
+            }
+        };
+        let outer = self.variables.len();
+        let skipped = usize::from(it.names.len() == 1 && range.name() != "map");
+        let bound = [key.clone(), range.element()].into_iter().skip(skipped);
+        self.variables
+            .extend(it.names.iter().map(String::as_str).zip(bound));
+        let mut each = 2;
+        let filter = it
+            .filter
+            .as_ref()
+            .map(|filter| self.part(filter, &mut each))
+            .transpose()?;
+        let body = self.part(&it.body, &mut each)?;
+        self.variables.truncate(outer);
+        *cost = cost.saturating_add(each.saturating_mul(range.size().max(1)));
+        let (condition, result) = match it.fold {
+            Fold::All | Fold::Exists | Fold::ExistsOne => (Some(body), Type::BOOL),
+            Fold::List => (filter, Type::List(body.into(), range.size())),
+            Fold::Map => (filter, Type::Map(key.name(), body.into(), range.size())),
+            Fold::SortBy => (None, range),
+            Fold::OptMap => (None, Type::Optional(body.into())),
+            Fold::OptFlatMap => (None, body),
+        };
+        match condition.filter(|it| !it.may_be("bool")) {
+            Some(other) => Err(format!("expected type 'bool' but found '{}'", other.name())),
+            None => Ok(result),
+        }
+    }
+
+    fn call(&mut self, name: &str, arguments: &'a [Node]) -> Result<Checked, String> {
+        if signatures::of(name).is_empty() && !matches!(name, "_==_" | "_!=_" | "_?_:_") {
+            return Err(undeclared(name.trim_start_matches('.')));
+        }
+        let checked = arguments
+            .iter()
+            .map(|it| self.node(it).map(|it| (it.result, it.cost)));
+        let (types, costs): (Vec<_>, Vec<_>) = checked.collect::<Result<_, _>>()?;
+        let result = result(name, &types).ok_or_else(|| {
+            let names: Vec<_> = types.iter().map(Type::name).collect();
+            let name = name.trim_start_matches('.');
+            format!(
+                "found no matching overload for '{name}' applied to '({})'",
+                names.join(", ")
+            )
+        })?;
+        let invalid =
+            |why: String| format!("invalid {} argument: {why}", name.trim_start_matches('.'));
+        match arguments {
+            [_, Node::Literal(Value::Text(text)), ..] if takes_pattern(name) => {
+                self.patterns
+                    .add(text)
+                    .map_err(|why| invalid(why.to_string()))?;
+            }
+            [Node::Literal(value)] if matches!(name, "duration" | "timestamp") => {
+                library::call(name, std::slice::from_ref(value), &mut Budget::default())
+                    .map_err(|why| invalid(why.to_string()))?;
+            }
+            _ => {}
+        }
+        let cost = match (name, costs.as_slice()) {
+            ("_?_:_", [condition, yes, no]) => condition.saturating_add(*yes.max(no)),
+            _ => costs
+                .into_iter()
+                .fold(own_cost(name, &types), u64::saturating_add),
+        };
+        Ok(Checked { result, cost })
+    }
+}
+
+fn undeclared(name: &str) -> String {
+    format!("undeclared reference to '{name}'")
+}
+
+fn select(operand: &Type, field: &str, access: Access) -> Result<Type, String> {
+    let found = match operand {
+        Type::Optional(inner) if access == Access::Test => return select(inner, field, access),
+        Type::Optional(inner) => return select(inner, field, Access::Optional),
+        Type::Object(fields) => fields
+            .get(&*unescape(field))
+            .cloned()
+            .ok_or_else(|| format!("undefined field '{field}'"))?,
+        Type::Map(..) | Type::Simple("dyn", _) => operand.element(),
+        other => {
+            return Err(format!(
+                "type '{}' does not support field selection",
+                other.name()
+            ));
+        }
+    };
+    Ok(match access {
+        Access::Plain => found,
+        Access::Optional => Type::Optional(found.into()),
+        Access::Test => Type::BOOL,
+    })
+}
+
+fn result(name: &str, types: &[Type]) -> Option<Type> {
+    match (name, types) {
+        ("_==_" | "_!=_", [a, b]) => return a.join(b).map(|_| Type::BOOL),
+        ("_?_:_", [condition, a, b]) => return a.join(b).filter(|_| condition.may_be("bool")),
+        ("_+_", [a @ Type::List(..), b]) => return a.join(b),
+        ("@in", [a, Type::List(b, _)]) => return a.join(b).map(|_| Type::BOOL),
+        _ => {}
+    }
+    let fits = |(wanted, given): (&&str, &Type)| wanted.split('|').any(|name| given.may_be(name));
+    let mut matching = signatures::of(name).iter().filter(|it| {
+        it.parameters.len() == types.len() && it.parameters.iter().zip(types).all(fits)
+    });
+    let result = matching.next()?.result;
+    let first = types.first().cloned().unwrap_or(Type::DYN);
+    Some(match result {
+        _ if matching.any(|other| other.result != result) => Type::DYN,
+        "same" => first,
+        "element" => first.element(),
+        "?same" => Type::Optional(first.into()),
+        "?element" => Type::Optional(first.element().into()),
+        "optional_type" => Type::Optional(Type::DYN.into()),
+        "list" => Type::List(Type::DYN.into(), 1),
+        "strings" => Type::List(Type::named("string").into(), 1),
+        name => Type::named(name),
+    })
+}
+
+/// What a call costs beside its arguments.
+fn own_cost(name: &str, types: &[Type]) -> u64 {
+    let size = |at: usize| types.get(at).map_or(0, Type::size);
+    let scan = |at| size(at).div_ceil(10);
+    match name {
+        _ if takes_pattern(name) => scan(0).saturating_mul(size(1).div_ceil(4)),
+        "_&&_" | "_||_" => 0,
+        "_==_" | "_!=_" | "_<_" | "_<=_" | "_>_" | "_>=_" => scan(0).min(scan(1)),
+        "@in" if matches!(types, [_, Type::List(..)]) => size(1),
+        ".contains" => scan(0).saturating_mul(scan(1)),
+        ".startsWith" | ".endsWith" => scan(1),
+        "sets.contains" | "sets.equivalent" | "sets.intersects" => size(0).saturating_mul(size(1)),
+        ".isSorted" | ".sum" | ".min" | ".max" | ".sort" | ".distinct" => size(0),
+        ".lowerAscii" | ".upperAscii" | ".trim" | ".substring" | ".replace" | ".split"
+        | ".indexOf" | ".lastIndexOf" | "url" | "ip" | "isIP" | "cidr" | "isCIDR" | "quantity"
+        | "isQuantity" => scan(0),
+        _ => 1,
+    }
+}

@@ -1,0 +1,213 @@
+//! Walks an expression, and pays for every node before it is evaluated.
+
+use std::collections::BTreeMap;
+
+use crate::budget::{Budget, Failure, UNIT};
+use crate::library;
+use crate::parse::named_type;
+use crate::pattern;
+use crate::signatures::takes_pattern;
+use crate::syntax::{Access, Fold, Loop, Node, unescape};
+use crate::value::{Evaluated, Value};
+
+pub(crate) fn evaluate(node: &Node, variables: &[(&str, Value)], budget: &mut Budget) -> Evaluated {
+    Evaluator {
+        variables: variables.to_vec(),
+        budget,
+    }
+    .node(node)
+}
+
+struct Evaluator<'a> {
+    variables: Vec<(&'a str, Value)>,
+    budget: &'a mut Budget,
+}
+
+impl<'a> Evaluator<'a> {
+    fn node(&mut self, node: &'a Node) -> Evaluated {
+        self.budget.spend(match node {
+            Node::Literal(_) => 1,
+            Node::Variable(name) | Node::Select(_, name, _) => UNIT.max(name.len() / 4),
+            Node::List(items) => 10 * UNIT + items.len() * 4,
+            Node::Map(entries) => (30 + entries.len()) * UNIT,
+            Node::Call(..) => UNIT / 2,
+            Node::Loop(_) => UNIT,
+        })?;
+        match node {
+            Node::Literal(value) => Ok(value.clone()),
+            Node::Variable(name) => match self.variables.iter().rfind(|(known, _)| known == name) {
+                Some((_, value)) => Ok(value.clone()),
+                None => named_type(name)
+                    .ok_or_else(|| Failure::of(format!("no such attribute: {name}"))),
+            },
+            Node::Select(operand, field, access) => select(&self.node(operand)?, field, *access),
+            Node::List(items) => {
+                let mut list = Vec::new();
+                for (item, optional) in items {
+                    list.extend(self.entry(item, *optional)?);
+                }
+                Ok(Value::list(list))
+            }
+            Node::Map(entries) => {
+                let mut map = BTreeMap::new();
+                for (key, value, optional) in entries {
+                    let key = self.node(key)?.key(self.budget)?;
+                    map.extend(self.entry(value, *optional)?.map(|value| (key, value)));
+                }
+                Ok(Value::Map(map.into()))
+            }
+            Node::Call(name, arguments) => self.call(name, arguments),
+            Node::Loop(it) => self.repeat(it),
+        }
+    }
+
+    /// A node's value, or what it holds if it is `optional`.
+    fn entry(&mut self, node: &'a Node, optional: bool) -> Result<Option<Value>, Failure> {
+        match self.node(node)? {
+            value if !optional => Ok(Some(value)),
+            Value::Optional(inner) => Ok(inner.as_deref().cloned()),
+            _ => Err(Failure::Overload),
+        }
+    }
+
+    fn call(&mut self, name: &str, arguments: &'a [Node]) -> Evaluated {
+        match (name, arguments) {
+            ("_&&_" | "_||_", _) => {
+                decide(name == "_||_", arguments.iter().map(|it| self.node(it)))
+            }
+            ("_?_:_", [condition, yes, no]) => {
+                let chosen = if self.node(condition)?.truth()? {
+                    yes
+                } else {
+                    no
+                };
+                self.node(chosen)
+            }
+            (".or" | ".orValue", [first, second]) => match self.entry(first, true)? {
+                Some(value) if name == ".or" => Ok(Value::optional(Some(value))),
+                Some(value) => Ok(value),
+                None => self.node(second),
+            },
+            _ => {
+                let values = arguments
+                    .iter()
+                    .map(|it| self.node(it))
+                    .collect::<Result<Vec<_>, _>>()?;
+                // Literal patterns were counted by the checker; others are paid for here, cached or not.
+                if takes_pattern(name)
+                    && !matches!(arguments.get(1), Some(Node::Literal(_)))
+                    && let Some(Value::Text(text)) = values.get(1)
+                {
+                    self.budget.spend(text.len() * 50 * UNIT)?;
+                    self.budget.spend(pattern::compiled(text).size / 2)?;
+                }
+                library::call(name, &values, self.budget)
+            }
+        }
+    }
+
+    /// A loop's body for one element; nothing where the filter leaves it out.
+    fn turn(&mut self, it: &'a Loop, bound: &[Value]) -> Result<Option<Value>, Failure> {
+        self.budget.spend(2 * UNIT)?;
+        let outer = self.variables.len();
+        self.variables.extend(
+            it.names
+                .iter()
+                .map(String::as_str)
+                .zip(bound.iter().cloned()),
+        );
+        let wanted = it
+            .filter
+            .as_ref()
+            .map_or(Ok(true), |filter| self.node(filter)?.truth());
+        let value = wanted.and_then(|wanted| wanted.then(|| self.node(&it.body)).transpose());
+        self.variables.truncate(outer);
+        value
+    }
+
+    fn repeat(&mut self, it: &'a Loop) -> Evaluated {
+        let range = self.node(&it.range)?;
+        let optional = matches!(it.fold, Fold::OptMap | Fold::OptFlatMap);
+        let pairs: Box<dyn Iterator<Item = [Value; 2]>> = match (&range, optional) {
+            (Value::List(items, _), false) => Box::new(
+                (0..)
+                    .zip(items.iter())
+                    .map(|(at, item)| [Value::Int(at), item.clone()]),
+            ),
+            (Value::Map(map) | Value::Object(map), false) => Box::new(
+                map.iter()
+                    .map(|(key, value)| [Value::of_key(key), value.clone()]),
+            ),
+            (Value::Optional(inner), true) => {
+                Box::new(inner.iter().map(|it| [Value::Null, (**it).clone()]))
+            }
+            _ => return Err(Failure::Overload),
+        };
+        // A single variable is a map's key, but a list's item.
+        let first =
+            usize::from(it.names.len() == 1 && !matches!(range, Value::Map(_) | Value::Object(_)));
+        let mut turns = pairs.filter_map(|pair| {
+            let value = self.turn(it, &pair[first..]).transpose()?;
+            Some(value.map(|value| (value, pair[first].clone())))
+        });
+        let mut values = turns.by_ref().map(|turn| turn.map(|(value, _)| value));
+        match it.fold {
+            Fold::All | Fold::Exists => decide(it.fold == Fold::Exists, values),
+            Fold::ExistsOne => {
+                let count: Result<usize, _> =
+                    values.map(|value| value?.truth().map(usize::from)).sum();
+                Ok(Value::Bool(count? == 1))
+            }
+            Fold::List => Ok(Value::list(values.collect::<Result<Vec<_>, _>>()?)),
+            Fold::OptMap => Ok(Value::optional(values.next().transpose()?)),
+            Fold::OptFlatMap => values.next().unwrap_or(Ok(Value::Optional(None))),
+            Fold::SortBy => library::sort(turns.collect::<Result<_, _>>()?, self.budget),
+            Fold::Map => {
+                let turns: Vec<_> = turns.collect::<Result<_, _>>()?;
+                self.budget.spend(30 * UNIT)?;
+                let entries = turns
+                    .into_iter()
+                    .map(|(value, key)| Ok((key.key(self.budget)?, value)));
+                Ok(Value::Map(
+                    entries.collect::<Result<BTreeMap<_, _>, Failure>>()?.into(),
+                ))
+            }
+        }
+    }
+}
+
+/// `||` or `&&` over operands: one that is `decisive` wins over the errors of others.
+fn decide(decisive: bool, operands: impl Iterator<Item = Evaluated>) -> Evaluated {
+    let mut result = Ok(Value::Bool(!decisive));
+    for operand in operands {
+        match operand.and_then(Value::truth) {
+            Ok(truth) if truth == decisive => return Ok(Value::Bool(decisive)),
+            Ok(_) => {}
+            Err(failure) if failure.is_fatal() => return Err(failure),
+            Err(failure) => result = result.and(Err(failure)),
+        }
+    }
+    result
+}
+
+fn select(operand: &Value, field: &str, access: Access) -> Evaluated {
+    let access = match (operand, access) {
+        (Value::Optional(_), Access::Plain) => Access::Optional,
+        _ => access,
+    };
+    let found = match operand {
+        Value::Optional(Some(inner)) => return select(inner, field, access),
+        // A field that is null counts as absent.
+        Value::Object(_) => operand
+            .member(&unescape(field))
+            .filter(|it| access == Access::Plain || !matches!(it, Value::Null)),
+        _ => operand.member(field),
+    };
+    match access {
+        Access::Test => Ok(Value::Bool(found.is_some())),
+        Access::Optional => Ok(Value::optional(found.cloned())),
+        Access::Plain => found
+            .cloned()
+            .ok_or_else(|| Failure::of(format!("no such key: {field}"))),
+    }
+}

@@ -1,0 +1,62 @@
+//! CEL as Kubernetes has it: parsed, checked against types, and evaluated within a budget.
+//!
+//! The `cel` crate parses, and supplies arithmetic, conversions and the functions on strings and times. It has no type checker and
+//! its evaluator cannot be metered or stopped, so the tree is walked here.
+
+mod budget;
+mod check;
+mod evaluate;
+mod library;
+mod parse;
+mod pattern;
+mod signatures;
+mod static_type;
+mod syntax;
+mod value;
+
+#[cfg(test)]
+mod tests;
+
+pub use budget::{Budget, Failure};
+pub use check::Checked;
+pub use pattern::{BadPattern, Pattern, Patterns};
+pub use static_type::Type;
+pub use value::{ListKind, Value};
+
+/// A parsed expression.
+#[derive(Debug)]
+pub struct Program(syntax::Node);
+
+impl Program {
+    pub fn parse(source: &str) -> Result<Program, String> {
+        with_stack(|| parse::parse(source).map(Program))
+    }
+
+    /// Whether it reads a variable.
+    pub fn uses(&self, variable: &str) -> bool {
+        self.0.uses(variable)
+    }
+
+    /// Its type and estimated cost. Its literal regular expressions are added to `patterns`.
+    pub fn check(
+        &self,
+        variables: &[(&str, Type)],
+        patterns: &mut Patterns,
+    ) -> Result<Checked, String> {
+        with_stack(|| check::check(&self.0, variables, patterns))
+    }
+
+    pub fn evaluate(
+        &self,
+        variables: &[(&str, Value)],
+        budget: &mut Budget,
+    ) -> Result<Value, Failure> {
+        budget.begin_call();
+        with_stack(|| evaluate::evaluate(&self.0, variables, budget))
+    }
+}
+
+/// Runs with at least 32 MiB of stack; only pages that are touched take memory. Calls inside `work` share that stack.
+pub fn with_stack<T>(work: impl FnOnce() -> T) -> T {
+    stacker::maybe_grow(32 << 20, 64 << 20, work)
+}

@@ -1,0 +1,117 @@
+//! Operators and functions on evaluated arguments. Each pays for its work and its result before it makes them.
+
+use crate::budget::{Budget, Failure};
+use crate::value::{COMPARED, Evaluated, Value};
+
+mod lists;
+mod network;
+mod quantity;
+mod standard;
+mod strings;
+mod urls;
+
+pub(crate) use lists::sort;
+
+/// Answers nothing to a call that is not its own.
+type Library = fn(&str, &[Value], &mut Budget) -> Result<Option<Value>, Failure>;
+
+const LIBRARIES: [Library; 5] = [
+    lists::call,
+    strings::call,
+    urls::call,
+    network::call,
+    quantity::call,
+];
+
+pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Evaluated {
+    use Value::*;
+    let overflow = || Failure::of("integer overflow");
+    Ok(match (name, arguments) {
+        ("_==_", [a, b]) => Bool(a.equals(b, budget)?),
+        ("_!=_", [a, b]) => Bool(!a.equals(b, budget)?),
+        ("_<_", [a, b]) => Bool(a.compare(b, budget)?.is_lt()),
+        ("_<=_", [a, b]) => Bool(a.compare(b, budget)?.is_le()),
+        ("_>_", [a, b]) => Bool(a.compare(b, budget)?.is_gt()),
+        ("_>=_", [a, b]) => Bool(a.compare(b, budget)?.is_ge()),
+        // The most common arithmetic spares the call into the `cel` crate.
+        ("_+_", [Int(a), Int(b)]) => Int(a.checked_add(*b).ok_or_else(overflow)?),
+        ("_-_", [Int(a), Int(b)]) => Int(a.checked_sub(*b).ok_or_else(overflow)?),
+        ("_*_", [Int(a), Int(b)]) => Int(a.checked_mul(*b).ok_or_else(overflow)?),
+        ("!_", [Bool(it)]) => Bool(!it),
+        ("@in", [item, List(items, _)]) => Bool(item.position(items.iter(), budget)?.is_some()),
+        ("@in", [key, Map(map) | Object(map)]) => Bool(map.contains_key(&key.key(budget)?)),
+        ("_[_]" | "_[?_]", [container, key]) => index(container, key, name == "_[?_]", budget)?,
+        ("size" | ".size", [it]) => {
+            budget.spend(it.byte_length() / COMPARED)?;
+            Int(match it {
+                Text(text) => text.chars().count(),
+                Bytes(bytes) => bytes.len(),
+                List(items, _) => items.len(),
+                Map(map) | Object(map) => map.len(),
+                _ => return Err(Failure::Overload),
+            } as i64)
+        }
+        (".startsWith" | ".endsWith", [Text(text), Text(part)]) => {
+            budget.spend(part.len())?;
+            Bool(if name == ".endsWith" {
+                text.ends_with(&**part)
+            } else {
+                text.starts_with(&**part)
+            })
+        }
+        ("type", [it]) => Type(it.type_name()),
+        ("dyn", [it]) => it.clone(),
+        ("optional.none", []) => Optional(None),
+        ("optional.of", [it]) => Value::optional(Some(it.clone())),
+        ("optional.ofNonZeroValue", [it]) => Value::optional((!is_zero(it)).then(|| it.clone())),
+        (".hasValue", [Optional(it)]) => Bool(it.is_some()),
+        (".value", [Optional(it)]) => it
+            .as_deref()
+            .cloned()
+            .ok_or_else(|| Failure::of("optional.none() dereference"))?,
+        _ => {
+            budget.spend(arguments.iter().map(Value::byte_length).sum())?;
+            for library in LIBRARIES {
+                if let Some(value) = library(name, arguments, budget)? {
+                    return Ok(value);
+                }
+            }
+            standard::call(name, arguments, budget)?
+        }
+    })
+}
+
+fn index(container: &Value, key: &Value, optional: bool, budget: &mut Budget) -> Evaluated {
+    let (found, missing) = match (container, key) {
+        (Value::Optional(None), _) => return Ok(container.clone()),
+        (Value::Optional(Some(inner)), _) => return index(inner, key, true, budget),
+        (Value::Map(map) | Value::Object(map), _) => (map.get(&key.key(budget)?), "no such key"),
+        (Value::List(items, _), Value::Int(at)) => (
+            usize::try_from(*at).ok().and_then(|at| items.get(at)),
+            "index out of bounds",
+        ),
+        (Value::List(items, _), Value::Uint(at)) => (
+            usize::try_from(*at).ok().and_then(|at| items.get(at)),
+            "index out of bounds",
+        ),
+        _ => return Err(Failure::Overload),
+    };
+    match found.cloned() {
+        found if optional => Ok(Value::optional(found)),
+        Some(found) => Ok(found),
+        None => Err(Failure::of(format!("{missing}: {}", key.key(budget)?))),
+    }
+}
+
+fn is_zero(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) | Value::Int(0) | Value::Uint(0) | Value::Double(0.0) => {
+            true
+        }
+        Value::Text(_) | Value::Bytes(_) => value.byte_length() == 0,
+        Value::List(items, _) => items.is_empty(),
+        Value::Map(map) | Value::Object(map) => map.is_empty(),
+        Value::Duration(it) => it.is_zero(),
+        _ => false,
+    }
+}

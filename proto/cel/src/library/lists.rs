@@ -1,0 +1,161 @@
+//! The libraries for lists and sets.
+
+use std::cmp::Ordering;
+
+use super::standard;
+use crate::budget::{Budget, Failure, UNIT};
+use crate::value::{Evaluated, ListKind, Value};
+
+pub(super) fn call(
+    name: &str,
+    arguments: &[Value],
+    budget: &mut Budget,
+) -> Result<Option<Value>, Failure> {
+    use Value::*;
+    let (items, kind, rest) = match (name, arguments) {
+        ("lists.range", [Int(end)]) => {
+            budget.spend(usize::try_from(*end).unwrap_or(0).saturating_mul(UNIT))?;
+            return Ok(Some(Value::list((0..*end).map(Int))));
+        }
+        (".first", [List(items, _)]) => return Ok(Some(Value::optional(items.first().cloned()))),
+        (".last", [List(items, _)]) => return Ok(Some(Value::optional(items.last().cloned()))),
+        (_, [List(items, kind), rest @ ..]) => (items.as_slice(), kind, rest),
+        _ => return Ok(None),
+    };
+    budget.spend(items.len() * UNIT)?;
+    Ok(Some(match (name, rest) {
+        ("_+_", [List(more, _)]) => List(merge(items, more, kind, budget)?.into(), kind.clone()),
+        (".distinct", []) => Value::list(merge(&[], items, &ListKind::Set, budget)?),
+        (".reverse", []) => Value::list(items.iter().rev().cloned()),
+        (".sort", []) => sort(
+            items.iter().map(|it| (it.clone(), it.clone())).collect(),
+            budget,
+        )?,
+        (".isSorted", []) => {
+            let mut sorted = true;
+            for pair in items.windows(2) {
+                sorted &= pair[0].compare(&pair[1], budget)?.is_le();
+            }
+            Bool(sorted)
+        }
+        (".sum", []) => match items.split_first() {
+            Some((first, rest)) => rest.iter().try_fold(first.clone(), |sum, item| {
+                standard::call("_+_", &[sum, item.clone()], budget)
+            })?,
+            None => Int(0),
+        },
+        (".min" | ".max", []) => {
+            let better = if name == ".min" {
+                Ordering::Less
+            } else {
+                Ordering::Greater
+            };
+            let mut best = items
+                .first()
+                .ok_or_else(|| Failure::of(format!("{} called on empty list", &name[1..])))?;
+            for item in items {
+                if item.compare(best, budget)? == better {
+                    best = item;
+                }
+            }
+            best.clone()
+        }
+        (".indexOf", [item]) => Int(item
+            .position(items.iter(), budget)?
+            .map_or(-1, |at| at as i64)),
+        (".lastIndexOf", [item]) => Int(item
+            .position(items.iter().rev(), budget)?
+            .map_or(-1, |at| (items.len() - 1 - at) as i64)),
+        (".slice", [Int(start), Int(end)]) => {
+            let range = usize::try_from(*start).ok().zip(usize::try_from(*end).ok());
+            let part = range.and_then(|(start, end)| items.get(start..end));
+            let wrong = || {
+                Failure::of(format!(
+                    "cannot slice({start}, {end}), list is length {}",
+                    items.len()
+                ))
+            };
+            Value::list(part.ok_or_else(wrong)?.to_vec())
+        }
+        (".flatten", []) => Value::list(flatten(items, 1, budget)?),
+        (".flatten", [Int(depth @ 0..)]) => Value::list(flatten(items, *depth, budget)?),
+        ("sets.contains", [List(other, _)]) => Bool(shared(other, items, budget)? == other.len()),
+        ("sets.intersects", [List(other, _)]) => Bool(shared(other, items, budget)? > 0),
+        ("sets.equivalent", [List(other, _)]) => Bool(
+            shared(other, items, budget)? == other.len()
+                && shared(items, other, budget)? == items.len(),
+        ),
+        _ => return Ok(None),
+    }))
+}
+
+/// How many of `items` are among `others`.
+fn shared(items: &[Value], others: &[Value], budget: &mut Budget) -> Result<usize, Failure> {
+    budget.spend(items.len())?;
+    items
+        .iter()
+        .map(|item| Ok(usize::from(item.position(others.iter(), budget)?.is_some())))
+        .sum()
+}
+
+/// Appends `more`; in a set or a map an item takes the place of one with its identity.
+fn merge(
+    items: &[Value],
+    more: &[Value],
+    kind: &ListKind,
+    budget: &mut Budget,
+) -> Result<Vec<Value>, Failure> {
+    budget.spend(more.len() * UNIT)?;
+    let (mut merged, mut identities) = (Vec::new(), Vec::new());
+    for item in items.iter().chain(more) {
+        let identity = match kind {
+            ListKind::Atomic => return Ok([items, more].concat()),
+            ListKind::Set => item.clone(),
+            ListKind::Map(keys) => {
+                budget.spend(keys.iter().map(|key| UNIT + key.len()).sum())?;
+                Value::list(
+                    keys.iter()
+                        .map(|key| item.member(key).cloned().unwrap_or(Value::Null)),
+                )
+            }
+        };
+        if merged.len() >= items.len()
+            && let Some(at) = identity.position(identities.iter(), budget)?
+        {
+            merged[at] = item.clone();
+        } else {
+            merged.push(item.clone());
+            identities.push(identity);
+        }
+    }
+    Ok(merged)
+}
+
+fn flatten(items: &[Value], depth: i64, budget: &mut Budget) -> Result<Vec<Value>, Failure> {
+    budget.spend(items.len() * UNIT)?;
+    let mut flat = Vec::new();
+    for item in items {
+        match item {
+            Value::List(inner, _) if depth > 0 => flat.extend(flatten(inner, depth - 1, budget)?),
+            other => flat.push(other.clone()),
+        }
+    }
+    budget.spend(flat.len())?;
+    Ok(flat)
+}
+
+/// The second of each pair, in the order of the first.
+pub(crate) fn sort(mut pairs: Vec<(Value, Value)>, budget: &mut Budget) -> Evaluated {
+    let rounds = pairs.len().max(2).ilog2() as usize;
+    for (key, _) in &pairs {
+        budget.spend((2 + key.byte_length()) * rounds)?;
+        // Sorting needs a total order: one type, and no NaN.
+        if key.type_name() != pairs[0].0.type_name() || key.order(key).is_none() {
+            return Err(Failure::of(
+                "list elements must be comparable and have the same type",
+            ));
+        }
+    }
+    pairs.sort_by(|a, b| a.0.order(&b.0).unwrap_or(Ordering::Equal));
+    Ok(Value::list(pairs.into_iter().map(|(_, item)| item)))
+}

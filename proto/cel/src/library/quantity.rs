@@ -1,0 +1,39 @@
+//! The library for quantities such as `500m` and `2Gi`.
+
+use caravel_api::quantity::Quantity as Amount;
+
+use crate::budget::{Budget, Failure};
+use crate::value::Value;
+
+const NANOS: i128 = 1_000_000_000;
+
+pub(super) fn call(
+    name: &str,
+    arguments: &[Value],
+    _: &mut Budget,
+) -> Result<Option<Value>, Failure> {
+    use Value::*;
+    let whole = |it: &Amount| {
+        i64::try_from(it.nanos() / NANOS)
+            .ok()
+            .filter(|_| it.nanos() % NANOS == 0)
+    };
+    Ok(Some(match (name, arguments) {
+        ("quantity", [Text(text)]) => Quantity(Amount::parse(text).map_err(Failure::of)?.into()),
+        ("isQuantity", [Text(text)]) => Bool(Amount::parse(text).is_ok()),
+        (".isInteger", [Quantity(it)]) => Bool(whole(it).is_some()),
+        (".asInteger", [Quantity(it)]) => {
+            Int(whole(it).ok_or_else(|| Failure::of("cannot convert value to integer"))?)
+        }
+        (".asApproximateFloat", [Quantity(it)]) => Double(it.nanos() as f64 / NANOS as f64),
+        (".sign" | "sign", [Quantity(it)]) => Int(it.nanos().signum() as i64),
+        (".add", [Quantity(a), Quantity(b)]) => Quantity(a.add(b).into()),
+        (".sub", [Quantity(a), Quantity(b)]) => Quantity(a.sub(b).into()),
+        (".add", [Quantity(a), Int(b)]) => Quantity(a.add(&Amount::from_value(*b)).into()),
+        (".sub", [Quantity(a), Int(b)]) => Quantity(a.sub(&Amount::from_value(*b)).into()),
+        (".isGreaterThan", [Quantity(a), Quantity(b)]) => Bool(a.nanos() > b.nanos()),
+        (".isLessThan", [Quantity(a), Quantity(b)]) => Bool(a.nanos() < b.nanos()),
+        (".compareTo", [Quantity(a), Quantity(b)]) => Int(a.nanos().cmp(&b.nanos()) as i64),
+        _ => return Ok(None),
+    }))
+}

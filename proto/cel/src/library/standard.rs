@@ -1,0 +1,69 @@
+//! What the `cel` crate computes: arithmetic, conversions, times, and its extension for strings.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, LazyLock};
+
+use cel::common::ast::{CallExpr, Expr};
+use cel::{Context, Env, ExecutionError, IdedExpr};
+
+use crate::budget::{Budget, Failure, UNIT};
+use crate::value::{COMPARED, Evaluated, Value};
+
+static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
+    let mut env = Env::stdlib();
+    env.add_extension(cel::extensions::strings)
+        .expect("the extension's overloads are not in the standard library");
+    Arc::new(env)
+});
+
+pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Evaluated {
+    // Setting up the call takes as long as several nodes do.
+    budget.spend(8 * UNIT)?;
+    budget.spend(surcharge(name, arguments))?;
+    let node = |expr| IdedExpr { id: 0, expr };
+    let mut context = Context::with_env(ENV.clone());
+    let mut args = Vec::new();
+    for (variable, value) in ["a", "b", "c", "d"].into_iter().zip(arguments) {
+        context.add_variable_from_value(variable, value.export(budget)?);
+        args.push(node(Expr::Ident(variable.to_owned())));
+    }
+    let call = node(Expr::Call(CallExpr {
+        func_name: name.trim_start_matches('.').to_owned(),
+        target: name.starts_with('.').then(|| Box::new(args.remove(0))),
+        args,
+    }));
+    let value = match catch_unwind(AssertUnwindSafe(|| context.resolve(&call))) {
+        Ok(Ok(value)) => Value::import(&value),
+        Ok(Err(
+            ExecutionError::NoSuchOverload(_)
+            | ExecutionError::UnsupportedBinaryOperator(..)
+            | ExecutionError::UndeclaredReference(_),
+        )) => return Err(Failure::Overload),
+        Ok(Err(ExecutionError::DivisionByZero(_))) => return Err(Failure::of("division by zero")),
+        Ok(Err(other)) => return Err(Failure::of(other)),
+        Err(_) => return Err(Failure::of(format!("invalid argument of {name}"))),
+    };
+    // Numbers can be written out at a multiple of what they cost as arguments.
+    if name == ".format" {
+        budget.spend(value.byte_length())?;
+    }
+    Ok(value)
+}
+
+/// Work and results that grow faster than the arguments.
+fn surcharge(name: &str, arguments: &[Value]) -> usize {
+    use Value::{List, Text};
+    match (name, arguments) {
+        (".replace", [Text(text), Text(old), Text(new), ..]) => {
+            text.matches(&**old).count().saturating_mul(new.len())
+        }
+        (".split", [Text(text), Text(separator), ..]) => {
+            text.matches(&**separator).count() * 4 * UNIT
+        }
+        (".join", [List(items, _), Text(separator)]) => items.len().saturating_mul(separator.len()),
+        (".indexOf" | ".lastIndexOf", [Text(text), Text(part), ..]) => {
+            text.len().saturating_mul(part.len()) / COMPARED
+        }
+        _ => 0,
+    }
+}

@@ -1,0 +1,77 @@
+//! Regular expressions, named formats, and durations as Go reads them.
+
+use caravel_api::names;
+
+use crate::budget::{Budget, Failure, UNIT};
+use crate::pattern;
+use crate::signatures::takes_pattern;
+use crate::value::{COMPARED, Evaluated, Value};
+
+pub(super) fn call(
+    name: &str,
+    arguments: &[Value],
+    budget: &mut Budget,
+) -> Result<Option<Value>, Failure> {
+    use Value::*;
+    Ok(Some(match (name, arguments) {
+        (".contains", [Text(text), Text(part)]) => Bool(text.contains(&**part)),
+        (".findAll", [Text(text), Text(pattern), Int(most)]) => search(
+            name,
+            text,
+            pattern,
+            usize::try_from(*most).unwrap_or(usize::MAX),
+            budget,
+        )?,
+        (_, [Text(text), Text(pattern)]) if takes_pattern(name) => {
+            search(name, text, pattern, usize::MAX, budget)?
+        }
+        ("duration", [Text(text)]) => Value::duration(text, |_| None).ok_or_else(|| {
+            Failure::of("type conversion error from 'string' to 'google.protobuf.Duration'")
+        })?,
+        ("string", [Bool(it)]) => Value::text(it.to_string()),
+        (_, []) if name.starts_with("format.") => Format(name.trim_start_matches("format.").into()),
+        (".validate", [Format(format), Text(text)]) => {
+            budget.spend(30 * UNIT)?;
+            // A prefix may end in a dash, since more follows.
+            let text = match text.strip_suffix('-') {
+                Some(start) if format.ends_with("Prefix") && !start.is_empty() => {
+                    format!("{start}a")
+                }
+                _ => text.to_string(),
+            };
+            let problems = match format.trim_end_matches("Prefix") {
+                "dns1123Label" => names::dns_label(&text),
+                "dns1123Subdomain" => names::dns_subdomain(&text),
+                "dns1035Label" => names::dns_1035_label(&text),
+                "qualifiedName" => names::qualified_name(&text),
+                "labelValue" => names::label_value(&text),
+                _ => return Ok(None),
+            };
+            Value::optional(
+                (!problems.is_empty()).then(|| Value::list(problems.into_iter().map(Value::text))),
+            )
+        }
+        _ => return Ok(None),
+    }))
+}
+
+fn search(name: &str, text: &str, pattern: &str, most: usize, budget: &mut Budget) -> Evaluated {
+    budget.patterns.add(pattern).map_err(Failure::of)?;
+    let compiled = pattern::compiled(pattern);
+    let regex = compiled.regex.as_ref().map_err(Failure::of)?;
+    let per_byte = pattern.len().max(compiled.size >> 12).div_ceil(4);
+    budget.spend(text.len().saturating_mul(per_byte))?;
+    Ok(match name {
+        ".find" => Value::text(regex.find(text).map_or("", |found| found.as_str())),
+        ".findAll" => {
+            let mut all = Vec::new();
+            for found in regex.find_iter(text).take(most) {
+                // Each search may read on to the end of the text.
+                budget.spend(2 * UNIT + (text.len() - found.end()) * per_byte / COMPARED)?;
+                all.push(Value::text(found.as_str()));
+            }
+            Value::list(all)
+        }
+        _ => Value::Bool(regex.is_match(text)),
+    })
+}

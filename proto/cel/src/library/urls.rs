@@ -1,0 +1,102 @@
+//! The library for URLs. As in Go, parts are returned as written: no default port is dropped and no path is normalized.
+
+use std::collections::BTreeMap;
+
+use crate::budget::{Budget, Failure, UNIT};
+use crate::value::{Key, Value};
+
+pub(super) fn call(
+    name: &str,
+    arguments: &[Value],
+    budget: &mut Budget,
+) -> Result<Option<Value>, Failure> {
+    let wrong =
+        || Failure::of("URL parse error during conversion from string: invalid URI for request");
+    let parts = match (name, arguments) {
+        ("isURL", [Value::Text(text)]) => return Ok(Some(Value::Bool(split(text).is_some()))),
+        ("url", [Value::Text(text)]) => {
+            return split(text)
+                .map(|_| Some(Value::Url(text.clone())))
+                .ok_or_else(wrong);
+        }
+        (_, [Value::Url(text)]) => split(text).ok_or_else(wrong)?,
+        _ => return Ok(None),
+    };
+    Ok(Some(match name {
+        ".getScheme" => Value::text(parts.scheme.to_ascii_lowercase()),
+        ".getHost" => Value::text(parts.host),
+        ".getHostname" => Value::text(parts.hostname),
+        ".getPort" => Value::text(parts.port),
+        ".getEscapedPath" => {
+            let escaped = parts.path.bytes().map(|byte| match byte {
+                _ if byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte) => {
+                    char::from(byte).to_string()
+                }
+                _ => format!("%{byte:02X}"),
+            });
+            Value::text(escaped.collect::<String>())
+        }
+        ".getQuery" => {
+            let mut query: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
+            for (key, value) in url::form_urlencoded::parse(parts.query.as_bytes()) {
+                budget.spend(30 * UNIT)?;
+                query
+                    .entry(Key::from(&*key))
+                    .or_default()
+                    .push(Value::text(value));
+            }
+            let lists = query
+                .into_iter()
+                .map(|(key, values)| (key, Value::list(values)));
+            Value::Map(lists.collect::<BTreeMap<_, _>>().into())
+        }
+        _ => return Ok(None),
+    }))
+}
+
+#[derive(Default)]
+struct Parts<'a> {
+    scheme: &'a str,
+    host: &'a str,
+    hostname: &'a str,
+    port: &'a str,
+    path: &'a str,
+    query: &'a str,
+}
+
+/// An absolute URL or an absolute path.
+fn split(text: &str) -> Option<Parts<'_>> {
+    let mut parts = Parts::default();
+    let mut rest = text.split('#').next()?;
+    (rest, parts.query) = rest.split_once('?').unwrap_or((rest, ""));
+    let escaped = |after: &str| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let mut valid =
+        !text.bytes().any(|byte| byte.is_ascii_control()) && rest.split('%').skip(1).all(escaped);
+    if !rest.starts_with('/') {
+        (parts.scheme, rest) = rest.split_once(':')?;
+        valid &= parts
+            .scheme
+            .starts_with(|one: char| one.is_ascii_alphabetic())
+            && parts
+                .scheme
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));
+    }
+    if let Some(after) = rest.strip_prefix("//") {
+        let (authority, path) = after.split_at(after.find('/').unwrap_or(after.len()));
+        (parts.host, parts.path) = (authority.rsplit('@').next()?, path);
+        let port = parts
+            .host
+            .rsplit_once(':')
+            .filter(|_| !parts.host.ends_with(']'));
+        (parts.hostname, parts.port) = port.unwrap_or((parts.host, ""));
+        if let Some(inner) = parts.hostname.strip_prefix('[') {
+            parts.hostname = inner.strip_suffix(']')?;
+        }
+        valid &= parts.port.bytes().all(|byte| byte.is_ascii_digit())
+            && !authority.contains([' ', '\\', '^', '`', '{', '|', '}']);
+    } else if rest.starts_with('/') {
+        parts.path = rest;
+    }
+    valid.then_some(parts)
+}

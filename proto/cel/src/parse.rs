@@ -1,0 +1,215 @@
+//! From text to a tree of bounded depth.
+
+use cel::IdedExpr;
+use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue};
+use cel::parser::PrattParser;
+use cel::parser::pratt_parser::{Lexer, TokenKind};
+
+use crate::signatures;
+use crate::syntax::{Access, Fold, Loop, Node};
+use crate::value::Value;
+
+const MAX_BYTES: usize = 32 << 10;
+const MAX_TOKENS: usize = 8192;
+const MAX_DEPTH: usize = 128;
+const TYPE_NAMES: &str = "bool bytes double int list map null_type optional_type string type uint google.protobuf.Duration google.protobuf.Timestamp net.IP net.CIDR";
+
+pub(crate) fn parse(source: &str) -> Result<Node, String> {
+    if source.len() > MAX_BYTES {
+        return Err(format!("expression is longer than {MAX_BYTES} bytes"));
+    }
+    let parsed = std::panic::catch_unwind(|| {
+        measure(source)?;
+        let parser = PrattParser::new().enable_optional_syntax(true);
+        parser.parse(source).map_err(|all| {
+            let first = all.errors.first();
+            first.map_or_else(String::new, |error| {
+                format!("<input>:{}:{}: {}", error.pos.0, error.pos.1, error.msg)
+            })
+        })
+    });
+    lower(&parsed.map_err(|_| "Syntax error")??, 0)
+}
+
+fn too_deep() -> String {
+    format!("expression nests or chains more than {MAX_DEPTH} levels")
+}
+
+/// Bounds the depth from the tokens alone: the parser limits brackets, but not chains such as `a + b + ...`.
+fn measure(source: &str) -> Result<(), String> {
+    use TokenKind::*;
+    /// What stands between a pair of brackets.
+    #[derive(Default)]
+    struct Group {
+        chain: usize,
+        conditionals: usize,
+        depth: usize,
+    }
+    let (mut lexer, mut tokens) = (Lexer::new(source), 0);
+    let (mut outer, mut group) = (Vec::new(), Group::default());
+    let mut previous = TokComma;
+    while tokens <= MAX_TOKENS {
+        let kind = lexer.lex().kind;
+        match kind {
+            TokEnd => return Ok(()),
+            TokWhitespace | TokComment => continue,
+            TokLeftParen | TokLeftBracket | TokLeftBrace => outer.push(std::mem::take(&mut group)),
+            TokRightParen | TokRightBracket | TokRightBrace => {
+                let inner = std::mem::replace(&mut group, outer.pop().unwrap_or_default());
+                group.chain = group.chain.max(inner.depth) + 1;
+            }
+            TokComma => (group.chain, group.conditionals) = (0, 0),
+            // The parser balances chains of `&&` and `||`.
+            TokLogicalAnd | TokLogicalOr | TokColon => group.chain = 0,
+            TokQuestion if previous != TokDot => group.conditionals += 1,
+            TokQuestion | TokIdent | TokInt | TokUint | TokFloat | TokString | TokBytes => {}
+            _ => group.chain += 1,
+        }
+        group.depth = group.depth.max(group.chain + group.conditionals);
+        if group.depth + outer.len() > MAX_DEPTH {
+            return Err(too_deep());
+        }
+        (previous, tokens) = (kind, tokens + 1);
+    }
+    Err(format!("expression has more than {MAX_TOKENS} tokens"))
+}
+
+/// `a.b.c`, where an expression is no more than that.
+fn dotted(expression: &IdedExpr) -> Option<String> {
+    match &expression.expr {
+        Expr::Ident(name) => Some(name.clone()),
+        Expr::Select(it) if !it.test => Some(dotted(&it.operand)? + "." + &it.field),
+        _ => None,
+    }
+}
+
+/// The type that a name stands for where no variable has that name.
+pub(crate) fn named_type(name: &str) -> Option<Value> {
+    TYPE_NAMES
+        .split(' ')
+        .find(|known| *known == name)
+        .map(Value::Type)
+}
+
+fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
+    if depth > MAX_DEPTH {
+        return Err(too_deep());
+    }
+    let below = |expression| lower(expression, depth + 1);
+    let unsupported = || "messages cannot be constructed".to_owned();
+    Ok(match &expression.expr {
+        Expr::Literal(literal) => {
+            let value = cel::Value::try_from(literal.to_val().as_ref());
+            Node::Literal(Value::import(&value.map_err(|why| why.to_string())?))
+        }
+        Expr::Ident(name) => Node::Variable(name.clone()),
+        Expr::Select(it) => match dotted(expression).and_then(|name| named_type(&name)) {
+            Some(named) => Node::Literal(named),
+            None => {
+                let access = if it.test { Access::Test } else { Access::Plain };
+                Node::Select(below(&it.operand)?.into(), it.field.clone(), access)
+            }
+        },
+        Expr::List(list) => {
+            let items = list.elements.iter().enumerate();
+            let items =
+                items.map(|(at, item)| Ok((below(item)?, list.optional_indices.contains(&at))));
+            Node::List(items.collect::<Result<_, String>>()?)
+        }
+        Expr::Map(map) => {
+            let entries = map.entries.iter().map(|entry| match &entry.expr {
+                EntryExpr::MapEntry(it) => Ok((below(&it.key)?, below(&it.value)?, it.optional)),
+                EntryExpr::StructField(_) => Err(unsupported()),
+            });
+            Node::Map(entries.collect::<Result<_, _>>()?)
+        }
+        Expr::Comprehension(it) => {
+            let (fold, filter, body) = standard_macro(it).ok_or("unsupported macro")?;
+            Node::Loop(Box::new(Loop {
+                fold,
+                range: below(&it.iter_range)?,
+                names: vec![it.iter_var.clone()],
+                filter: filter.map(below).transpose()?,
+                body: below(body)?,
+            }))
+        }
+        Expr::Call(it) => call(it, depth)?,
+        Expr::Struct(_) | Expr::Unspecified => return Err(unsupported()),
+    })
+}
+
+/// The macro that the parser expanded, told by its step: fold, filter and body.
+fn standard_macro(it: &ComprehensionExpr) -> Option<(Fold, Option<&IdedExpr>, &IdedExpr)> {
+    fn parts(expression: &IdedExpr) -> Option<(&str, &[IdedExpr])> {
+        match &expression.expr {
+            Expr::Call(call) => Some((&call.func_name, &call.args)),
+            _ => None,
+        }
+    }
+    let (filter, addition) = match parts(&it.loop_step)? {
+        ("_&&_", [_, body]) => return Some((Fold::All, None, body)),
+        ("_||_", [_, body]) => return Some((Fold::Exists, None, body)),
+        ("_?_:_", [filter, addition, _]) => (Some(filter), addition),
+        _ => (None, &it.loop_step),
+    };
+    match &parts(addition)?.1.last()?.expr {
+        Expr::List(added) => Some((Fold::List, filter, added.elements.first()?)),
+        _ => Some((Fold::ExistsOne, None, filter?)),
+    }
+}
+
+fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
+    let below = |expression| lower(expression, depth + 1);
+    let (name, arguments) = (call.func_name.as_str(), call.args.as_slice());
+    let plain = |name: String, receiver: Option<_>| {
+        let all = receiver.into_iter().chain(arguments).map(below);
+        Ok(Node::Call(name, all.collect::<Result<_, String>>()?))
+    };
+    let Some(target) = call.target.as_deref() else {
+        if let ("_?._", [operand, field]) = (name, arguments)
+            && let Expr::Literal(LiteralValue::String(field)) = &field.expr
+        {
+            return Ok(Node::Select(
+                below(operand)?.into(),
+                field.inner().to_owned(),
+                Access::Optional,
+            ));
+        }
+        return plain(name.trim_start_matches('.').to_owned(), None);
+    };
+    let (fold, variables) = match (name, arguments.len()) {
+        ("all", 3) => (Fold::All, 2),
+        ("exists", 3) => (Fold::Exists, 2),
+        ("existsOne" | "exists_one", 3) => (Fold::ExistsOne, 2),
+        ("transformList", 3 | 4) => (Fold::List, 2),
+        ("transformMap", 3 | 4) => (Fold::Map, 2),
+        ("sortBy", 2) => (Fold::SortBy, 1),
+        ("optMap", 2) => (Fold::OptMap, 1),
+        ("optFlatMap", 2) => (Fold::OptFlatMap, 1),
+        _ => {
+            let qualified = dotted(target).map(|library| format!("{library}.{name}"));
+            // A variable may be named `ip`, and `ip.isCanonical()` is then no call of the library.
+            return match qualified.filter(|name| {
+                signatures::of(name)
+                    .iter()
+                    .any(|it| it.parameters.len() == arguments.len())
+            }) {
+                Some(name) => plain(name, None),
+                None => plain(format!(".{name}"), Some(target)),
+            };
+        }
+    };
+    let (names, rest) = arguments.split_at(variables);
+    let names = names.iter().map(|name| match &name.expr {
+        Expr::Ident(name) => Ok(name.clone()),
+        _ => Err("argument must be a simple name"),
+    });
+    let (body, filter) = rest.split_last().ok_or("unsupported macro")?;
+    Ok(Node::Loop(Box::new(Loop {
+        fold,
+        range: below(target)?,
+        names: names.collect::<Result<_, _>>()?,
+        filter: filter.first().map(below).transpose()?,
+        body: below(body)?,
+    })))
+}

@@ -1,0 +1,130 @@
+//! The functions that expressions may call. What is not listed is refused by name.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+/// A line is `names : parameters : result`, and a parameter lists its alternatives with `|`. Results that depend on the first
+/// argument are `same`, `element`, `?same` and `?element` (optional); `strings` is a list of strings.
+const TABLE: &str = "\
+!_ : bool : bool
+_&&_ _||_ : bool bool : bool
+-_ : int|double : same
+_+_ _-_ _*_ _/_ _%_ : int int : int
+_+_ _-_ _*_ _/_ _%_ : uint uint : uint
+_+_ _-_ _*_ _/_ : double double : double
+_+_ _-_ : duration duration : duration
+_+_ _-_ : timestamp duration : timestamp
+_+_ : duration timestamp : timestamp
+_-_ : timestamp timestamp : duration
+_+_ : string string : string
+_+_ : bytes bytes : bytes
+_+_ : list list : same
+_<_ _<=_ _>_ _>=_ : int|uint|double int|uint|double : bool
+_<_ _<=_ _>_ _>=_ : string string : bool
+_<_ _<=_ _>_ _>=_ : bytes bytes : bool
+_<_ _<=_ _>_ _>=_ : bool bool : bool
+_<_ _<=_ _>_ _>=_ : duration duration : bool
+_<_ _<=_ _>_ _>=_ : timestamp timestamp : bool
+@in : dyn list|map : bool
+_[_] : list int|uint : element
+_[_] : map dyn : element
+_[?_] : list|map dyn : ?element
+_[_] _[?_] : optional_type dyn : optional_type
+size .size : string|bytes|list|map : int
+type : dyn : type
+dyn : dyn : dyn
+bool : bool|string : bool
+bytes : bytes|string : bytes
+int : int|uint|double|string|timestamp : int
+uint : int|uint|double|string : uint
+double : int|uint|double|string : double
+string : bool|int|uint|double|string|bytes|timestamp|duration|net.IP|net.CIDR : string
+duration : duration|string : duration
+timestamp : timestamp|string|int : timestamp
+.getFullYear .getMonth .getDate .getDayOfMonth .getDayOfWeek .getDayOfYear : timestamp : int
+.getFullYear .getMonth .getDate .getDayOfMonth .getDayOfWeek .getDayOfYear : timestamp string : int
+.getHours .getMinutes .getSeconds .getMilliseconds : timestamp|duration : int
+.getHours .getMinutes .getSeconds .getMilliseconds : timestamp string : int
+optional.none :  : optional_type
+optional.of optional.ofNonZeroValue : dyn : ?same
+.hasValue : optional_type : bool
+.value : optional_type : element
+.orValue : optional_type dyn : element
+.or : optional_type optional_type : same
+.contains .startsWith .endsWith .matches matches : string string : bool
+.lowerAscii .upperAscii .trim strings.quote : string : same
+.charAt .substring : string int : string
+.substring : string int int : string
+.indexOf .lastIndexOf : string string : int
+.indexOf .lastIndexOf : string string int : int
+.replace : string string string : string
+.replace : string string string int : string
+.split .findAll : string string : strings
+.split .findAll : string string int : strings
+.find : string string : string
+.format : string list : string
+.join : list : string
+.join : list string : string
+.isSorted : list : bool
+.sum .min .max : list : element
+.first .last : list : ?element
+.indexOf .lastIndexOf : list dyn : int
+.sort .distinct : list : same
+.reverse : list|string : same
+.slice : list int int : same
+.flatten : list : list
+.flatten : list int : list
+lists.range : int : list
+sets.contains sets.equivalent sets.intersects : list list : bool
+isURL isIP isCIDR isQuantity ip.isCanonical : string : bool
+url : string : kubernetes.URL
+.getScheme .getHost .getHostname .getPort .getEscapedPath : kubernetes.URL : string
+.getQuery : kubernetes.URL : dyn
+ip : string : net.IP
+.family : net.IP : int
+.isUnspecified .isLoopback .isLinkLocalMulticast .isLinkLocalUnicast .isGlobalUnicast : net.IP : bool
+cidr : string : net.CIDR
+.containsIP : net.CIDR net.IP|string : bool
+.containsCIDR : net.CIDR net.CIDR|string : bool
+.ip : net.CIDR : net.IP
+.masked : net.CIDR : same
+.prefixLength : net.CIDR : int
+quantity : string : kubernetes.Quantity
+.isInteger : kubernetes.Quantity : bool
+.asInteger .sign sign : kubernetes.Quantity : int
+.asApproximateFloat : kubernetes.Quantity : double
+.add .sub : kubernetes.Quantity kubernetes.Quantity|int : same
+.isGreaterThan .isLessThan : kubernetes.Quantity kubernetes.Quantity : bool
+.compareTo : kubernetes.Quantity kubernetes.Quantity : int
+format.dns1123Label format.dns1123Subdomain format.dns1035Label format.qualifiedName format.labelValue :  : kubernetes.NamedFormat
+format.dns1123LabelPrefix format.dns1123SubdomainPrefix format.dns1035LabelPrefix :  : kubernetes.NamedFormat
+.validate : kubernetes.NamedFormat string : optional_type";
+
+pub(crate) struct Signature {
+    pub parameters: Vec<&'static str>,
+    pub result: &'static str,
+}
+
+/// The overloads of a function.
+pub(crate) fn of(name: &str) -> &'static [Signature] {
+    static ALL: LazyLock<HashMap<&str, Vec<Signature>>> = LazyLock::new(|| {
+        let mut all: HashMap<_, Vec<_>> = HashMap::new();
+        for line in TABLE.lines() {
+            let mut columns = line.split(':').map(str::trim);
+            let [names, parameters, result] = [(); 3].map(|()| columns.next().unwrap_or_default());
+            for name in names.split(' ') {
+                let parameters = parameters.split_whitespace().collect();
+                all.entry(name)
+                    .or_default()
+                    .push(Signature { parameters, result });
+            }
+        }
+        all
+    });
+    ALL.get(name).map_or(&[], Vec::as_slice)
+}
+
+/// Whether a function's second argument is a regular expression.
+pub(crate) fn takes_pattern(name: &str) -> bool {
+    matches!(name, "matches" | ".matches" | ".find" | ".findAll")
+}

@@ -1,0 +1,72 @@
+//! Types as the checker knows them, each with the largest size of its values.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+#[derive(Clone, Debug)]
+pub enum Type {
+    /// A type without parts, by its name in `signatures`, and its size.
+    Simple(&'static str, u64),
+    List(Rc<Type>, u64),
+    /// The name of the keys' type, the values' type, and the size.
+    Map(&'static str, Rc<Type>, u64),
+    Object(Rc<BTreeMap<String, Type>>),
+    Optional(Rc<Type>),
+}
+
+impl Type {
+    pub const DYN: Type = Type::named("dyn");
+    pub const BOOL: Type = Type::named("bool");
+
+    pub const fn named(name: &'static str) -> Type {
+        Type::Simple(name, 1)
+    }
+
+    pub fn name(&self) -> &'static str {
+        match self {
+            Type::Simple(name, _) => name,
+            Type::List(..) => "list",
+            Type::Map(..) => "map",
+            Type::Object(_) => "object",
+            Type::Optional(_) => "optional_type",
+        }
+    }
+
+    /// Whether a value of this type can be of the named one.
+    pub fn may_be(&self, name: &str) -> bool {
+        name == "dyn" || self.name() == "dyn" || self.name() == name
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        match self {
+            Type::Simple(_, size) | Type::List(_, size) | Type::Map(_, _, size) => *size,
+            Type::Object(_) | Type::Optional(_) => 0,
+        }
+    }
+
+    /// The type of what a container holds.
+    pub(crate) fn element(&self) -> Type {
+        match self {
+            Type::List(inner, _) | Type::Map(_, inner, _) | Type::Optional(inner) => {
+                (**inner).clone()
+            }
+            _ => Type::DYN,
+        }
+    }
+
+    /// The type of a value that is of either type; none if they conflict.
+    pub(crate) fn join(&self, other: &Type) -> Option<Type> {
+        let size = self.size().max(other.size());
+        let open = |it: &Type| matches!(it.name(), "dyn" | "null_type");
+        Some(match (self, other) {
+            _ if open(self) || open(other) => Type::DYN,
+            (Type::Simple(a, _), Type::Simple(b, _)) if a == b => Type::Simple(a, size),
+            (Type::List(a, _), Type::List(b, _)) => Type::List(a.join(b)?.into(), size),
+            (Type::Map(key, a, _), Type::Map(_, b, _)) => Type::Map(key, a.join(b)?.into(), size),
+            (Type::Optional(a), Type::Optional(b)) => Type::Optional(a.join(b)?.into()),
+            (Type::Object(a), Type::Object(b)) if Rc::ptr_eq(a, b) => self.clone(),
+            (Type::Object(_), Type::Object(_)) => Type::DYN,
+            _ => return None,
+        })
+    }
+}

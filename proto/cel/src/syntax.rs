@@ -1,0 +1,103 @@
+//! The tree of an expression, and how it spells the names of fields.
+
+use std::borrow::Cow;
+
+use crate::value::Value;
+
+#[derive(Debug)]
+pub(crate) enum Node {
+    Literal(Value),
+    Variable(String),
+    Select(Box<Node>, String, Access),
+    /// Operators have the parser's names (`_+_`). A method's name starts with a dot, and its receiver is the first argument.
+    Call(String, Vec<Node>),
+    /// The flag marks `?item`.
+    List(Vec<(Node, bool)>),
+    /// The flag marks `?key: value`.
+    Map(Vec<(Node, Node, bool)>),
+    Loop(Box<Loop>),
+}
+
+/// `a.b`, `a.?b` or `has(a.b)`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Access {
+    Plain,
+    Optional,
+    Test,
+}
+
+/// A macro that binds variables.
+#[derive(Debug)]
+pub(crate) struct Loop {
+    pub fold: Fold,
+    pub range: Node,
+    /// One or two.
+    pub names: Vec<String>,
+    pub filter: Option<Node>,
+    pub body: Node,
+}
+
+/// What becomes of the values of a loop's body.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Fold {
+    All,
+    Exists,
+    ExistsOne,
+    List,
+    Map,
+    SortBy,
+    OptMap,
+    OptFlatMap,
+}
+
+impl Node {
+    pub fn uses(&self, variable: &str) -> bool {
+        let uses = |node: &Node| node.uses(variable);
+        match self {
+            Node::Literal(_) => false,
+            Node::Variable(name) => name == variable,
+            Node::Select(operand, ..) => uses(operand),
+            Node::Call(_, arguments) => arguments.iter().any(uses),
+            Node::List(items) => items.iter().any(|(item, _)| uses(item)),
+            Node::Map(entries) => entries
+                .iter()
+                .any(|(key, value, _)| uses(key) || uses(value)),
+            Node::Loop(it) => {
+                let hidden = it.names.iter().any(|name| name == variable);
+                uses(&it.range) || (!hidden && it.filter.iter().chain([&it.body]).any(uses))
+            }
+        }
+    }
+}
+
+const RESERVED: &str = "true false null in as break const continue else for function if import let loop package namespace return var void while";
+const ESCAPES: [(&str, &str); 4] = [
+    ("__underscores__", "__"),
+    ("__dot__", "."),
+    ("__dash__", "-"),
+    ("__slash__", "/"),
+];
+
+/// The property that a field's name stands for: `a__dash__b` is `a-b`, `__if__` is `if`.
+pub(crate) fn unescape(field: &str) -> Cow<'_, str> {
+    if !field.contains("__") {
+        return field.into();
+    }
+    let inner = field
+        .strip_prefix("__")
+        .and_then(|rest| rest.strip_suffix("__"));
+    if let Some(word) = RESERVED.split(' ').find(|word| Some(*word) == inner) {
+        return word.into();
+    }
+    let (mut name, mut rest) = (String::new(), field);
+    while let Some(first) = rest.chars().next() {
+        let first = &rest[..first.len_utf8()];
+        let escape = ESCAPES
+            .into_iter()
+            .find(|(escape, _)| rest.starts_with(escape));
+        let (written, meant) = escape.unwrap_or((first, first));
+        name.push_str(meant);
+        rest = &rest[written.len()..];
+    }
+    name.into()
+}

@@ -1,0 +1,308 @@
+//! Values. Copies share their parts, so whatever visits the parts pays for each.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use caravel_api::quantity::Quantity;
+pub(crate) use cel::objects::Key;
+use chrono::{DateTime, FixedOffset, TimeDelta};
+use ipnet::IpNet;
+
+use crate::budget::{Budget, Failure, UNIT};
+
+pub(crate) type Evaluated = Result<Value, Failure>;
+
+/// Bytes that are compared for one tick.
+pub(crate) const COMPARED: usize = 16;
+
+#[derive(Clone, Debug)]
+pub enum Value {
+    Null,
+    Bool(bool),
+    Int(i64),
+    Uint(u64),
+    Double(f64),
+    Text(Arc<String>),
+    Bytes(Arc<Vec<u8>>),
+    Duration(TimeDelta),
+    Timestamp(DateTime<FixedOffset>),
+    List(Arc<Vec<Value>>, ListKind),
+    Map(Arc<BTreeMap<Key, Value>>),
+    /// Expressions escape the names of its fields.
+    Object(Arc<BTreeMap<Key, Value>>),
+    Optional(Option<Arc<Value>>),
+    Type(&'static str),
+    Url(Arc<String>),
+    Ip(IpAddr),
+    Cidr(IpNet),
+    Quantity(Arc<Quantity>),
+    Format(Arc<str>),
+}
+
+/// `x-kubernetes-list-type`. Sets and maps are equal in any order, and `+` merges them.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ListKind {
+    Atomic,
+    Set,
+    Map(Arc<Vec<Box<str>>>),
+}
+
+impl Value {
+    pub fn text(text: impl Into<String>) -> Value {
+        Value::Text(Arc::new(text.into()))
+    }
+
+    pub fn list(items: impl IntoIterator<Item = Value>) -> Value {
+        Value::List(Arc::new(items.into_iter().collect()), ListKind::Atomic)
+    }
+
+    pub fn optional(value: Option<Value>) -> Value {
+        Value::Optional(value.map(Arc::new))
+    }
+
+    /// A time in RFC 3339.
+    pub fn timestamp(text: &str) -> Option<Value> {
+        DateTime::parse_from_rfc3339(text)
+            .ok()
+            .map(Value::Timestamp)
+    }
+
+    /// A duration such as `1h30m`; `unit` gives the nanoseconds of units that Go does not have.
+    pub fn duration(text: &str, unit: fn(&str) -> Option<i64>) -> Option<Value> {
+        let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
+        if rest == "0" {
+            return Some(Value::Duration(TimeDelta::zero()));
+        }
+        let numeric = |one: char| one.is_ascii_digit() || one == '.';
+        let mut total = 0i64;
+        loop {
+            let (number, after) = rest.split_at(rest.find(|one| !numeric(one))?);
+            let (name, after) = after.split_at(after.find(numeric).unwrap_or(after.len()));
+            let scale = match name {
+                "ns" => 1,
+                "us" | "µs" | "μs" => 1_000,
+                "ms" => 1_000_000,
+                "s" => 1_000_000_000,
+                "m" => 60_000_000_000,
+                "h" => 3_600_000_000_000,
+                other => unit(other)?,
+            };
+            let nanos = match number.parse::<i64>() {
+                Ok(whole) => whole.checked_mul(scale)?,
+                Err(_) => {
+                    i64::try_from((number.parse::<f64>().ok()? * scale as f64).round() as i128)
+                        .ok()?
+                }
+            };
+            (total, rest) = (total.checked_add(nanos)?, after);
+            if rest.is_empty() {
+                let signed = if text.starts_with('-') { -total } else { total };
+                return Some(Value::Duration(TimeDelta::nanoseconds(signed)));
+            }
+        }
+    }
+
+    /// What an object or a map holds under a name.
+    pub fn member(&self, name: &str) -> Option<&Value> {
+        match self {
+            Value::Map(members) | Value::Object(members) => members.get(&Key::from(name)),
+            _ => None,
+        }
+    }
+
+    pub fn item(&self, at: usize) -> Option<&Value> {
+        match self {
+            Value::List(items, _) => items.get(at),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn truth(self) -> Result<bool, Failure> {
+        match self {
+            Value::Bool(truth) => Ok(truth),
+            _ => Err(Failure::Overload),
+        }
+    }
+
+    /// The length of what is stored as text.
+    pub(crate) fn byte_length(&self) -> usize {
+        match self {
+            Value::Text(text) | Value::Url(text) => text.len(),
+            Value::Bytes(bytes) => bytes.len(),
+            _ => 0,
+        }
+    }
+
+    pub(crate) fn key(&self, budget: &mut Budget) -> Result<Key, Failure> {
+        budget.spend(self.byte_length())?;
+        Ok(match self {
+            Value::Bool(it) => Key::Bool(*it),
+            Value::Int(it) => Key::Int(*it),
+            Value::Uint(it) => Key::Uint(*it),
+            Value::Text(it) => Key::String(it.clone()),
+            _ => return Err(Failure::Overload),
+        })
+    }
+
+    pub(crate) fn type_name(&self) -> &'static str {
+        match self {
+            Value::Null => "null_type",
+            Value::Bool(_) => "bool",
+            Value::Int(_) => "int",
+            Value::Uint(_) => "uint",
+            Value::Double(_) => "double",
+            Value::Text(_) => "string",
+            Value::Bytes(_) => "bytes",
+            Value::Duration(_) => "google.protobuf.Duration",
+            Value::Timestamp(_) => "google.protobuf.Timestamp",
+            Value::List(..) => "list",
+            Value::Map(_) => "map",
+            Value::Object(_) => "object",
+            Value::Optional(_) => "optional_type",
+            Value::Type(_) => "type",
+            Value::Url(_) => "kubernetes.URL",
+            Value::Ip(_) => "net.IP",
+            Value::Cidr(_) => "net.CIDR",
+            Value::Quantity(_) => "kubernetes.Quantity",
+            Value::Format(_) => "kubernetes.NamedFormat",
+        }
+    }
+
+    pub(crate) fn order(&self, other: &Value) -> Option<Ordering> {
+        use Value::*;
+        match (self, other) {
+            (Bool(a), Bool(b)) => a.partial_cmp(b),
+            (Int(a), Int(b)) => a.partial_cmp(b),
+            (Uint(a), Uint(b)) => a.partial_cmp(b),
+            (Double(a), Double(b)) => a.partial_cmp(b),
+            (Int(a), Uint(b)) => i128::from(*a).partial_cmp(&i128::from(*b)),
+            (Int(a), Double(b)) => (*a as f64).partial_cmp(b),
+            (Uint(a), Double(b)) => (*a as f64).partial_cmp(b),
+            (Uint(_) | Double(_), Int(_) | Uint(_)) => other.order(self).map(Ordering::reverse),
+            (Text(a), Text(b)) => a.partial_cmp(b),
+            (Bytes(a), Bytes(b)) => a.partial_cmp(b),
+            (Duration(a), Duration(b)) => a.partial_cmp(b),
+            (Timestamp(a), Timestamp(b)) => a.partial_cmp(b),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn compare(&self, other: &Value, budget: &mut Budget) -> Result<Ordering, Failure> {
+        budget.spend(2 + self.byte_length().min(other.byte_length()) / COMPARED)?;
+        self.order(other).ok_or(Failure::Overload)
+    }
+
+    pub(crate) fn equals(&self, other: &Value, budget: &mut Budget) -> Result<bool, Failure> {
+        use Value::*;
+        budget.spend(2 + self.byte_length().min(other.byte_length()) / COMPARED)?;
+        Ok(match (self, other) {
+            (List(a, ListKind::Atomic), List(b, _)) if a.len() == b.len() => {
+                for (a, b) in a.iter().zip(b.iter()) {
+                    if !a.equals(b, budget)? {
+                        return Ok(false);
+                    }
+                }
+                true
+            }
+            (List(a, _), List(b, _)) if a.len() == b.len() => {
+                budget.spend(b.len())?;
+                let mut left: VecDeque<_> = b.iter().collect();
+                for item in a.iter() {
+                    match item.position(left.iter().copied(), budget)? {
+                        Some(at) => left.remove(at),
+                        None => return Ok(false),
+                    };
+                }
+                true
+            }
+            (Map(a) | Object(a), Map(b) | Object(b)) if a.len() == b.len() => {
+                for (a, b) in a.iter().zip(b.iter()) {
+                    if !Value::of_key(a.0).equals(&Value::of_key(b.0), budget)?
+                        || !a.1.equals(b.1, budget)?
+                    {
+                        return Ok(false);
+                    }
+                }
+                true
+            }
+            (Optional(Some(a)), Optional(Some(b))) => a.equals(b, budget)?,
+            (Null, Null) | (Optional(None), Optional(None)) => true,
+            (Type(a), Type(b)) => a == b,
+            (Url(a), Url(b)) => a == b,
+            (Ip(a), Ip(b)) => a == b,
+            (Cidr(a), Cidr(b)) => a == b,
+            (Format(a), Format(b)) => a == b,
+            (Quantity(a), Quantity(b)) => a.nanos() == b.nanos(),
+            _ => self.order(other) == Some(Ordering::Equal),
+        })
+    }
+
+    /// Where this value first stands among `items`.
+    pub(crate) fn position<'a>(
+        &self,
+        items: impl Iterator<Item = &'a Value>,
+        budget: &mut Budget,
+    ) -> Result<Option<usize>, Failure> {
+        for (at, item) in items.enumerate() {
+            if self.equals(item, budget)? {
+                return Ok(Some(at));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) fn of_key(key: &Key) -> Value {
+        Value::import(&key.into())
+    }
+
+    /// A literal of the `cel` crate, or the result of one of its functions.
+    pub(crate) fn import(value: &cel::Value) -> Value {
+        match value {
+            cel::Value::Bool(it) => Value::Bool(*it),
+            cel::Value::Int(it) => Value::Int(*it),
+            cel::Value::UInt(it) => Value::Uint(*it),
+            cel::Value::Float(it) => Value::Double(*it),
+            cel::Value::String(it) => Value::Text(it.clone()),
+            cel::Value::Bytes(it) => Value::Bytes(it.clone()),
+            cel::Value::Duration(it) => Value::Duration(*it),
+            cel::Value::Timestamp(it) => Value::Timestamp(*it),
+            cel::Value::List(items) => Value::list(items.iter().map(Value::import)),
+            _ => Value::Null,
+        }
+    }
+
+    /// An argument for a function of the `cel` crate, which copies it whole.
+    pub(crate) fn export(&self, budget: &mut Budget) -> Result<cel::Value, Failure> {
+        budget.spend(UNIT + self.byte_length())?;
+        Ok(match self {
+            Value::Null => cel::Value::Null,
+            Value::Bool(it) => cel::Value::Bool(*it),
+            Value::Int(it) => cel::Value::Int(*it),
+            Value::Uint(it) => cel::Value::UInt(*it),
+            Value::Double(it) => cel::Value::Float(*it),
+            Value::Text(it) => cel::Value::String(it.clone()),
+            Value::Bytes(it) => cel::Value::Bytes(it.clone()),
+            Value::Duration(it) => cel::Value::Duration(*it),
+            Value::Timestamp(it) => cel::Value::Timestamp(*it),
+            Value::Type(name) => (*name).into(),
+            Value::List(items, _) => {
+                budget.spend(items.len() * 4 * UNIT)?;
+                items
+                    .iter()
+                    .map(|item| item.export(budget))
+                    .collect::<Result<Vec<_>, _>>()?
+                    .into()
+            }
+            Value::Map(members) | Value::Object(members) => {
+                budget.spend(members.len() * 10 * UNIT)?;
+                let members = members.iter().map(|(key, value)| {
+                    Ok((Value::of_key(key).key(budget)?, value.export(budget)?))
+                });
+                members.collect::<Result<HashMap<_, _>, Failure>>()?.into()
+            }
+            _ => return Err(Failure::Overload),
+        })
+    }
+}

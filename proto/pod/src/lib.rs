@@ -1,0 +1,9 @@
+//! What a pod asks for and what state it is in. The API server, scheduler, controllers and nodes all ask here, so they agree.
+//!
+//! Pure functions of a Pod or its spec.
+
+pub mod placement;
+pub mod qos;
+pub mod resources;
+pub mod spec;
+pub mod status;

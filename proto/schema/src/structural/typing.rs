@@ -1,0 +1,209 @@
+//! A schema as a type of CEL, and JSON as values of that type.
+//!
+//! Follows `k8s.io/apiserver/pkg/cel/common` (`schemas.go`, `values.go`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use base64::Engine;
+use caravel_cel::{ListKind, Type as CelType, Value as CelValue};
+use serde_json::Value;
+
+use super::{Additional, List, Structural, Type};
+
+/// The size of the largest request, which bounds whatever a schema does not.
+const MAX_REQUEST: u64 = 3 << 20;
+/// What rules see of every object's metadata.
+const NAMES: [&str; 2] = ["name", "generateName"];
+
+impl Structural {
+    /// The schema of a list's items or a map's values.
+    pub fn element(&self) -> Option<&Structural> {
+        match &self.additional {
+            Some(Additional::Of(values)) => Some(values),
+            _ => self.items.as_deref(),
+        }
+    }
+
+    /// `maxItems`, `maxProperties` or `maxLength`, whichever applies.
+    pub fn max_size(&self) -> Option<u64> {
+        let limits = self.limits.as_deref()?;
+        let most = match self.kind {
+            Type::Array => limits.max_items,
+            Type::Object => limits.max_properties,
+            _ => limits.max_length,
+        };
+        most.map(|most| u64::try_from(most).unwrap_or(0))
+    }
+
+    /// How many such values fit into one request.
+    pub fn max_occurrences(&self) -> u64 {
+        MAX_REQUEST / (self.min_bytes() + 1)
+    }
+
+    /// The length of the shortest value in JSON.
+    fn min_bytes(&self) -> u64 {
+        match (self.kind, self.format()) {
+            (Type::Boolean, _) => 4,
+            (Type::String, "date-time") => 21,
+            (Type::String, "date") => 12,
+            (Type::String, "duration") => 3,
+            (Type::String | Type::Array, _) => 2,
+            (Type::Object, _) => {
+                let required: BTreeMap<_, _> = self
+                    .limits
+                    .iter()
+                    .flat_map(|limits| &limits.required)
+                    .filter_map(|name| self.properties.get_key_value(name))
+                    .collect();
+                let sent = required.into_iter().filter(|(_, it)| it.default.is_none());
+                2 + sent
+                    .map(|(name, it)| name.len() as u64 + 4 + it.min_bytes())
+                    .sum::<u64>()
+            }
+            _ => 1,
+        }
+    }
+
+    fn max_text(&self) -> u64 {
+        let listed = self.limits.iter().flat_map(|limits| &limits.one_of_these);
+        let longest = listed
+            .filter_map(Value::as_str)
+            .map(|text| text.len() as u64)
+            .max();
+        self.max_size()
+            .map(|characters| characters.saturating_mul(4))
+            .or(longest)
+            .unwrap_or(MAX_REQUEST - 2)
+    }
+
+    /// The type of `self` in this node's rules. `root`: the node is a whole object.
+    pub fn cel_type(&self, root: bool) -> CelType {
+        let size = |element: &Structural, overhead| {
+            self.max_size()
+                .unwrap_or_else(|| (MAX_REQUEST - 2) / (element.min_bytes() + overhead))
+        };
+        match (self.kind, self.element()) {
+            _ if self.int_or_string => CelType::Simple("dyn", self.max_text()),
+            (Type::Boolean, _) => CelType::BOOL,
+            (Type::Integer, _) => CelType::named("int"),
+            (Type::Number, _) => CelType::named("double"),
+            (Type::String, _) => match self.format() {
+                "byte" => CelType::Simple("bytes", self.max_size().unwrap_or(MAX_REQUEST - 2)),
+                "duration" => CelType::named("duration"),
+                "date" | "date-time" => CelType::named("timestamp"),
+                _ => CelType::Simple("string", self.max_text()),
+            },
+            (Type::Array, Some(item)) => CelType::List(item.cel_type(false).into(), size(item, 1)),
+            (Type::Object, Some(value)) => {
+                CelType::Map("string", value.cel_type(false).into(), size(value, 6))
+            }
+            (Type::Object, None) => {
+                let mut fields: BTreeMap<_, _> = self
+                    .properties
+                    .iter()
+                    .map(|(name, it)| (name.to_string(), it.cel_type(false)))
+                    .collect();
+                if root || self.embedded {
+                    let text = |name: &str| (name.to_owned(), CelType::Simple("string", 253));
+                    let mut meta = BTreeMap::from(NAMES.map(text));
+                    if let Some(CelType::Object(declared)) = fields.get("metadata") {
+                        meta.extend((**declared).clone());
+                    }
+                    fields.extend(["apiVersion", "kind"].map(text));
+                    fields.insert("metadata".to_owned(), CelType::Object(meta.into()));
+                }
+                CelType::Object(fields.into())
+            }
+            _ => CelType::DYN,
+        }
+    }
+
+    /// A value as rules see it. What does not fit the schema keeps its type in JSON.
+    pub(super) fn cel_value(&self, value: &Value) -> CelValue {
+        let below = |schema: Option<&Structural>, value| match schema {
+            Some(schema) => schema.cel_value(value),
+            None => Structural::default().cel_value(value),
+        };
+        match value {
+            Value::Null => CelValue::Null,
+            Value::Bool(it) => CelValue::Bool(*it),
+            Value::Number(number) => match (number.as_i64(), number.as_f64().unwrap_or_default()) {
+                (Some(whole), _) if self.kind != Type::Number => CelValue::Int(whole),
+                (_, it)
+                    if (self.kind == Type::Integer || self.int_or_string) && it.fract() == 0.0 =>
+                {
+                    CelValue::Int(it as i64)
+                }
+                (_, it) => CelValue::Double(it),
+            },
+            Value::String(text) => self.formatted(text).unwrap_or_else(|| CelValue::text(text)),
+            Value::Array(items) => {
+                let kind = match &self.list {
+                    List::Atomic => ListKind::Atomic,
+                    List::Set => ListKind::Set,
+                    List::Map(keys) => ListKind::Map(keys.clone()),
+                };
+                CelValue::List(
+                    Arc::new(
+                        items
+                            .iter()
+                            .map(|item| below(self.element(), item))
+                            .collect(),
+                    ),
+                    kind,
+                )
+            }
+            Value::Object(members) => {
+                let members = members
+                    .iter()
+                    .map(|(key, value)| (key.as_str().into(), below(self.child(key), value)));
+                let members = Arc::new(members.collect());
+                if self.element().is_some() {
+                    CelValue::Map(members)
+                } else {
+                    CelValue::Object(members)
+                }
+            }
+        }
+    }
+
+    fn formatted(&self, text: &str) -> Option<CelValue> {
+        match self.format() {
+            _ if self.int_or_string => None,
+            "byte" => Some(CelValue::Bytes(
+                base64::engine::general_purpose::STANDARD
+                    .decode(text)
+                    .ok()?
+                    .into(),
+            )),
+            "duration" => CelValue::duration(text, worded_unit),
+            "date" => CelValue::timestamp(&format!("{text}T00:00:00Z")),
+            "date-time" => CelValue::timestamp(text),
+            _ => None,
+        }
+    }
+}
+
+/// The nanoseconds of a unit that the format `duration` allows, as in `3 days`.
+fn worded_unit(name: &str) -> Option<i64> {
+    const SECOND: i64 = 1_000_000_000;
+    let starts = [
+        ("n", 1),
+        ("u", 1_000),
+        ("µ", 1_000),
+        ("μ", 1_000),
+        ("micro", 1_000),
+        ("ms", 1_000_000),
+        ("milli", 1_000_000),
+        ("s", SECOND),
+        ("m", 60 * SECOND),
+        ("h", 3_600 * SECOND),
+        ("d", 86_400 * SECOND),
+        ("w", 604_800 * SECOND),
+    ];
+    starts
+        .into_iter()
+        .find(|(start, _)| name.trim().starts_with(start))
+        .map(|(_, nanos)| nanos)
+}

@@ -1,0 +1,286 @@
+//! Runs the rules of a schema on a value.
+//!
+//! Follows `apiextensions-apiserver/pkg/apiserver/schema/cel/validation.go`. A rule without `oldSelf` may fail on a value that an
+//! update leaves unchanged (ratcheting).
+
+use std::ops::ControlFlow;
+
+use caravel_api::{FieldError, Path};
+use caravel_cel::{Budget, Failure, Value as CelValue, with_stack};
+use serde_json::Value;
+
+use super::lists::Before;
+use super::{MAX_FAULTS, Rule, Structural};
+
+/// A longer result of `messageExpression` is not used.
+const MAX_MESSAGE: usize = 5 << 10;
+
+/// One value in both forms.
+type Pair<'a> = (&'a Value, &'a CelValue);
+
+impl Structural {
+    /// The rules that a value breaks. `old` is what it replaces.
+    pub fn broken_rules(
+        &self,
+        value: &Value,
+        old: Option<&Value>,
+        path: &Path,
+        budget: &mut Budget,
+    ) -> Vec<FieldError> {
+        if !self.has_rules {
+            return Vec::new();
+        }
+        with_stack(|| {
+            let (new, before) = (self.cel_value(value), old.map(|old| self.cel_value(old)));
+            let mut run = Validation {
+                budget,
+                errors: Vec::new(),
+            };
+            let _ = run.node(self, (value, &new), old.zip(before.as_ref()), false, path);
+            run.errors
+        })
+    }
+}
+
+struct Validation<'a> {
+    budget: &'a mut Budget,
+    errors: Vec<FieldError>,
+}
+
+fn member<'a>(pair: Pair<'a>, key: &str) -> Option<Pair<'a>> {
+    pair.0.get(key).zip(pair.1.member(key))
+}
+
+fn item(pair: Pair<'_>, at: usize) -> Option<Pair<'_>> {
+    pair.0.get(at).zip(pair.1.item(at))
+}
+
+impl Validation<'_> {
+    fn node(
+        &mut self,
+        schema: &Structural,
+        new: Pair,
+        old: Option<Pair>,
+        unchanged: bool,
+        path: &Path,
+    ) -> ControlFlow<()> {
+        if !schema.has_rules || new.0.is_null() {
+            return ControlFlow::Continue(());
+        }
+        let old = old.filter(|old| !old.0.is_null());
+        let unchanged = unchanged || old.is_some_and(|old| old.0 == new.0);
+        for rule in &schema.rules {
+            let error = self.rule(schema, rule, new, old, unchanged, path);
+            let fatal = error.as_ref().is_err_and(Failure::is_fatal);
+            self.errors.extend(error.unwrap_or_else(|failure| {
+                Some(FieldError::invalid(
+                    path,
+                    schema.kind.name(),
+                    explain(&failure, rule),
+                ))
+            }));
+            if fatal || self.errors.len() >= MAX_FAULTS {
+                return ControlFlow::Break(());
+            }
+        }
+        for key in new
+            .0
+            .as_object()
+            .into_iter()
+            .flat_map(|members| members.keys())
+        {
+            if let Some(below) = schema.child(key).filter(|below| below.has_rules)
+                && let Some(new) = member(new, key)
+            {
+                self.node(
+                    below,
+                    new,
+                    old.and_then(|old| member(old, key)),
+                    unchanged,
+                    &schema.path_to(path, key),
+                )?;
+            }
+        }
+        if let Some(below) = schema.items.as_deref().filter(|below| below.has_rules) {
+            let before = Before::new(&schema.list, old.map(|old| old.0));
+            for (at, new) in (0..).map_while(|at| item(new, at)).enumerate() {
+                let old = old.and_then(|old| item(old, before.index(new.0)?));
+                self.node(below, new, old, unchanged, &path.index(at))?;
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn rule(
+        &mut self,
+        schema: &Structural,
+        rule: &Rule,
+        new: Pair,
+        old: Option<Pair>,
+        unchanged: bool,
+        path: &Path,
+    ) -> Result<Option<FieldError>, Failure> {
+        let parsed = rule.parsed();
+        let mut old = old.map(|old| old.1.clone());
+        if rule.optional_old_self() {
+            old = Some(CelValue::optional(old));
+        }
+        let skipped = if parsed.transition {
+            old.is_none()
+        } else {
+            unchanged
+        };
+        if skipped {
+            return Ok(None);
+        }
+        let mut variables = vec![("self", new.1.clone())];
+        variables.extend(old.map(|old| ("oldSelf", old)));
+        let program = parsed
+            .rule
+            .as_ref()
+            .map_err(|why| Failure::Error(format!("rule compile error: {why}")))?;
+        if matches!(
+            program.evaluate(&variables, self.budget)?,
+            CelValue::Bool(true)
+        ) {
+            return Ok(None);
+        }
+        let usable = |text: &str| (1..=MAX_MESSAGE).contains(&text.len()) && !text.contains('\n');
+        let expression = parsed.message.iter().flatten().next();
+        let detail = match expression.map(|it| it.evaluate(&variables, self.budget)) {
+            Some(Ok(CelValue::Text(text))) if usable(text.trim()) => text.trim().to_owned(),
+            Some(Err(failure)) if failure.is_fatal() => return Err(failure),
+            _ => message(rule).map_or_else(
+                || format!("failed rule: {}", rule.source.rule.trim()),
+                str::to_owned,
+            ),
+        };
+        let field = rule
+            .source
+            .field_path
+            .as_deref()
+            .and_then(|field| schema.field(field, true, path).ok());
+        let path = field.as_ref().map_or(path, |(_, path)| path);
+        let error = match rule.source.reason.as_deref() {
+            Some("FieldValueRequired") => FieldError::required(path, detail),
+            Some("FieldValueForbidden") => FieldError::forbidden(path, detail),
+            Some("FieldValueDuplicate") => FieldError {
+                detail,
+                ..FieldError::duplicate(path, "")
+            },
+            _ => FieldError::invalid(path, "", detail),
+        };
+        let large = new.0.is_object()
+            || new.0.is_array()
+            || new.0.as_str().is_some_and(|text| text.len() > MAX_MESSAGE);
+        Ok(Some(FieldError {
+            value: (!large).then(|| new.0.clone()),
+            ..error
+        }))
+    }
+}
+
+fn message(rule: &Rule) -> Option<&str> {
+    rule.source
+        .message
+        .as_deref()
+        .map(str::trim)
+        .filter(|text| !text.is_empty())
+}
+
+fn explain(failure: &Failure, rule: &Rule) -> String {
+    let name = message(rule).unwrap_or(rule.source.rule.trim());
+    match failure {
+        Failure::Error(why) => format!("{why} evaluating rule: {name}"),
+        Failure::Overload => format!(
+            "'{failure}': call arguments did not match a supported operator, function or macro signature for rule: {name}"
+        ),
+        Failure::CallLimit => format!(
+            "'{failure}': no further validation rules will be run due to call cost exceeds limit for rule: {name}"
+        ),
+        Failure::OutOfBudget => failure.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn broken(schema: &Value, new: Value, old: Option<Value>) -> String {
+        let schema = Structural::read(&serde_json::from_value(schema.clone()).unwrap()).unwrap();
+        let errors = schema.broken_rules(
+            &new,
+            old.as_ref(),
+            &Path::new("spec"),
+            &mut Budget::default(),
+        );
+        errors
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join("\n")
+    }
+
+    #[test]
+    fn rules_see_typed_values_and_word_their_errors() {
+        for (rule, expected) in [
+            (
+                json!({"rule": "self.a__dash__b / 2.0 == 0.5 && self.__in__ == b'a' && !has(self.nothing)"}),
+                "",
+            ),
+            (
+                json!({"rule": "self.day + self.wait == timestamp('2020-01-03T00:00:00Z')"}),
+                "",
+            ),
+            (
+                json!({"rule": "self.set + [2, 3] == [3, 2, 1] && self.set != [1, 1]"}),
+                "",
+            ),
+            (json!({"rule": "self != oldSelf && false"}), ""),
+            (
+                json!({"rule": "oldSelf.hasValue()", "optionalOldSelf": true}),
+                "spec: Invalid value: failed rule: oldSelf.hasValue()",
+            ),
+            (
+                json!({"rule": "self.gone"}),
+                r#"spec: Invalid value: "object": no such key: gone evaluating rule: self.gone"#,
+            ),
+            (
+                json!({"rule": "false", "messageExpression": "self.gone", "message": "m", "fieldPath": "['a-b']", "reason": "FieldValueRequired"}),
+                "spec.a-b: Required value: m",
+            ),
+        ] {
+            let text = |format| json!({"type": "string", "format": format});
+            let schema = json!({"type": "object", "x-kubernetes-validations": [rule], "properties": {
+                "a-b": {"type": "number"}, "in": text("byte"), "day": text("date"), "wait": text("duration"),
+                "set": {"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "integer"}}}});
+            let value = json!({"a-b": 1, "in": "YQ==", "day": "2020-01-01", "wait": "2 days", "set": [1, 2], "nothing": null});
+            assert_eq!(broken(&schema, value, None), expected, "{rule}");
+        }
+    }
+
+    #[test]
+    fn old_items_are_found_by_key_and_ratcheted() {
+        let schema = json!({"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"], "items": {"type": "object",
+            "properties": {"n": {"type": "integer", "x-kubernetes-validations": [{"rule": "self < 5"}, {"rule": "self >= oldSelf"}]}}}});
+        let old = json!([{"k": 1, "n": 9}, {"k": 2, "n": 3}]);
+        let new = json!([{"k": 2, "n": 2}, {"k": 1, "n": 9}, {"k": 3, "n": 9}]);
+        assert_eq!(
+            broken(&schema, new, Some(old)),
+            "spec[0].n: Invalid value: 2: failed rule: self >= oldSelf\nspec[2].n: Invalid value: 9: failed rule: self < 5"
+        );
+    }
+
+    #[test]
+    fn rules_share_one_budget() {
+        let schema = json!({"type": "string", "x-kubernetes-validations": vec![json!({"rule": "self.contains('a')"}); 200]});
+        let got = broken(&schema, "a".repeat(1 << 20).into(), None);
+        assert_eq!(
+            got.matches("running out of cost budget").count(),
+            1,
+            "{got}"
+        );
+    }
+}
