@@ -20,10 +20,10 @@ use crate::io::Job;
 use crate::keys::{KeyError, KeyRing};
 use crate::level::{self, LevelError};
 use crate::open::{OpenError, is_begun, open};
-use crate::raft::machine::Image;
 use crate::raft::{LogId, Membership, Vote};
 use crate::record::Applied;
 use crate::seal::{SealError, Sealer};
+use crate::state::Image;
 use crate::transfer::{Assembly, TransferError};
 
 const MAGIC: &[u8; 8] = b"CRVBACK\x01";

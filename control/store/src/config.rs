@@ -3,14 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::digests::Digests;
 use crate::level::Level;
-use crate::simulation::Digests;
 use crate::watch::RingLimits;
-
-/// The largest object kept, in bytes of JSON (as etcd's default request limit).
-pub const MAX_OBJECT: usize = 3 << 19;
-/// The most changes in one transaction.
-pub const MAX_CHANGES: usize = 1024;
 
 /// Where a store keeps what must survive a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -172,3 +172,6 @@ impl Decoded {
         }
     }
 }
+
+/// The objects of one kind.
+pub(crate) type Objects = imbl::OrdMap<Key, Arc<Entry>>;

@@ -185,7 +185,7 @@ mod tests {
 
     /// What this replica's log does after the leader fell silent.
     #[derive(Clone, Copy, Debug)]
-    enum Step {
+    enum LogEvent {
         Judges,
         JudgesAnothers,
         Jumps,
@@ -194,7 +194,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_log_tells() {
-        use Step::{Applies, Judges, JudgesAnothers, Jumps};
+        use LogEvent::{Applies, Judges, JudgesAnothers, Jumps};
         let judged = Outcomes(vec![Err(Refusal::Deposed)]);
         let later = Applies(Epoch { term: 4, node: 1 });
         let other = Applies(Epoch { term: 3, node: 3 });

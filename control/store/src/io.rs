@@ -32,6 +32,7 @@ mod behind;
 mod handle;
 mod queue;
 pub(crate) mod reseal;
+pub(crate) mod simulated;
 
 pub(crate) use behind::{Behind, COMMITTED_AFTER, Redone};
 pub(crate) use handle::{IoHandle, Job, Reply, run};

@@ -10,11 +10,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use openraft::EntryPayload;
 use tokio::sync::watch;
 
-use crate::raft::{Batch, Command, LogEntry};
-use crate::txn::{Change, Epoch};
+use crate::txn::Epoch;
 
 /// The lowest entry format and semantics that every member supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -101,61 +99,6 @@ pub enum LevelError {
 impl From<LevelError> for std::io::Error {
     fn from(error: LevelError) -> Self {
         std::io::Error::new(std::io::ErrorKind::Unsupported, error)
-    }
-}
-
-/// What whoever reads or applies `command` must support.
-pub(crate) fn needs(command: &Command) -> Level {
-    match command {
-        Command::Raise(raise) => raise.to.max(Level::SPLICES),
-        Command::Batch(batch) => batch_needs(batch),
-    }
-}
-
-pub(crate) fn batch_needs(batch: &Batch) -> Level {
-    let mut changes = batch.0.iter().flat_map(|one| &one.txn.changes);
-    match changes.any(|change| matches!(change, Change::Splice { .. })) {
-        true => Level::SPLICES,
-        false => Level::FIRST,
-    }
-}
-
-/// May a replica that supports `supports` have this entry in its log?
-pub(crate) fn readable(entry: &LogEntry, supports: Level) -> Result<(), LevelError> {
-    match entry_needs(entry) {
-        needs if needs > supports => Err(LevelError::Newer {
-            index: entry.log_id.index,
-            needs,
-            supports,
-        }),
-        _ => Ok(()),
-    }
-}
-
-/// May this entry be applied by a replica that supports `supports` to a state of `level`?
-pub(crate) fn applicable(
-    entry: &LogEntry,
-    level: Level,
-    supports: Level,
-) -> Result<(), LevelError> {
-    readable(entry, supports)?;
-    match &entry.payload {
-        EntryPayload::Normal(command @ Command::Batch(_)) if needs(command) > level => {
-            Err(LevelError::Early {
-                index: entry.log_id.index,
-                needs: needs(command),
-                level,
-            })
-        }
-        _ => Ok(()),
-    }
-}
-
-/// What whoever has this entry in its log must support.
-pub(crate) fn entry_needs(entry: &LogEntry) -> Level {
-    match &entry.payload {
-        EntryPayload::Normal(command) => needs(command),
-        EntryPayload::Blank | EntryPayload::Membership(_) => Level::FIRST,
     }
 }
 

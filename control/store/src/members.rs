@@ -15,8 +15,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::level::Level;
 use crate::propose::target;
+use crate::raft::machine::Raft;
 use crate::raft::transport::Target;
-use crate::raft::{LogId, Raft, TypeConfig};
+use crate::raft::{LogId, TypeConfig};
 
 /// Log entries that a learner may lack when it becomes a voter: it gets them within a heartbeat or two.
 const NEARLY: u64 = 256;

@@ -17,10 +17,10 @@ use tokio::sync::oneshot;
 use crate::backend::Backend as _;
 use crate::backend::sled::SledBackend;
 use crate::io::{Job, Resume, Writer};
-use crate::raft::machine::Image;
 use crate::raft::transport::Target;
 use crate::raft::{LogId, TypeConfig};
 use crate::record::{Applied, Identity, names};
+use crate::state::Image;
 
 /// Log records written at once.
 const TOGETHER: usize = 512;

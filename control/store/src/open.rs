@@ -22,6 +22,7 @@ use crate::io::{Behind, Redone, Resume, Writer, open_log_entry};
 use crate::keys::KeyRing;
 use crate::level;
 use crate::mend::{self, Lost, Received};
+use crate::needs;
 use crate::raft::log::Tail;
 use crate::raft::{LogId, Membership, Vote};
 use crate::record::{self, Identity, MetaRecords, RecordError, names};
@@ -498,7 +499,7 @@ fn load_log(
             old.log_below = index + 1;
         }
         let entry = open_log_entry(sealer, index, sealed)?;
-        level::readable(&entry, config.supports)?;
+        needs::readable(&entry, config.supports)?;
         tail.push(entry);
         Ok(())
     })?;

@@ -22,10 +22,11 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::level::Halt;
-use crate::raft::machine::Image;
+use crate::raft::machine::Raft;
 use crate::raft::transport::{ForwardError, Target, Transport};
-use crate::raft::{Batch, Command, LogId, Outcomes, Raft, TypeConfig};
+use crate::raft::{Batch, Command, LogId, Outcomes, TypeConfig};
 use crate::room::Alarm;
+use crate::state::Image;
 use crate::wire::SnapshotHead;
 
 /// How often voters ask for votes after their leader's end before they leave it to their clocks.

@@ -14,9 +14,9 @@ use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
-use crate::raft::machine::Served;
+use crate::raft::machine::{Raft, Served};
 use crate::raft::transport::{ForwardError, Target, Transport};
-use crate::raft::{Batch, Command, Outcomes, Proposal, Raft, Refusal, TypeConfig};
+use crate::raft::{Batch, Command, Outcomes, Proposal, Refusal, TypeConfig};
 use crate::sabotage::{self, Sabotage};
 use crate::txn::{CommitError, Committed, Epoch};
 

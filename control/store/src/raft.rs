@@ -14,10 +14,9 @@ use std::sync::Arc;
 
 use caravel_api::{Key, Revision};
 use openraft::alias::{LogIdOf, StoredMembershipOf};
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde::{Deserialize, Serialize};
 
 use crate::level::Raise;
-use crate::record;
 use crate::txn::{Committed, Epoch, Txn};
 
 openraft::declare_raft_types!(
@@ -35,7 +34,6 @@ pub(crate) type Membership = StoredMembershipOf<TypeConfig>;
 pub(crate) type LogEntry = openraft::alias::EntryOf<TypeConfig>;
 /// Whom a replica follows, or has promised to.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
-pub(crate) type Raft = openraft::Raft<TypeConfig, machine::Machine>;
 
 /// One transaction on its way through the log.
 #[derive(Clone, Debug)]
@@ -75,19 +73,6 @@ impl fmt::Display for Command {
             Command::Batch(batch) => batch.fmt(f),
             Command::Raise(raise) => write!(f, "raise to level {}", raise.to),
         }
-    }
-}
-
-impl Serialize for Command {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&record::command(self))
-    }
-}
-
-impl<'de> Deserialize<'de> for Command {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let bytes = bytes::Bytes::deserialize(deserializer)?;
-        record::read_command(&bytes).map_err(de::Error::custom)
     }
 }
 

@@ -5,10 +5,12 @@
 
 use caravel_api::{Encoded, Key, Revision};
 use openraft::EntryPayload;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::collections::BTreeMap;
 
 use crate::entry::Entry;
-use crate::level::{self, Level};
+use crate::level::Level;
+use crate::needs;
 use crate::raft::{Command, LogEntry, LogId, Membership, Vote};
 use crate::state::redo::Skipped;
 
@@ -72,7 +74,7 @@ pub struct Identity {
 }
 
 pub(crate) fn log_entry(entry: &LogEntry) -> Vec<u8> {
-    let mut out = Out::of(version(level::entry_needs(entry)));
+    let mut out = Out::of(version(needs::of_entry(entry)));
     out.log_id(&entry.log_id);
     match &entry.payload {
         EntryPayload::Blank => out.u8(0),
@@ -129,7 +131,7 @@ fn take_command(input: &mut In<'_>, kind: u8) -> Result<Command, RecordError> {
 }
 
 pub(crate) fn command(command: &Command) -> Vec<u8> {
-    let mut out = Out::of(version(level::needs(command)));
+    let mut out = Out::of(version(needs::of_command(command)));
     put_command(&mut out, command);
     out.0
 }
@@ -314,6 +316,19 @@ pub(crate) mod names {
 
 /// What `meta` holds, opened.
 pub(crate) type MetaRecords = BTreeMap<String, Vec<u8>>;
+
+impl Serialize for Command {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&command(self))
+    }
+}
+
+impl<'de> Deserialize<'de> for Command {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let bytes = ::bytes::Bytes::deserialize(deserializer)?;
+        read_command(&bytes).map_err(de::Error::custom)
+    }
+}
 
 #[cfg(test)]
 mod tests {

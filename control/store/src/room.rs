@@ -13,9 +13,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::storage::RaftStateMachine;
 
-use crate::raft::Raft;
+use crate::raft::TypeConfig;
 use crate::raft::transport::Transport;
 
 /// What is kept in reserve.
@@ -95,7 +97,10 @@ impl Alarm {
 
     /// Why a leader refuses new writes: its own disk is full, or so many others that no majority is left. What was said
     /// before it led counts until the next heartbeat.
-    pub fn refusal(&self, raft: &Raft) -> Option<String> {
+    pub fn refusal(
+        &self,
+        raft: &Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
+    ) -> Option<String> {
         self.text().or_else(|| {
             let full = self.0.others.get()?.full();
             if full.is_empty() {

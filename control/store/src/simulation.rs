@@ -7,31 +7,25 @@
 mod disk;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::alias::EntryPayloadOf;
-use parking_lot::Mutex;
-use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::time::{sleep, timeout};
 
 pub use self::disk::Disk;
 use crate::config::StoreConfig;
-use crate::io::{Job, Wait, Writer};
+pub use crate::digests::Digests;
+pub use crate::io::simulated::Latency;
 use crate::open::{OpenError, open_disk};
 use crate::raft::transport::Transport;
 use crate::raft::{LogId, TypeConfig, Vote};
 use crate::seal::KeyRing;
 use crate::store::{Owner, Store};
 
-/// How long the next turn of writing takes, up to and with its flush.
-pub type Latency = Arc<dyn Fn() -> Duration + Send + Sync>;
-
 /// What an entry of the log carries.
 pub type Payload = EntryPayloadOf<TypeConfig>;
 
 /// Where a replica is in its log.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Place {
+pub struct LogPosition {
     /// The vote on its disk.
     pub vote: Option<Vote>,
     pub purged: Option<LogId>,
@@ -57,10 +51,10 @@ impl Store {
 
     /// Where this replica is in its log.
     #[must_use]
-    pub fn place(&self) -> Place {
+    pub fn place(&self) -> LogPosition {
         let applied = *self.served().applied.borrow();
         let tail = self.log().tail.lock();
-        Place {
+        LogPosition {
             vote: tail.vote,
             purged: tail.purged,
             last: tail.last,
@@ -76,49 +70,5 @@ impl Store {
             .range(from..)
             .map(|(_, (entry, _))| (entry.log_id, entry.payload.clone()))
             .collect()
-    }
-}
-
-/// What the state was after each entry that a replica applied: the entry's index and [`crate::State::digest`], in order. Costs a
-/// reading of the whole state for each.
-#[derive(Clone, Debug, Default)]
-pub struct Digests(Arc<Mutex<Vec<(u64, u64)>>>);
-
-impl Digests {
-    pub(crate) fn add(&self, index: u64, digest: u64) {
-        self.0.lock().push((index, digest));
-    }
-
-    /// All so far.
-    #[must_use]
-    pub fn all(&self) -> Vec<(u64, u64)> {
-        self.0.lock().clone()
-    }
-}
-
-/// The body of the disk thread, as a task.
-pub(crate) async fn run(mut writer: Writer, mut jobs: UnboundedReceiver<Job>, latency: Latency) {
-    loop {
-        let first = match writer.wait() {
-            Wait::ForJob => Some(jobs.recv().await),
-            Wait::AtMost(time) => timeout(time, jobs.recv()).await.ok(),
-        };
-        let mut waiting = Vec::new();
-        match first {
-            Some(Some(job)) => waiting.push(job),
-            Some(None) => return,
-            None => {}
-        }
-        while let Ok(job) = jobs.try_recv() {
-            waiting.push(job);
-        }
-        if !waiting.is_empty() {
-            sleep(latency()).await;
-            writer.turn(waiting);
-        }
-        if writer.is_stopping() {
-            return writer.finish();
-        }
-        writer.step();
     }
 }

@@ -6,7 +6,9 @@ use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use caravel_api::{Key, KeyRange, Kind, ObjectName, Revision, Uid};
+use caravel_api::definition::DEFINITIONS;
+use caravel_api::key::ROOT;
+use caravel_api::{Catalog, Key, KeyRange, Kind, ObjectName, Revision, Uid};
 
 use crate::entry::{Entry, Undecodable};
 use crate::state::{State, single_kind};
@@ -29,6 +31,15 @@ impl fmt::Debug for Snapshot {
 }
 
 impl Snapshot {
+    /// Every kind that is served in this state. Costs next to nothing while no definition changes.
+    pub fn catalog(&self) -> Catalog {
+        let (group, plural) = DEFINITIONS;
+        match self.state().kind(&format!("{ROOT}{group}/{plural}/")) {
+            Some(definitions) if !definitions.is_empty() => self.state().catalogs.of(definitions),
+            _ => Catalog::built_in(),
+        }
+    }
+
     pub(crate) fn new(state: Arc<State>) -> Self {
         Snapshot { state }
     }

@@ -12,15 +12,13 @@ use caravel_api::{Encoded, Key, KeyRange, Revision, Uid};
 use imbl::{OrdMap, OrdSet};
 
 use crate::catalog::Catalogs;
-use crate::entry::Entry;
+use crate::entry::{Entry, Objects};
 use crate::event::Event;
 use crate::level::Level;
 use crate::splice::Splice;
 use crate::txn::{Change, Committed, Conflict, Expect, Txn};
 
 pub(crate) mod redo;
-
-pub(crate) type Objects = OrdMap<Key, Arc<Entry>>;
 
 /// Everything the cluster remembers, at one revision.
 #[derive(Clone, Default)]
@@ -37,6 +35,10 @@ pub struct State {
     bytes: u64,
     pub(crate) catalogs: Arc<Catalogs>,
 }
+
+/// A state machine's snapshot: the state itself, shared.
+#[derive(Clone)]
+pub struct Image(pub(crate) Arc<State>);
 
 /// What one change did to one key, for watchers and for the disk.
 pub(crate) struct Changed {
@@ -160,6 +162,7 @@ impl State {
         changed: &mut Vec<Changed>,
     ) -> Result<Committed, NotDone> {
         self.check(txn)?;
+        let (revision_before, changed_before) = (self.revision.0, changed.len());
         let mut spliced = self.spliced(txn)?.into_iter();
         let mut revisions = Vec::with_capacity(txn.changes.len());
         for change in &txn.changes {
@@ -192,6 +195,20 @@ impl State {
                 },
             });
         }
+        debug_assert_eq!(
+            self.revision.0 - revision_before,
+            (changed.len() - changed_before) as u64,
+            "each change takes one revision, and nothing else does"
+        );
+        debug_assert_eq!(
+            self.count,
+            self.kinds.values().map(Objects::len).sum::<usize>(),
+            "the count is that of the objects"
+        );
+        debug_assert!(
+            self.by_uid.len().max(self.by_node.len()) <= self.count,
+            "an index holds an object once at most"
+        );
         Ok(Committed {
             revision: self.revision,
             revisions,

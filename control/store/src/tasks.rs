@@ -15,18 +15,17 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::config::Limits;
 use crate::config::StoreConfig;
+use crate::io::simulated::{self, Latency};
 use crate::io::{self as disk, IoHandle, Writer};
 use crate::members::Members;
 use crate::mend::Received;
 use crate::open::{Found, OpenError, open, open_with_received};
 use crate::peer::LastHeard;
 use crate::propose::{self, Waiting, Way};
-use crate::raft::Raft;
 use crate::raft::log::Tail;
-use crate::raft::machine::Served;
+use crate::raft::machine::{Raft, Served};
 use crate::room::Alarm;
 use crate::seal::Sealer;
-use crate::simulation::{self, Latency};
 use crate::txn::Epoch;
 
 const HOUSEKEEPING: Duration = Duration::from_secs(5);
@@ -106,7 +105,7 @@ pub(crate) fn start_disk(writer: Writer) -> io::Result<(IoHandle, oneshot::Recei
 pub(crate) fn start_simulated_disk(owned: &Owned, writer: Writer, latency: Latency) -> IoHandle {
     // Bounded as the thread's queue is, by what may be under way.
     let (jobs, queue) = mpsc::unbounded_channel();
-    owned.spawn(simulation::run(writer, queue, latency));
+    owned.spawn(simulated::run(writer, queue, latency));
     IoHandle::Task(jobs)
 }
 

@@ -11,8 +11,7 @@ use caravel_api::{Encoded, Key, Revision};
 
 use crate::entry::Entry;
 use crate::level::Level;
-use crate::raft::machine::Image;
-use crate::state::State;
+use crate::state::{Image, State};
 
 /// First in the first frame, with the version of the layout.
 const MAGIC: &[u8; 8] = b"CRVSNAP\x01";

@@ -8,6 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::splice::Splice;
 
+/// The largest object kept, in bytes of JSON (as etcd's default request limit).
+pub const MAX_OBJECT: usize = 3 << 19;
+/// The most changes in one transaction.
+pub const MAX_CHANGES: usize = 1024;
+
 /// All of these changes, or none.
 #[derive(Clone, Debug, Default)]
 pub struct Txn {
@@ -173,7 +178,7 @@ pub enum CommitError {
     #[error("{0}")]
     Full(String),
     /// The object is larger than the store keeps. Nothing was changed.
-    #[error("the object is larger than {limit} bytes", limit = crate::MAX_OBJECT)]
+    #[error("the object is larger than {limit} bytes", limit = MAX_OBJECT)]
     TooLarge,
     /// The epoch of `commit_under` is over. Nothing was changed.
     #[error("this server's leadership has ended")]

@@ -121,6 +121,14 @@ impl Hub {
 
     /// Keeps `events` (in revision order), runs `show` to make the new state readable, then lets everybody know.
     pub fn publish(&self, events: Vec<Arc<Event>>, revision: Revision, show: impl FnOnce()) {
+        debug_assert!(
+            revision >= *self.published.borrow(),
+            "applying entries never lowers the revision"
+        );
+        debug_assert!(
+            events.last().is_none_or(|last| last.revision <= revision),
+            "no event is ahead of the state that readers see"
+        );
         let mut touched: Vec<Arc<Ring>> = Vec::new();
         for event in events {
             if sabotage::on(Sabotage::DropEvent) && event.revision.0 % 50 == 7 {
@@ -258,6 +266,10 @@ impl Hub {
 impl Ring {
     fn push(&self, event: Arc<Event>, limit: usize) {
         let mut past = self.past.lock();
+        debug_assert!(
+            event.revision > past.events.back().map_or(past.floor, |last| last.revision),
+            "a ring's revisions rise from its floor"
+        );
         past.bytes += event.cost();
         past.events.push_back(event);
         // The newest always stays, however large.
@@ -388,6 +400,10 @@ impl Watch {
         }
         let next = self.queue.pop_front();
         if let Some(event) = &next {
+            debug_assert!(
+                self.range.contains(&event.entry.key) && event.revision <= self.progress(),
+                "a watch yields changes of its range, once and in order"
+            );
             self.hub.delays.add(event.seen.elapsed());
         }
         Ok(next)

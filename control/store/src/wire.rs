@@ -11,7 +11,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 
-use crate::level;
+use crate::needs;
 use crate::raft::{Batch, LogId, Outcomes, Refusal, TypeConfig};
 use crate::record::{self, In, Out, RecordError};
 use crate::txn::Committed;
@@ -251,7 +251,7 @@ impl Wire for Batch {
     const NEWEST: u8 = record::VERSION_2;
 
     fn version(&self) -> u8 {
-        record::version(level::batch_needs(self))
+        record::version(needs::of_batch(self))
     }
 
     fn put(&self, out: &mut Out) {

@@ -16,7 +16,8 @@ use tokio::sync::oneshot;
 
 use super::{Command, LogEntry, LogId, TypeConfig, Vote};
 use crate::io::{IoHandle, Job};
-use crate::level::{self, Level};
+use crate::level::Level;
+use crate::needs;
 use crate::sabotage::{self, Sabotage};
 
 /// Bytes of entries handed out at once for replication, at least one entry.
@@ -277,7 +278,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         for entry in &entries {
-            level::readable(entry, self.supports)?;
+            needs::readable(entry, self.supports)?;
         }
         {
             let mut tail = self.tail.lock();

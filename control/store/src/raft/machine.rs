@@ -17,15 +17,16 @@ use tokio::time::Instant;
 
 use super::{Batch, Command, LogId, Membership, Outcomes, Proposal, Refusal, TypeConfig};
 use crate::config::StoreConfig;
+use crate::digests::Digests;
 use crate::entry::Entry;
 use crate::event::{Event, EventKind};
 use crate::forwarded::Forwarded;
 use crate::io::{IoHandle, Job};
 use crate::level::{self, Level};
+use crate::needs;
 use crate::record::Applied;
-use crate::simulation::Digests;
 use crate::state::redo::Skipped;
-use crate::state::{Changed, NotDone, State};
+use crate::state::{Changed, Image, NotDone, State};
 use crate::txn::{Change, Committed, Epoch};
 use crate::watch::Hub;
 
@@ -71,9 +72,7 @@ fn epoch(id: &LogId) -> Epoch {
     }
 }
 
-/// A state machine's snapshot: the state itself, shared.
-#[derive(Clone)]
-pub struct Image(pub(crate) Arc<State>);
+pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 
 pub(crate) struct Machine {
     served: Arc<Served>,
@@ -203,7 +202,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             for item in chunk {
                 let (entry, responder) = item?;
                 let under = epoch(&entry.log_id);
-                level::applicable(&entry, state.level(), self.supports)?;
+                needs::applicable(&entry, state.level(), self.supports)?;
                 let outcomes = match &entry.payload {
                     EntryPayload::Blank => Outcomes::default(),
                     EntryPayload::Normal(Command::Batch(batch)) => {

@@ -22,8 +22,8 @@ use openraft::raft::{
 use openraft::{AnyError, BasicNode};
 use parking_lot::Mutex;
 
-use super::machine::Image;
 use super::{Batch, LogId, Outcomes, TypeConfig};
+use crate::state::Image;
 
 /// Why another replica did not do what it was asked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -14,13 +14,14 @@ use tokio::time::{sleep, timeout};
 
 use super::Store;
 use crate::config::{Limits, StoreConfig, WriteBehind};
+use crate::digests::Digests;
 use crate::io::{COMMITTED_AFTER, Job, Wait};
 use crate::open::open_disk;
 use crate::raft::transport::Alone;
 use crate::raft::{Batch, Command, LogEntry, LogId, Proposal, Vote};
 use crate::record::Applied;
 use crate::seal::KeyRing;
-use crate::simulation::{Digests, Disk};
+use crate::simulation::Disk;
 use crate::state::State;
 use crate::txn::{Change, Expect, Txn};
 

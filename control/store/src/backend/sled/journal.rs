@@ -28,7 +28,7 @@ pub struct Journal {
 
 /// Where a record is.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Place {
+pub struct Extent {
     at: usize,
     length: usize,
     /// The checksum of the record before it.
@@ -37,7 +37,7 @@ pub struct Place {
 
 impl Journal {
     /// Opens or makes the file; with it come the places of its records by index, up to the first that is not whole.
-    pub fn open(path: &Path, size: usize) -> io::Result<(Self, Vec<(u64, Place)>)> {
+    pub fn open(path: &Path, size: usize) -> io::Result<(Self, Vec<(u64, Extent)>)> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -58,7 +58,7 @@ impl Journal {
         Ok((journal, found))
     }
 
-    fn find(&mut self) -> io::Result<Vec<(u64, Place)>> {
+    fn find(&mut self) -> io::Result<Vec<(u64, Extent)>> {
         let mut file = BufReader::with_capacity(1 << 20, &self.file);
         let mut found = Vec::new();
         let mut record = Vec::new();
@@ -78,7 +78,7 @@ impl Journal {
                 break;
             }
             let at = self.end + HEADER;
-            found.push((index, Place { at, length, before }));
+            found.push((index, Extent { at, length, before }));
             self.end = at + length;
             self.last = sum;
         }
@@ -96,7 +96,7 @@ impl Journal {
     }
 
     /// Adds records that fit; they are on the disk when this returns.
-    pub fn write(&mut self, records: &[(u64, Vec<u8>)]) -> io::Result<Vec<Place>> {
+    pub fn write(&mut self, records: &[(u64, Vec<u8>)]) -> io::Result<Vec<Extent>> {
         let (mut bytes, mut places) = (Vec::with_capacity(size(records)), Vec::new());
         let mut last = self.last;
         for (index, record) in records {
@@ -107,7 +107,7 @@ impl Journal {
             bytes.put_u32(before);
             bytes.put_u32(last);
             let at = self.end + bytes.len();
-            places.push(Place { at, length, before });
+            places.push(Extent { at, length, before });
             bytes.put_slice(record);
         }
         while self.length < self.end + bytes.len() {
@@ -126,7 +126,7 @@ impl Journal {
         (self.length < self.size).then_some(&self.file)
     }
 
-    pub fn read(&self, place: &Place) -> io::Result<Vec<u8>> {
+    pub fn read(&self, place: &Extent) -> io::Result<Vec<u8>> {
         let mut record = vec![0; place.length];
         self.file.read_exact_at(&mut record, place.at as u64)?;
         Ok(record)
@@ -138,7 +138,7 @@ impl Journal {
     }
 
     /// Forgets the record at `place` and all after it: they are never read back.
-    pub fn cut(&mut self, place: &Place) -> io::Result<()> {
+    pub fn cut(&mut self, place: &Extent) -> io::Result<()> {
         (self.end, self.last) = (place.at - HEADER, place.before);
         self.forget()
     }

@@ -14,7 +14,7 @@ use std::path::Path;
 use sled::Tree;
 
 use super::disk::Disk;
-use super::journal::{Journal, Place};
+use super::journal::{Extent, Journal};
 use super::pieces::{Joiner, damaged, first, pieces};
 use super::{failed, remove_some};
 
@@ -29,7 +29,7 @@ const PACE: usize = 3;
 struct Late {
     index: u64,
     journal: usize,
-    place: Place,
+    place: Extent,
 }
 
 pub struct Log {

@@ -1,0 +1,39 @@
+//! The disk thread as a task on a paused clock, for simulations. Never used by a server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::{sleep, timeout};
+
+use super::{Job, Wait, Writer};
+
+/// How long the next turn of writing takes, up to and with its flush.
+pub type Latency = Arc<dyn Fn() -> Duration + Send + Sync>;
+
+/// The body of the disk thread, as a task.
+pub(crate) async fn run(mut writer: Writer, mut jobs: UnboundedReceiver<Job>, latency: Latency) {
+    loop {
+        let first = match writer.wait() {
+            Wait::ForJob => Some(jobs.recv().await),
+            Wait::AtMost(time) => timeout(time, jobs.recv()).await.ok(),
+        };
+        let mut waiting = Vec::new();
+        match first {
+            Some(Some(job)) => waiting.push(job),
+            Some(None) => return,
+            None => {}
+        }
+        while let Ok(job) = jobs.try_recv() {
+            waiting.push(job);
+        }
+        if !waiting.is_empty() {
+            sleep(latency()).await;
+            writer.turn(waiting);
+        }
+        if writer.is_stopping() {
+            return writer.finish();
+        }
+        writer.step();
+    }
+}

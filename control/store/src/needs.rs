@@ -1,0 +1,62 @@
+//! The level that a log entry needs, and whether a replica may keep or apply it.
+
+use openraft::EntryPayload;
+
+use crate::level::{Level, LevelError};
+use crate::raft::{Batch, Command, LogEntry};
+use crate::txn::Change;
+
+/// What whoever reads or applies `command` must support.
+pub(crate) fn of_command(command: &Command) -> Level {
+    match command {
+        Command::Raise(raise) => raise.to.max(Level::SPLICES),
+        Command::Batch(batch) => of_batch(batch),
+    }
+}
+
+pub(crate) fn of_batch(batch: &Batch) -> Level {
+    let mut changes = batch.0.iter().flat_map(|one| &one.txn.changes);
+    match changes.any(|change| matches!(change, Change::Splice { .. })) {
+        true => Level::SPLICES,
+        false => Level::FIRST,
+    }
+}
+
+/// May a replica that supports `supports` have this entry in its log?
+pub(crate) fn readable(entry: &LogEntry, supports: Level) -> Result<(), LevelError> {
+    match of_entry(entry) {
+        needs if needs > supports => Err(LevelError::Newer {
+            index: entry.log_id.index,
+            needs,
+            supports,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// May this entry be applied by a replica that supports `supports` to a state of `level`?
+pub(crate) fn applicable(
+    entry: &LogEntry,
+    level: Level,
+    supports: Level,
+) -> Result<(), LevelError> {
+    readable(entry, supports)?;
+    match &entry.payload {
+        EntryPayload::Normal(command @ Command::Batch(_)) if of_command(command) > level => {
+            Err(LevelError::Early {
+                index: entry.log_id.index,
+                needs: of_command(command),
+                level,
+            })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What whoever has this entry in its log must support.
+pub(crate) fn of_entry(entry: &LogEntry) -> Level {
+    match &entry.payload {
+        EntryPayload::Normal(command) => of_command(command),
+        EntryPayload::Blank | EntryPayload::Membership(_) => Level::FIRST,
+    }
+}
