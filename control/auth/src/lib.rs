@@ -24,6 +24,7 @@ pub mod rbac;
 pub mod review;
 pub mod tls;
 pub mod token;
+pub mod unverified;
 pub mod user;
 
 pub use attributes::Attributes;

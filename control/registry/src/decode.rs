@@ -190,11 +190,11 @@ fn offset(json: &[u8], line: usize, column: usize) -> usize {
 
 /// Which member lies at this offset: `spec.containers[0].name`.
 fn path_at(json: &[u8], end: usize) -> String {
-    enum Step {
+    enum Segment {
         Member(String),
         Item(usize),
     }
-    let mut way: Vec<Step> = Vec::new();
+    let mut way: Vec<Segment> = Vec::new();
     let mut last = String::new();
     let mut at = 0;
     while at < end {
@@ -208,18 +208,18 @@ fn path_at(json: &[u8], end: usize) -> String {
                 last = String::from_utf8_lossy(&json[start..at.min(json.len())]).into_owned();
             }
             b':' => {
-                if let Some(Step::Member(name)) = way.last_mut() {
+                if let Some(Segment::Member(name)) = way.last_mut() {
                     *name = std::mem::take(&mut last);
                 }
             }
-            b'{' if at + 1 < end => way.push(Step::Member(String::new())),
-            b'[' if at + 1 < end => way.push(Step::Item(0)),
+            b'{' if at + 1 < end => way.push(Segment::Member(String::new())),
+            b'[' if at + 1 < end => way.push(Segment::Item(0)),
             // The parser notices a wrong scalar only after it: what closes last still belongs to it.
             b'}' | b']' if at + 1 < end => {
                 way.pop();
             }
             b',' if at + 1 < end => {
-                if let Some(Step::Item(index)) = way.last_mut() {
+                if let Some(Segment::Item(index)) = way.last_mut() {
                     *index += 1;
                 }
             }
@@ -230,14 +230,14 @@ fn path_at(json: &[u8], end: usize) -> String {
     let mut path = String::new();
     for step in way {
         match step {
-            Step::Member(name) if name.is_empty() => {}
-            Step::Member(name) => {
+            Segment::Member(name) if name.is_empty() => {}
+            Segment::Member(name) => {
                 if !path.is_empty() {
                     path.push('.');
                 }
                 path.push_str(&name);
             }
-            Step::Item(index) => path.push_str(&format!("[{index}]")),
+            Segment::Item(index) => path.push_str(&format!("[{index}]")),
         }
     }
     path

@@ -5,6 +5,7 @@
 //! tables. Rules, field paths and messages follow upstream's `pkg/apis/*/validation`, `pkg/apis/*/v1/defaults.go` and
 //! `pkg/registry/*/strategy.go`. Adding a kind: one strategy file and one line in its neighbourhood's list.
 
+pub mod aggregation;
 mod decode;
 mod difference;
 mod empties;
@@ -16,6 +17,7 @@ mod object;
 mod quantities;
 mod resource;
 mod strategy;
+pub mod support;
 mod table;
 
 pub mod apps;

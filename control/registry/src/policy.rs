@@ -1,6 +1,24 @@
 //! Limits of a namespace, disruptions, priorities, one file each, whatever their group.
 
-use crate::resource::Resource;
+use caravel_api::pod_preset::PodPreset;
+use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::scheduling::v1::PriorityClass;
+
+use crate::resource::{Resource, Typed};
+
+mod disruption_budget;
+mod limit_range;
+mod pod_preset;
+pub mod priority_class;
+mod resource_quota;
+pub mod usage;
 
 /// The kinds that have rules here.
-pub(crate) const RESOURCES: &[&dyn Resource] = &[];
+pub(crate) const RESOURCES: &[&dyn Resource] = &[
+    &Typed::<LimitRange>::NEW,
+    &Typed::<PodDisruptionBudget>::NEW,
+    &Typed::<PodPreset>::NEW,
+    &Typed::<PriorityClass>::NEW,
+    &Typed::<ResourceQuota>::NEW,
+];

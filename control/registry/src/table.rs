@@ -4,8 +4,8 @@ use caravel_api::Row;
 
 use crate::resource::Resource;
 use crate::{
-    apps, autoscaling, batch, coordination, core, discovery, events, extension, networking, policy,
-    rbac, storage,
+    aggregation, apps, autoscaling, batch, coordination, core, discovery, events, extension,
+    networking, policy, rbac, storage,
 };
 
 /// The neighbourhoods' own lists, as `caravel_api::kinds` has them.
@@ -22,6 +22,7 @@ static PARTS: &[&[&dyn Resource]] = &[
     storage::RESOURCES,
     policy::RESOURCES,
     extension::RESOURCES,
+    aggregation::RESOURCES,
 ];
 
 /// The rules of a stored kind, in any of its versions. Every stored row of the table of kinds has some (a test keeps it so).

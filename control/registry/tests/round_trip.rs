@@ -45,6 +45,36 @@ fn samples() -> Vec<(&'static str, &'static str, Value)> {
             "Secret",
             json!({"metadata": meta, "stringData": {"a": "b"}, "data": {"c": "ZA=="}}),
         ),
+        (
+            "v1",
+            "LimitRange",
+            json!({"metadata": meta, "spec": {"limits": [{"type": "Container", "max": {"cpu": "2000m"}}]}}),
+        ),
+        (
+            "v1",
+            "ResourceQuota",
+            json!({"metadata": meta, "spec": {"hard": {"pods": 1, "cpu": "0.5"}, "scopes": ["NotBestEffort"]}}),
+        ),
+        (
+            "policy/v1",
+            "PodDisruptionBudget",
+            json!({"metadata": meta, "spec": {"minAvailable": "50%", "selector": {}}}),
+        ),
+        (
+            "scheduling.k8s.io/v1",
+            "PriorityClass",
+            json!({"metadata": cluster, "value": 5, "globalDefault": false}),
+        ),
+        (
+            "settings.k8s.io/v1alpha1",
+            "PodPreset",
+            json!({"metadata": meta, "spec": {"volumes": [{"name": "c", "configMap": {"name": "c"}}]}}),
+        ),
+        (
+            "apiregistration.k8s.io/v1",
+            "APIService",
+            json!({"metadata": {"name": "v1.e.com"}, "spec": {"group": "e.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1}}),
+        ),
         ("v1", "Namespace", json!({"metadata": cluster})),
         (
             "v1",

@@ -11,7 +11,6 @@ pub mod label_keys;
 pub mod normalise;
 pub mod placement;
 pub mod probe;
-pub mod qos;
 pub mod security;
 pub mod spec;
 pub mod status;
@@ -20,6 +19,7 @@ pub mod volume;
 pub mod warnings;
 
 use caravel_api::FieldErrors;
+use caravel_pod::qos;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
@@ -206,7 +206,7 @@ fn whole(found: &mut Found, pod: &Pod) {
         );
     }
     let at = At::Root.child("spec");
-    spec::validate(found, spec, spec::Place::Pod, &at);
+    spec::validate(found, spec, spec::Holder::Pod, &at);
     if text(&spec.service_account_name).is_none() {
         for (index, volume) in spec.volumes.iter().flatten().enumerate() {
             let sources = volume

@@ -141,6 +141,7 @@ impl Strategy for Service {
             }
             if needs_health_check(new)
                 && needs_health_check(old)
+                && old.health_check_node_port.is_some()
                 && new.health_check_node_port != old.health_check_node_port
             {
                 found.forbidden(&at.child("healthCheckNodePort"), "field is immutable");

@@ -25,6 +25,8 @@ pub struct Custom {
     pub meta: ObjectMeta,
     /// All members but `metadata`; `apiVersion` and `kind` are among them.
     pub members: Map<String, Value>,
+    /// Its defaults did not all fit, so it cannot be written.
+    overfull: bool,
 }
 
 impl Custom {

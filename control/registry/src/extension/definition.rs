@@ -17,6 +17,7 @@ mod names;
 mod schema;
 mod spec;
 mod structure;
+mod validations;
 
 #[cfg(test)]
 mod tests;

@@ -25,7 +25,7 @@ const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// Where a specification stands.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum Holder {
     Pod,
     Template,
 }
@@ -45,7 +45,7 @@ pub fn validate_template(found: &mut Found, template: &PodTemplateSpec, at: &At)
             validate_annotations(found, set, spec, &at);
         }
     }
-    validate(found, spec, Place::Template, &at.child("spec"));
+    validate(found, spec, Holder::Template, &at.child("spec"));
     if spec
         .ephemeral_containers
         .as_ref()
@@ -89,7 +89,7 @@ pub fn validate_annotations(
 }
 
 /// What is wrong with a specification.
-pub fn validate(found: &mut Found, spec: &PodSpec, place: Place, at: &At) {
+pub fn validate(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
     if spec.termination_grace_period_seconds.is_none() {
         found.required(&at.child("terminationGracePeriodSeconds"), "");
     }
@@ -273,14 +273,14 @@ fn resource_claims<'a>(found: &mut Found, claims: &'a [PodResourceClaim], at: &A
 }
 
 /// On the node's network a container's port is the node's.
-fn host_network(found: &mut Found, spec: &PodSpec, place: Place, at: &At) {
+fn host_network(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
     if spec.host_network != Some(true) {
         return;
     }
     for (index, container) in spec.containers.iter().enumerate() {
         for (port_index, port) in container.ports.iter().flatten().enumerate() {
             let host = port.host_port.unwrap_or(0);
-            if (place == Place::Pod || host != 0) && host != port.container_port {
+            if (place == Holder::Pod || host != 0) && host != port.container_port {
                 found.invalid(
                     &at.child("containers")
                         .index(index)

@@ -3,6 +3,7 @@
 //! Follows `unstructuredSchemaCoercer` of `apiextensions-apiserver/pkg/apiserver/customresource_handler.go`.
 
 use caravel_schema::Structural;
+use caravel_schema::structural::MAX_DEFAULTED;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -60,7 +61,11 @@ impl Identity {
             Some(meta) => ObjectMeta::deserialize(without_nulls(meta))
                 .map_err(|cause| self.refuse(format!("metadata: {cause}")))?,
         };
-        Ok(Custom { meta, members })
+        Ok(Custom {
+            meta,
+            members,
+            overfull: false,
+        })
     }
 
     /// What is stored, in whichever version it was written: what is wrong in its metadata is left out.
@@ -81,7 +86,11 @@ impl Identity {
         // Conversion None: the fields stay, the version is another.
         members.insert("apiVersion".to_owned(), self.api_version.as_str().into());
         members.insert("kind".to_owned(), self.kind.as_str().into());
-        Ok(Custom { meta, members })
+        Ok(Custom {
+            meta,
+            members,
+            overfull: false,
+        })
     }
 }
 
@@ -98,7 +107,8 @@ impl Custom {
 
     pub(super) fn fill(&mut self, schema: &Structural) {
         let mut value = Value::Object(std::mem::take(&mut self.members));
-        schema.fill(&mut value);
+        let mut room = MAX_DEFAULTED;
+        self.overfull = self.overfull || schema.fill(&mut value, &mut room).is_err();
         if let Value::Object(mut members) = value {
             // No schema says what metadata is if it is missing.
             members.remove("metadata");

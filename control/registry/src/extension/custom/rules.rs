@@ -5,6 +5,8 @@
 use caravel_api::definition::Made;
 use caravel_api::jsonpath::JsonPath;
 use caravel_api::{FieldError, FieldErrors, Path, Row};
+use caravel_cel::{Budget, with_stack};
+use caravel_schema::structural::TooManyDefaults;
 use caravel_schema::tree::{Schema, TypeRef};
 use caravel_schema::{Structural, unknown_fields};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceValidation;
@@ -15,6 +17,7 @@ use super::embedded;
 use super::read::Identity;
 use super::{Custom, Replicas};
 use crate::decode::DecodeError;
+use crate::extension::blocking::blocking;
 use crate::found::Found;
 use crate::meta::{self, NameRule};
 use crate::object::Object;
@@ -113,6 +116,12 @@ impl Rules {
 
     /// Everything that is wrong with the fields of an object, `part` of it if not all.
     fn judge(&self, new: &Custom, old: Option<&Custom>, status: bool) -> FieldErrors {
+        if new.overfull {
+            return FieldErrors(vec![FieldError::forbidden(
+                &Path::root(),
+                TooManyDefaults.to_string(),
+            )]);
+        }
         let (value, before) = (new.value(), old.map(Custom::value));
         let mut found = Found::new();
         if new.text("kind") != self.identity.kind {
@@ -148,8 +157,39 @@ impl Rules {
         if before.as_ref().is_none_or(|old| twice(old).is_empty()) {
             errors.extend(twice(&value));
         }
+        if self.schema.has_rules && errors.iter().any(blocks_rules) {
+            let said = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
+            errors.push(FieldError::invalid(&Path::root(), Value::Null, said));
+        } else if self.schema.has_rules {
+            let (value, before) = (for_rules(value), before.map(for_rules));
+            errors.extend(blocking(|| {
+                self.schema.broken_rules(
+                    &value,
+                    before.as_ref(),
+                    &Path::root(),
+                    &mut Budget::default(),
+                )
+            }));
+        }
         FieldErrors(errors)
     }
+}
+
+/// Rules rely on the types, sizes and required fields of their schema.
+fn blocks_rules(error: &FieldError) -> bool {
+    use caravel_api::field::FieldErrorKind::*;
+    matches!(
+        error.kind,
+        NotSupported | Required | TooLong | TooMany | TypeInvalid
+    )
+}
+
+/// Of an object's metadata, rules see only its names.
+fn for_rules(mut object: Value) -> Value {
+    if let Some(Value::Object(meta)) = object.get_mut("metadata") {
+        meta.retain(|key, _| matches!(key.as_str(), "name" | "generateName"));
+    }
+    object
 }
 
 /// The schema of one version, out of the stored definition.
@@ -173,7 +213,7 @@ fn schema_of(made: &Made, version: usize) -> Structural {
         Structural::read(schema.open_api_v3_schema.as_ref()?).ok()
     };
     // Without a schema everything is kept: what nobody can judge is not to be lost.
-    read().unwrap_or(Structural {
+    with_stack(read).unwrap_or(Structural {
         preserve: true,
         ..Structural::default()
     })
@@ -259,7 +299,10 @@ impl Resource for Rules {
         let (new, old) = (of_mut(new), of(old));
         let status = new.members.remove("status");
         let fields = new.meta.managed_fields.take();
-        *new = old.clone();
+        *new = Custom {
+            overfull: new.overfull,
+            ..old.clone()
+        };
         new.meta.managed_fields = fields;
         match status {
             Some(status) => new.members.insert("status".to_owned(), status),

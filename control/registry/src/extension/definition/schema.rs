@@ -2,6 +2,7 @@
 //!
 //! Follows `ValidateCustomResourceDefinitionOpenAPISchema` of `pkg/apis/apiextensions/validation/validation.go`.
 
+use caravel_cel::Patterns;
 use caravel_schema::Structural;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool, JSONSchemaPropsOrStringArray,
@@ -9,7 +10,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 use serde_json::json;
 
-use super::{defaults, structure};
+use super::{defaults, structure, validations};
 use crate::found::{At, Found, text};
 
 type Schema = JSONSchemaProps;
@@ -24,8 +25,23 @@ const REASONS: &[&str] = &[
 /// Without these the schema of the status could not stand alone.
 const AT_THE_ROOT: &str = "[Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example XPreserveUnknownFields XValidations]";
 
-pub(super) fn validate(found: &mut Found, schema: &Schema, status: bool, at: &At) {
+pub(super) fn validate(
+    found: &mut Found,
+    schema: &Schema,
+    status: bool,
+    patterns: &mut Patterns,
+    at: &At,
+) {
     let at = at.child("openAPIV3Schema");
+    // Only their size matters here: `structure` names those that are wrong.
+    each(schema, &mut |node| {
+        if let Some(pattern) = text(&node.pattern) {
+            let _ = patterns.add(pattern);
+        }
+    });
+    if let Err(why) = patterns.fit() {
+        return found.forbidden(&at, why);
+    }
     if status {
         root(found, schema, &at);
     }
@@ -40,7 +56,9 @@ pub(super) fn validate(found: &mut Found, schema: &Schema, status: bool, at: &At
     if found.len() == before
         && let Ok(tree) = &tree
     {
-        defaults::validate(found, tree, &at);
+        validations::validate(found, tree, patterns, &at);
+        let compiled = found.len() == before;
+        defaults::validate(found, tree, compiled, &at);
     }
     let place = Place {
         defaults: Ok(()),
@@ -169,7 +187,7 @@ fn walk(found: &mut Found, schema: &Schema, above: &Place, at: &At) {
     topology(found, schema, at);
     for (index, rule) in schema.x_kubernetes_validations.iter().flatten().enumerate() {
         let list = at.child("x-kubernetes-validations");
-        self::rule(found, rule, schema, &list.index(index));
+        self::rule(found, rule, &list.index(index));
     }
 }
 
@@ -340,11 +358,7 @@ fn map_keys(found: &mut Found, keys: &[String], item: &Schema, items_at: &At, ke
 }
 
 /// The words around a rule; the rule itself is compiled elsewhere.
-fn rule(found: &mut Found, rule: &ValidationRule, schema: &Schema, at: &At) {
-    found.forbidden(
-        at,
-        "rules in CEL are not evaluated yet: leave them away, or objects would pass that they refuse",
-    );
+fn rule(found: &mut Found, rule: &ValidationRule, at: &At) {
     let broken = |text: &str| text.contains(['\n', '\r']);
     let message = rule.message.as_deref().unwrap_or_default();
     let message_at = at.child("message");
@@ -377,84 +391,7 @@ fn rule(found: &mut Found, rule: &ValidationRule, schema: &Schema, at: &At) {
         if broken(path) {
             found.invalid(&at, path, "must not contain line breaks");
         }
-        if Structural::read(schema).is_ok_and(|schema| field(&schema, path, true).is_err()) {
-            found.invalid(&at, path, "must be a valid path");
-        }
     }
-}
-
-/// The node that a path like `.spec.a` or `.spec['a.b']` leads to.
-pub(crate) fn field<'s>(
-    schema: &'s Structural,
-    path: &str,
-    brackets: bool,
-) -> Result<&'s Structural, String> {
-    let mut node = schema;
-    for name in steps(path, brackets)? {
-        let next = if node.properties.is_empty() {
-            node.child(&name)
-        } else {
-            node.properties.get(name.as_str())
-        };
-        node = next.ok_or("does not refer to a valid field")?;
-    }
-    Ok(node)
-}
-
-/// The names along a path.
-pub(crate) fn steps(path: &str, brackets: bool) -> Result<Vec<String>, String> {
-    let (mut names, mut rest) = (Vec::new(), path);
-    while !rest.is_empty() {
-        if let Some(inner) = rest.strip_prefix('[') {
-            if !brackets {
-                return Err("array notation is not allowed".to_owned());
-            }
-            let (name, after) = quoted(inner)?;
-            names.push(name);
-            rest = after;
-        } else if let Some(inner) = rest.strip_prefix('.') {
-            let end = inner.find(['.', '[', ']']).unwrap_or(inner.len());
-            if end == 0 {
-                return Err("unexpected end of JSON path".to_owned());
-            }
-            names.push(inner[..end].to_owned());
-            rest = &inner[end..];
-        } else {
-            let end = rest[1..]
-                .find(['.', '[', ']'])
-                .map_or(rest.len(), |end| end + 1);
-            return Err(format!("expected [ or . but got: {}", &rest[..end]));
-        }
-    }
-    Ok(names)
-}
-
-fn quoted(text: &str) -> Result<(String, &str), String> {
-    let inner = text.strip_prefix('\'').ok_or_else(|| {
-        let end = text.find(']').unwrap_or(text.len());
-        format!("expected single quoted string but got {}", &text[..end])
-    })?;
-    let (mut name, mut escaped) = (String::new(), false);
-    for (at, character) in inner.char_indices() {
-        match character {
-            '\'' | '\\' if escaped => {
-                name.push(character);
-                escaped = false;
-            }
-            other if escaped => {
-                return Err(format!(
-                    "invalid string literal: invalid escape char \\{other}"
-                ));
-            }
-            '\\' => escaped = true,
-            '\'' => {
-                let after = inner[at + 1..].strip_prefix(']');
-                return Ok((name, after.ok_or("unexpected end of JSON path")?));
-            }
-            other => name.push(other),
-        }
-    }
-    Err("unexpected end of JSON path".to_owned())
 }
 
 /// Visits a schema and everything below it.

@@ -3,7 +3,9 @@
 //! Follows `pkg/apis/apiextensions/validation/validation.go`. Upstream lifts what all versions share out of them before it looks, so a
 //! fault in the schema of a definition's only version lies at `spec.validation`; messages here say the same.
 
+use caravel_api::Path;
 use caravel_api::jsonpath::JsonPath;
+use caravel_cel::Patterns;
 use caravel_schema::Structural;
 use caravel_schema::structural::Type;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
@@ -13,6 +15,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use serde_json::json;
 
 use super::{names, schema};
+use crate::extension::blocking::blocking;
 use crate::found::{At, Found, text};
 use crate::names as rules;
 
@@ -47,7 +50,7 @@ pub(super) fn validate(found: &mut Found, spec: &Spec, old: Option<&Spec>) {
         let said = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
         found.invalid(&at.child("preserveUnknownFields"), true, said);
     }
-    versions(found, spec, old, &at);
+    blocking(|| versions(found, spec, old, &at));
     let names_at = at.child("names");
     for (name, value) in [
         ("plural", Some(spec.names.plural.as_str())),
@@ -85,6 +88,7 @@ fn shared<T: PartialEq>(versions: &[Version], part: impl Fn(&Version) -> &T) -> 
 
 fn versions(found: &mut Found, spec: &Spec, old: Option<&Spec>, at: &At) {
     let (all, list) = (&spec.versions, at.child("versions"));
+    let mut patterns = Patterns::default();
     let one_schema = shared(all, |version| &version.schema);
     let one_set_of_parts = shared(all, |version| &version.subresources);
     let one_table = shared(all, |version| &version.additional_printer_columns);
@@ -115,7 +119,7 @@ fn versions(found: &mut Found, spec: &Spec, old: Option<&Spec>, at: &At) {
         if !same && (first || !one_schema) {
             let status = version.subresources.as_ref();
             let status = status.is_some_and(|parts| parts.status.is_some());
-            schema::validate(found, given, status, schema_at);
+            schema::validate(found, given, status, &mut patterns, schema_at);
         }
         let (own, top) = (here.child("subresources"), at.child("subresources"));
         if first || !one_set_of_parts {
@@ -263,8 +267,8 @@ fn selectable(found: &mut Found, fields: &[SelectableField], schema: &Structural
             found.required(&here, "");
             continue;
         }
-        let node = match schema::field(schema, path, false) {
-            Ok(node) => node,
+        let node = match schema.field(path, false, &Path::root()) {
+            Ok((node, _)) => node,
             Err(why) => {
                 found.invalid(&here, path, format!("is an invalid path: {why}"));
                 continue;

@@ -108,3 +108,67 @@ status.storedVersions: Invalid value: ["v1"]: must have the storage version v2"#
         );
     }
 }
+
+fn faults_of_spec(spec: Value) -> String {
+    faults(definition(
+        json!({"type": "object", "properties": {"spec": spec}}),
+        json!({}),
+    ))
+}
+
+#[test]
+fn rules_must_compile_and_be_affordable() {
+    for (rule, expected) in [
+        (json!({"rule": "self.few.all(x, x.contains('a'))"}), ""),
+        (
+            json!({"rule": "self.many.all(x, x.contains('a'))"}),
+            "estimated rule cost exceeds budget by factor of more than 100x",
+        ),
+        (json!({"rule": " "}), "rule is not specified"),
+        (json!({"rule": "has(self.none)"}), "undefined field 'none'"),
+        (json!({"rule": "self.n"}), "must evaluate to a bool"),
+        (
+            json!({"rule": "self.n > 1"}),
+            "default: Invalid value: failed rule",
+        ),
+        (
+            json!({"rule": "true", "messageExpression": "1"}),
+            "must evaluate to a string",
+        ),
+        (
+            json!({"rule": "true", "optionalOldSelf": true}),
+            "may not be set if oldSelf is not used",
+        ),
+        (
+            json!({"rule": "true", "fieldPath": "é.n"}),
+            "must be a valid path",
+        ),
+    ] {
+        let got = faults_of_spec(
+            json!({"type": "object", "default": {"few": []}, "x-kubernetes-validations": [rule], "properties": {
+            "n": {"type": "integer", "default": 1}, "many": {"type": "array", "items": {"type": "string"}},
+            "few": {"type": "array", "maxItems": 25, "items": {"type": "string", "maxLength": 10}}}}),
+        );
+        assert!(
+            got.contains(expected) && got.is_empty() == expected.is_empty(),
+            "{rule}: {got}"
+        );
+    }
+    let item =
+        json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});
+    assert!(faults_of_spec(json!({"type": "array", "items": item})).contains("uncorrelatable"));
+}
+
+#[test]
+fn defaults_and_patterns_are_bounded() {
+    let nested = (0..4).fold(json!({"type": "string"}), |inner, _| {
+        json!({"type": "array", "default": vec![json!({}); 1000], "items": {"type": "object", "properties": {"a": inner}}})
+    });
+    assert!(faults_of_spec(nested).contains("defaults must not expand"));
+    let patterns: Vec<_> = (0..100)
+        .map(|n| json!({"pattern": format!("{n}(a{{1000}}){{50}}")}))
+        .collect();
+    assert!(
+        faults_of_spec(json!({"type": "string", "allOf": patterns})).contains("32 MiB together")
+    );
+}

@@ -1,0 +1,161 @@
+//! APIServices. Follows `kube-aggregator/pkg/apis/apiregistration/validation`.
+
+use caravel_api::{FieldErrors, kinds, time};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
+    APIService, APIServiceCondition, ServiceReference,
+};
+
+use crate::found::{At, Found, drop_zero, text};
+use crate::names;
+use crate::resource::{Resource, Typed};
+use crate::strategy::{NameRule, Strategy};
+
+/// The kinds that have rules here.
+pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<APIService>::NEW];
+
+impl Strategy for APIService {
+    const NAME: NameRule = NameRule::PathSegment;
+    const UNCONDITIONAL: bool = false;
+
+    fn normalise(&mut self) {
+        if let Some(spec) = &mut self.spec {
+            drop_zero(&mut spec.group);
+            drop_zero(&mut spec.ca_bundle);
+            drop_zero(&mut spec.insecure_skip_tls_verify);
+        }
+    }
+
+    fn apply_defaults(&mut self) {
+        if let Some(service) = &mut self.spec.get_or_insert_default().service {
+            service.port.get_or_insert(443);
+        }
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+        if service(self).is_none() {
+            set_available(
+                self,
+                true,
+                "Local",
+                "Local APIServices are always available",
+            );
+        }
+    }
+
+    /// What was known of one backend says nothing of another.
+    fn prepare_update(&mut self, old: &Self) {
+        if service(self) == service(old) {
+            self.status.clone_from(&old.status);
+        } else {
+            self.prepare_create();
+        }
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let spec = self.spec.clone().unwrap_or_default();
+        let (group, version) = group_version(self);
+        let name = format!("{version}.{group}");
+        if self.metadata.name.as_ref() != Some(&name) {
+            found.invalid(
+                &At::Root.child("metadata").child("name"),
+                self.metadata.name.clone(),
+                format!("must be `spec.version+\".\"+spec.group`: {name:?}"),
+            );
+        }
+        if (group, version) != ("", "v1") {
+            found.faults(&at.child("group"), group, names::dns_subdomain(group));
+        }
+        found.faults(&at.child("version"), version, names::dns_label(version));
+        for (field, priority, most) in [
+            ("groupPriorityMinimum", spec.group_priority_minimum, 20000),
+            ("versionPriority", spec.version_priority, 1000),
+        ] {
+            if !(1..=most).contains(&priority) {
+                found.invalid(
+                    &at.child(field),
+                    priority,
+                    format!("must be positive and less than {most}"),
+                );
+            }
+        }
+        let (verified, unverified) = (
+            spec.ca_bundle.is_some(),
+            spec.insecure_skip_tls_verify.is_some(),
+        );
+        if verified && unverified {
+            found.invalid(
+                &at.child("insecureSkipTLSVerify"),
+                true,
+                "may not be true if caBundle is present",
+            );
+        }
+        let at = at.child("service");
+        match &spec.service {
+            None if verified || unverified => found.required(
+                &at,
+                "local APIs have no caBundle and no insecureSkipTLSVerify",
+            ),
+            None => {}
+            Some(service) => {
+                for (field, value) in [("namespace", &service.namespace), ("name", &service.name)] {
+                    match text(value) {
+                        Some(value) => {
+                            found.faults(&at.child(field), value, names::dns_label(value))
+                        }
+                        None => found.required(&at.child(field), ""),
+                    }
+                }
+                if let Some(port) = service.port.filter(|port| !(1..=65535).contains(port)) {
+                    found.invalid(&at.child("port"), port, names::inclusive_range(1, 65535));
+                }
+                if kinds::group_versions().contains(&(group, version)) {
+                    found.forbidden(&at, "the built-in kinds cannot be served by another server");
+                }
+            }
+        }
+        found.into_errors()
+    }
+}
+
+pub fn group_version(api: &APIService) -> (&str, &str) {
+    api.spec.as_ref().map_or(("", ""), |spec| {
+        (
+            spec.group.as_deref().unwrap_or_default(),
+            spec.version.as_deref().unwrap_or_default(),
+        )
+    })
+}
+
+/// Who serves it; `None` for a Local one.
+pub fn service(api: &APIService) -> Option<&ServiceReference> {
+    api.spec.as_ref()?.service.as_ref()
+}
+
+pub fn available(api: &APIService) -> Option<&APIServiceCondition> {
+    api.status
+        .as_ref()?
+        .conditions
+        .iter()
+        .flatten()
+        .find(|one| one.type_ == "Available")
+}
+
+pub fn set_available(api: &mut APIService, holds: bool, reason: &str, message: &str) {
+    let status = if holds { "True" } else { "False" };
+    let since = available(api)
+        .filter(|old| old.status == status)
+        .and_then(|old| old.last_transition_time.clone());
+    api.status.get_or_insert_default().conditions = Some(vec![APIServiceCondition {
+        type_: "Available".into(),
+        status: status.into(),
+        reason: Some(reason.into()),
+        message: Some(message.into()),
+        last_transition_time: since.or_else(|| Some(time::time(time::now()))),
+    }]);
+}

@@ -1,0 +1,180 @@
+//! Rules in CEL must compile against their schema, and their estimated cost must be within limits.
+//!
+//! Follows `pkg/apis/apiextensions/validation/validation.go` and `pkg/apiserver/schema/cel/compilation.go`.
+
+use caravel_api::Path;
+use caravel_cel::{Patterns, Program, Type};
+use caravel_schema::Structural;
+use caravel_schema::structural::{Additional, List, Rule};
+
+use crate::found::{At, Found, text};
+
+const MAX_RULE_COST: u64 = 10_000_000;
+const MAX_SCHEMA_COST: u64 = 100_000_000;
+
+pub(super) fn validate(found: &mut Found, schema: &Structural, patterns: &mut Patterns, at: &At) {
+    let mut compiler = Compiler {
+        found,
+        patterns,
+        total: 0,
+    };
+    compiler.node(
+        schema,
+        Position {
+            root: true,
+            times: Some(1),
+            uncorrelated: None,
+        },
+        at,
+    );
+    let what = "x-kubernetes-validations estimated rule & messageExpression cost total for entire OpenAPIv3 schema";
+    compiler.limit(what, compiler.total, MAX_SCHEMA_COST, at);
+}
+
+#[derive(Clone, Copy)]
+struct Position<'a> {
+    root: bool,
+    /// How often the node can occur in one object, where the schema bounds that.
+    times: Option<u64>,
+    /// The outermost list above whose items cannot be matched with old ones.
+    uncorrelated: Option<&'a At<'a>>,
+}
+
+struct Compiler<'a> {
+    found: &'a mut Found,
+    patterns: &'a mut Patterns,
+    total: u64,
+}
+
+impl Compiler<'_> {
+    fn node<'a>(&mut self, schema: &Structural, mut position: Position<'a>, at: &'a At<'a>) {
+        if !schema.rules.is_empty() {
+            let own = schema.cel_type(position.root);
+            let times = position.times.unwrap_or_else(|| schema.max_occurrences());
+            let list = at.child("x-kubernetes-validations");
+            for (index, rule) in schema.rules.iter().enumerate() {
+                let at = list.index(index);
+                self.rule(rule, &own, times, position.uncorrelated, &at);
+                if let Some(path) = text(&rule.source.field_path)
+                    && schema.field(path, true, &Path::root()).is_err()
+                {
+                    self.found
+                        .invalid(&at.child("fieldPath"), path, "must be a valid path");
+                }
+            }
+        }
+        position.root = false;
+        for (name, property) in &schema.properties {
+            self.node(property, position, &at.child("properties").key(name));
+        }
+        position.times = position
+            .times
+            .zip(schema.max_size())
+            .map(|(a, b)| a.saturating_mul(b));
+        if let Some(Additional::Of(values)) = &schema.additional {
+            self.node(values, position, &at.child("additionalProperties"));
+        }
+        if let Some(items) = &schema.items {
+            if !matches!(schema.list, List::Map(_)) {
+                position.uncorrelated.get_or_insert(at);
+            }
+            self.node(items, position, &at.child("items"));
+        }
+    }
+
+    fn rule(&mut self, rule: &Rule, own: &Type, times: u64, uncorrelated: Option<&At>, at: &At) {
+        let (source, parsed) = (&rule.source, rule.parsed());
+        // An empty rule is reported with the words around it.
+        if source.rule.trim().is_empty() {
+            return;
+        }
+        let old = if rule.optional_old_self() {
+            Type::Optional(own.clone().into())
+        } else {
+            own.clone()
+        };
+        let variables = [("self", own.clone()), ("oldSelf", old)];
+        let here = at.child("rule");
+        match self.cost(&parsed.rule, &variables, "bool") {
+            // Even a rule that is a literal takes time to run.
+            Ok(Some(cost)) => self.count(
+                "estimated rule cost",
+                cost.max(1).saturating_mul(times),
+                &here,
+            ),
+            Ok(None) => self.found.invalid(
+                &here,
+                source.rule.as_str(),
+                "cel expression must evaluate to a bool",
+            ),
+            Err(why) => return self.found.invalid(&here, source.rule.as_str(), why),
+        }
+        if parsed.transition
+            && let Some(list) = uncorrelated
+        {
+            let said = format!(
+                "oldSelf cannot be used on the uncorrelatable portion of the schema within {}",
+                list.path()
+            );
+            self.found.invalid(&here, source.rule.as_str(), said);
+        }
+        if !parsed.transition
+            && let Some(set) = source.optional_old_self
+        {
+            self.found.invalid(
+                &at.child("optionalOldSelf"),
+                set,
+                "may not be set if oldSelf is not used in rule",
+            );
+        }
+        if let Some(message) = &parsed.message {
+            let (here, shown) = (
+                at.child("messageExpression"),
+                source.message_expression.as_deref(),
+            );
+            match self.cost(message, &variables, "string") {
+                Ok(Some(cost)) => self.count("estimated messageExpression cost", cost, &here),
+                Ok(None) => {
+                    self.found
+                        .invalid(&here, shown, "messageExpression must evaluate to a string")
+                }
+                Err(why) => self
+                    .found
+                    .invalid(&here, shown, format!("messageExpression {why}")),
+            }
+        }
+    }
+
+    /// The cost of an expression; none if its type is not the `wanted` one.
+    fn cost(
+        &mut self,
+        program: &Result<Program, String>,
+        variables: &[(&str, Type)],
+        wanted: &str,
+    ) -> Result<Option<u64>, String> {
+        let checked = program
+            .as_ref()
+            .map_err(String::clone)
+            .and_then(|it| it.check(variables, self.patterns));
+        let checked = checked.map_err(|why| format!("compilation failed: ERROR: {why}"))?;
+        Ok(checked.result.may_be(wanted).then_some(checked.cost))
+    }
+
+    fn count(&mut self, what: &str, cost: u64, at: &At) {
+        self.total = self.total.saturating_add(cost);
+        self.limit(what, cost, MAX_RULE_COST, at);
+    }
+
+    fn limit(&mut self, what: &str, cost: u64, most: u64, at: &At) {
+        let factor = match cost as f64 / most as f64 {
+            ..=1.0 => return,
+            factor if factor > 100.0 => "more than 100".to_owned(),
+            factor if factor < 1.5 => format!("{factor:.6}"),
+            factor => format!("{factor:.1}"),
+        };
+        let said = format!(
+            "{what} exceeds budget by factor of {factor}x (try simplifying the rule, or adding maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)"
+        );
+        self.found.forbidden(at, said);
+    }
+}

@@ -1,0 +1,64 @@
+//! PodDisruptionBudgets. Follows `pkg/apis/policy/validation`.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
+
+use crate::apps::amount::{count_or_percent, is_too_much};
+use crate::found::{At, Found};
+use crate::labels;
+use crate::strategy::Strategy;
+
+impl Strategy for PodDisruptionBudget {
+    const GENERATION: bool = true;
+    const UNCONDITIONAL: bool = false;
+
+    fn prepare_create(&mut self) {
+        self.status = Some(PodDisruptionBudgetStatus {
+            current_healthy: Some(0),
+            desired_healthy: Some(0),
+            disruptions_allowed: Some(0),
+            expected_pods: Some(0),
+            ..PodDisruptionBudgetStatus::default()
+        });
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let spec = self.spec.clone().unwrap_or_default();
+        if spec.min_available.is_some() && spec.max_unavailable.is_some() {
+            found.wrong(&at, "minAvailable and maxUnavailable cannot be both set");
+        }
+        for (name, amount) in [
+            ("minAvailable", &spec.min_available),
+            ("maxUnavailable", &spec.max_unavailable),
+        ] {
+            if let Some(amount) = amount {
+                count_or_percent(&mut found, amount, &at.child(name));
+                is_too_much(&mut found, amount, &at.child(name));
+            }
+        }
+        if let Some(selector) = &spec.selector {
+            labels::validate_selector(&mut found, selector, &at.child("selector"));
+        }
+        if let policy @ Some(_) = spec.unhealthy_pod_eviction_policy.as_deref() {
+            found.one_of(
+                &at.child("unhealthyPodEvictionPolicy"),
+                policy,
+                &["AlwaysAllow", "IfHealthyBudget"],
+            );
+        }
+        found.into_errors()
+    }
+}

@@ -1,0 +1,138 @@
+//! LimitRanges. Follows `ValidateLimitRange` and `SetDefaults_LimitRangeItem`.
+
+use std::collections::BTreeSet;
+
+use caravel_api::{FieldErrors, Quantity};
+use caravel_pod::resources::read;
+use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+
+use crate::found::{At, Found};
+use crate::quantities::{self, Amounts};
+use crate::strategy::Strategy;
+
+impl Strategy for LimitRange {
+    const CREATED_BY_PUT: bool = true;
+
+    fn normalise(&mut self) {
+        for item in self.spec.iter_mut().flat_map(|spec| &mut spec.limits) {
+            for list in [
+                &mut item.min,
+                &mut item.default_request,
+                &mut item.default,
+                &mut item.max,
+                &mut item.max_limit_request_ratio,
+            ] {
+                quantities::normalise(list);
+            }
+        }
+    }
+
+    fn amounts(&self) -> Vec<&Amount> {
+        let items = self.spec.iter().flat_map(|spec| &spec.limits);
+        items
+            .flat_map(|item| {
+                [
+                    &item.min,
+                    &item.default_request,
+                    &item.default,
+                    &item.max,
+                    &item.max_limit_request_ratio,
+                ]
+            })
+            .flatten()
+            .flat_map(Amounts::values)
+            .collect()
+    }
+
+    fn apply_defaults(&mut self) {
+        let fill = |list: &mut Option<Amounts>, from: &Option<Amounts>| {
+            for (name, amount) in from.clone().into_iter().flatten() {
+                list.get_or_insert_default().entry(name).or_insert(amount);
+            }
+        };
+        for item in self
+            .spec
+            .iter_mut()
+            .flat_map(|spec| &mut spec.limits)
+            .filter(|item| item.type_ == "Container")
+        {
+            fill(&mut item.default, &item.max);
+            fill(&mut item.default_request, &item.default);
+            fill(&mut item.default_request, &item.min);
+        }
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, spec, mut types) = (Found::new(), At::Root.child("spec"), BTreeSet::new());
+        let limits = spec.child("limits");
+        for (index, item) in self.spec.iter().flat_map(|spec| &spec.limits).enumerate() {
+            let at = limits.index(index);
+            found.one_of(
+                &at.child("type"),
+                Some(&item.type_),
+                &["Container", "PersistentVolumeClaim", "Pod"],
+            );
+            if !types.insert(&item.type_) {
+                found.duplicate(&at.child("type"), item.type_.as_str());
+            }
+            validate_item(&mut found, item, &at);
+        }
+        found.into_errors()
+    }
+}
+
+fn validate_item(found: &mut Found, item: &LimitRangeItem, at: &At) {
+    // No list may exceed one that follows it.
+    let lists = [
+        ("min", "min", &item.min),
+        ("defaultRequest", "default request", &item.default_request),
+        ("default", "default", &item.default),
+        ("max", "max", &item.max),
+    ];
+    for (index, (field, word, list)) in lists.iter().enumerate() {
+        let at = at.child(field);
+        if item.type_ == "Pod" && field.starts_with("default") && list.is_some() {
+            found.forbidden(&at, "may not be specified when `type` is 'Pod'");
+        }
+        for (name, amount) in list.iter().flatten() {
+            quantities::validate_amount(found, name, amount, &at.key(name));
+            let low = quantities::parsed(amount);
+            for (_, other, later) in &lists[index + 1..] {
+                if let Some(high) = later
+                    .as_ref()
+                    .and_then(|later| later.get(name))
+                    .map(quantities::parsed)
+                    .filter(|high| low > *high)
+                {
+                    found.invalid(
+                        &at.key(name),
+                        low.to_string(),
+                        format!("{word} value {low} is greater than {other} value {high}"),
+                    );
+                }
+            }
+        }
+    }
+    if item.type_ == "PersistentVolumeClaim"
+        && !item
+            .min
+            .iter()
+            .chain(&item.max)
+            .any(|list| list.contains_key("storage"))
+    {
+        found.required(
+            &at.child("limits"),
+            "either minimum or maximum storage value is required, but neither was provided",
+        );
+    }
+    for (name, ratio) in read(item.max_limit_request_ratio.as_ref()) {
+        if ratio < Quantity::from_value(1) {
+            found.invalid(
+                &at.child("maxLimitRequestRatio").key(&name),
+                ratio.to_string(),
+                format!("ratio {ratio} is less than 1"),
+            );
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! PodPresets. Follows `pkg/apis/settings/validation` of Kubernetes 1.19.
+
+use caravel_api::FieldErrors;
+use caravel_api::pod_preset::PodPreset;
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+
+use crate::core::pod::{env, volume};
+use crate::found::{At, Found};
+use crate::labels;
+use crate::strategy::Strategy;
+
+impl Strategy for PodPreset {
+    const GENERATION: bool = true;
+
+    /// The defaults of a pod, so that what a preset and a pod both say compares equal.
+    fn apply_defaults(&mut self) {
+        let own = &mut self.spec;
+        let container = Container {
+            env: Some(own.env.clone()),
+            volume_mounts: Some(own.volume_mounts.clone()),
+            ..Container::default()
+        };
+        let mut pod = Pod {
+            spec: Some(PodSpec {
+                containers: vec![container],
+                volumes: Some(own.volumes.clone()),
+                ..PodSpec::default()
+            }),
+            ..Pod::default()
+        };
+        pod.normalise();
+        pod.apply_defaults();
+        let mut spec = pod.spec.unwrap_or_default();
+        let container = spec.containers.pop().unwrap_or_default();
+        own.volumes = spec.volumes.unwrap_or_default();
+        own.env = container.env.unwrap_or_default();
+        own.volume_mounts = container.volume_mounts.unwrap_or_default();
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, at, spec) = (Found::new(), At::Root.child("spec"), &self.spec);
+        labels::validate_selector(&mut found, &spec.selector, &at.child("selector"));
+        if spec.env.is_empty() && spec.env_from.is_empty() && spec.volumes.is_empty() {
+            found.required(&at, "must specify at least one of env, envFrom and volumes");
+        }
+        env::validate(&mut found, &spec.env, &at.child("env"));
+        env::validate_from(&mut found, &spec.env_from, &at.child("envFrom"));
+        let volumes = volume::validate(&mut found, &spec.volumes, &at.child("volumes"));
+        let mounts = at.child("volumeMounts");
+        for (index, mount) in spec.volume_mounts.iter().enumerate() {
+            if !volumes.contains_key(mount.name.as_str()) {
+                found.not_found(&mounts.index(index).child("name"), mount.name.as_str());
+            }
+            if mount.mount_path.is_empty() {
+                found.required(&mounts.index(index).child("mountPath"), "");
+            }
+        }
+        found.into_errors()
+    }
+}

@@ -1,0 +1,73 @@
+//! PriorityClasses. Follows `pkg/apis/scheduling/validation`.
+
+use caravel_api::FieldErrors;
+use caravel_pod::spec::CRITICAL;
+use k8s_openapi::api::scheduling::v1::PriorityClass;
+
+use crate::found::{At, Found, default_text, drop_zero};
+use crate::strategy::Strategy;
+
+/// The classes that every cluster has.
+pub const SYSTEM: [(&str, i32); 2] = [
+    ("system-cluster-critical", CRITICAL),
+    ("system-node-critical", CRITICAL + 1000),
+];
+const HIGHEST_OF_USERS: i32 = 1_000_000_000;
+
+impl Strategy for PriorityClass {
+    const GENERATION: bool = true;
+
+    fn normalise(&mut self) {
+        drop_zero(&mut self.global_default);
+        drop_zero(&mut self.description);
+    }
+
+    fn apply_defaults(&mut self) {
+        self.value.get_or_insert(0);
+        default_text(&mut self.preemption_policy, "PreemptLowerPriority");
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let mut found = Found::new();
+        let (name, value) = (
+            self.metadata.name.as_deref().unwrap_or_default(),
+            self.value.unwrap_or(0),
+        );
+        if name.starts_with("system-") {
+            if !SYSTEM.contains(&(name, value)) || self.global_default == Some(true) {
+                found.forbidden(
+                    &At::Root.child("metadata").child("name"),
+                    "priority class names with 'system-' prefix are reserved for system use only",
+                );
+            }
+        } else if value > HIGHEST_OF_USERS {
+            found.forbidden(
+                &At::Root.child("value"),
+                format!("maximum allowed value of a user defined priority is {HIGHEST_OF_USERS}"),
+            );
+        }
+        found.one_of(
+            &At::Root.child("preemptionPolicy"),
+            self.preemption_policy.as_deref(),
+            &["Never", "PreemptLowerPriority"],
+        );
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        if self.value != old.value {
+            found.forbidden(&At::Root.child("value"), "may not be changed in an update.");
+        }
+        found.immutable(
+            &At::Root.child("preemptionPolicy"),
+            &self.preemption_policy,
+            &old.preemption_policy,
+        );
+        if found.is_empty() {
+            self.validate()
+        } else {
+            found.into_errors()
+        }
+    }
+}

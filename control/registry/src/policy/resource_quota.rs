@@ -1,0 +1,160 @@
+//! ResourceQuotas. Follows `ValidateResourceQuota`.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::core::v1::{ResourceQuota, ScopedResourceSelectorRequirement};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+
+use super::usage::{COMPUTE, COUNTED, scopes};
+use crate::found::{At, Found};
+use crate::strategy::Strategy;
+use crate::{names, quantities};
+
+const SCOPES: &[&str] = &[
+    "BestEffort",
+    "CrossNamespacePodAffinity",
+    "NotBestEffort",
+    "NotTerminating",
+    "PriorityClass",
+    "Terminating",
+    "VolumeAttributesClass",
+];
+const OTHERS: &[&str] = &[
+    "ephemeral-storage",
+    "limits.ephemeral-storage",
+    "pods",
+    "requests.ephemeral-storage",
+    "requests.storage",
+    "services.loadbalancers",
+    "services.nodeports",
+];
+
+impl Strategy for ResourceQuota {
+    fn normalise(&mut self) {
+        if let Some(spec) = &mut self.spec {
+            quantities::normalise(&mut spec.hard);
+        }
+    }
+
+    fn amounts(&self) -> Vec<&Amount> {
+        let status = self
+            .status
+            .iter()
+            .flat_map(|status| [&status.hard, &status.used]);
+        self.spec
+            .iter()
+            .map(|spec| &spec.hard)
+            .chain(status)
+            .flatten()
+            .flat_map(|list| list.values())
+            .collect()
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let hard = at.child("hard");
+        let mut standard = Vec::new();
+        for (name, amount) in self.spec.iter().flat_map(|spec| spec.hard.iter().flatten()) {
+            let at = hard.key(name);
+            found.faults(&at, name, names::qualified_name(name));
+            quantities::validate_amount(&mut found, name, amount, &at);
+            if [COMPUTE, COUNTED, OTHERS].concat().contains(&name.as_str()) {
+                standard.push(name.as_str());
+            } else if !name.contains('/')
+                && !name
+                    .trim_start_matches("requests.")
+                    .starts_with("hugepages-")
+            {
+                found.invalid(&at, name.as_str(), "must be a standard resource for quota");
+            }
+        }
+        let scopes = scopes(self);
+        let plain = self
+            .spec
+            .iter()
+            .flat_map(|spec| spec.scopes.iter().flatten())
+            .count();
+        let named: std::collections::BTreeSet<&str> = scopes
+            .iter()
+            .map(|scope| scope.scope_name.as_str())
+            .collect();
+        for (index, scope) in scopes.iter().enumerate() {
+            let at = at.child(if index < plain {
+                "scopes"
+            } else {
+                "scopeSelector.matchExpressions"
+            });
+            validate_scope(&mut found, scope, &standard, &at);
+            if scope
+                .scope_name
+                .strip_prefix("Not")
+                .is_some_and(|opposite| named.contains(opposite))
+            {
+                found.invalid(&at, scope.scope_name.as_str(), "conflicting scopes");
+            }
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        let scopes = |quota: &Self| quota.spec.as_ref()?.scopes.clone();
+        found.immutable(
+            &At::Root.child("spec").child("scopes"),
+            &scopes(self),
+            &scopes(old),
+        );
+        let mut errors = self.validate();
+        errors.extend(found.into_errors());
+        errors
+    }
+}
+
+fn validate_scope(
+    found: &mut Found,
+    scope: &ScopedResourceSelectorRequirement,
+    resources: &[&str],
+    at: &At,
+) {
+    let name = scope.scope_name.as_str();
+    if !SCOPES.contains(&name) {
+        return found.invalid(at, name, "unsupported scope");
+    }
+    let applies = |resource: &&str| match name {
+        "BestEffort" => *resource == "pods",
+        "VolumeAttributesClass" => {
+            matches!(*resource, "persistentvolumeclaims" | "requests.storage")
+        }
+        _ => {
+            *resource == "pods"
+                || COMPUTE.contains(resource)
+                || resource.ends_with("ephemeral-storage")
+        }
+    };
+    if !resources.iter().all(applies) {
+        found.invalid(at, name, "unsupported scope applied to resource");
+    }
+    let operators: &[&str] = if name.ends_with("Class") {
+        &["DoesNotExist", "Exists", "In", "NotIn"]
+    } else {
+        &["Exists"]
+    };
+    found.one_of(&at.child("operator"), Some(&scope.operator), operators);
+    if scope.operator.ends_with("In") == scope.values.as_ref().is_none_or(Vec::is_empty) {
+        found.wrong(
+            &at.child("values"),
+            "must be given for the operators In and NotIn, and for no other",
+        );
+    }
+}

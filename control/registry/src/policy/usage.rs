@@ -1,0 +1,202 @@
+//! What an object uses of a ResourceQuota. Admission and the quota controller both count by this.
+//!
+//! Follows `pkg/quota/v1/evaluator/core`.
+
+use std::any::Any;
+
+use caravel_api::storage::claim_class;
+use caravel_api::{Quantity, Row, time};
+use caravel_pod::resources::{self, ResourceList};
+use caravel_pod::{qos, status};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{
+    PersistentVolumeClaim, Pod, PodSpec, ResourceQuota, ScopedResourceSelectorRequirement as Scope,
+    Service,
+};
+
+/// Every container must state these if a quota limits them.
+pub const COMPUTE: &[&str] = &[
+    "cpu",
+    "limits.cpu",
+    "limits.memory",
+    "memory",
+    "requests.cpu",
+    "requests.memory",
+];
+/// Kinds whose count has a name without `count/`, too.
+pub const COUNTED: &[&str] = &[
+    "configmaps",
+    "persistentvolumeclaims",
+    "replicationcontrollers",
+    "resourcequotas",
+    "secrets",
+    "services",
+];
+
+/// `scopes` and `scopeSelector` as one list.
+pub fn scopes(quota: &ResourceQuota) -> Vec<Scope> {
+    let Some(spec) = &quota.spec else {
+        return Vec::new();
+    };
+    let plain = spec.scopes.iter().flatten().map(|name| Scope {
+        scope_name: name.clone(),
+        operator: "Exists".into(),
+        values: None,
+    });
+    plain
+        .chain(
+            spec.scope_selector
+                .iter()
+                .flat_map(|selector| selector.match_expressions.iter().flatten().cloned()),
+        )
+        .collect()
+}
+
+/// Whether a quota of these scopes covers the object.
+pub fn covers(scopes: &[Scope], object: &dyn Any) -> bool {
+    let pod = object
+        .downcast_ref::<Pod>()
+        .and_then(|pod| pod.spec.as_ref());
+    let claim = object
+        .downcast_ref::<PersistentVolumeClaim>()
+        .and_then(|claim| claim.spec.as_ref());
+    scopes
+        .iter()
+        .all(|scope| match (scope.scope_name.as_str(), pod, claim) {
+            ("Terminating", Some(pod), _) => pod.active_deadline_seconds.is_some(),
+            ("NotTerminating", Some(pod), _) => pod.active_deadline_seconds.is_none(),
+            ("BestEffort", Some(pod), _) => qos::class(pod) == "BestEffort",
+            ("NotBestEffort", Some(pod), _) => qos::class(pod) != "BestEffort",
+            ("CrossNamespacePodAffinity", Some(pod), _) => crosses_namespaces(pod),
+            ("PriorityClass", Some(pod), _) => selects(scope, pod.priority_class_name.as_ref()),
+            ("VolumeAttributesClass", _, Some(claim)) => {
+                selects(scope, claim.volume_attributes_class_name.as_ref())
+            }
+            _ => false,
+        })
+}
+
+fn selects(scope: &Scope, class: Option<&String>) -> bool {
+    let listed = scope
+        .values
+        .iter()
+        .flatten()
+        .any(|value| Some(value) == class);
+    match scope.operator.as_str() {
+        "In" => listed,
+        "NotIn" => !listed,
+        "Exists" => class.is_some(),
+        _ => class.is_none(),
+    }
+}
+
+fn crosses_namespaces(pod: &PodSpec) -> bool {
+    let Some(affinity) = &pod.affinity else {
+        return false;
+    };
+    let near = affinity.pod_affinity.iter().map(|rules| {
+        (
+            &rules.required_during_scheduling_ignored_during_execution,
+            &rules.preferred_during_scheduling_ignored_during_execution,
+        )
+    });
+    let apart = affinity.pod_anti_affinity.iter().map(|rules| {
+        (
+            &rules.required_during_scheduling_ignored_during_execution,
+            &rules.preferred_during_scheduling_ignored_during_execution,
+        )
+    });
+    let mut terms = near.chain(apart).flat_map(|(required, preferred)| {
+        required.iter().flatten().chain(
+            preferred
+                .iter()
+                .flatten()
+                .map(|term| &term.pod_affinity_term),
+        )
+    });
+    terms.any(|term| term.namespaces.is_some() || term.namespace_selector.is_some())
+}
+
+/// What so many objects of a kind use by their number alone.
+pub fn of_count(row: &Row, count: i64) -> ResourceList {
+    let name = row.storage_row().group_resource();
+    let count = Quantity::from_value(count);
+    let mut used = ResourceList::from([(format!("count/{name}"), count)]);
+    if COUNTED.contains(&name.as_str()) {
+        used.insert(name, count);
+    }
+    used
+}
+
+/// When a deleted pod stops counting although it is still there: its node may be dead, and its replacement needs the room.
+pub fn counts_until(pod: &Pod) -> Option<Timestamp> {
+    let meta = &pod.metadata;
+    Some(time::after(
+        meta.deletion_timestamp.as_ref()?.0,
+        meta.deletion_grace_period_seconds?,
+    ))
+}
+
+pub fn of_object(row: &Row, object: &dyn Any, now: Timestamp) -> ResourceList {
+    let mut used = of_count(row, 1);
+    let one = Quantity::from_value(1);
+    if let Some(pod) = object.downcast_ref::<Pod>()
+        && let Some(spec) = &pod.spec
+        && !status::is_terminal(pod)
+        && counts_until(pod).is_none_or(|until| now < until)
+    {
+        used.insert("pods".into(), one);
+        used.extend(by_quota_names(
+            resources::requests(spec),
+            resources::limits(spec),
+        ));
+    }
+    if let Some(spec) = object
+        .downcast_ref::<Service>()
+        .and_then(|service| service.spec.as_ref())
+    {
+        let ports = spec
+            .ports
+            .iter()
+            .flatten()
+            .map(|port| i64::from(port.node_port.is_some_and(|port| port > 0)))
+            .sum();
+        used.insert("services.nodeports".into(), Quantity::from_value(ports));
+        if spec.type_.as_deref() == Some("LoadBalancer") {
+            used.insert("services.loadbalancers".into(), one);
+        }
+    }
+    if let Some(claim) = object.downcast_ref::<PersistentVolumeClaim>() {
+        let class = format!("{}.storageclass.storage.k8s.io", claim_class(claim));
+        used.insert(format!("{class}/persistentvolumeclaims"), one);
+        if let Some(size) = claimed(claim).remove("storage") {
+            used.insert("requests.storage".into(), size);
+            used.insert(format!("{class}/requests.storage"), size);
+        }
+    }
+    used
+}
+
+pub fn claimed(claim: &PersistentVolumeClaim) -> ResourceList {
+    resources::read(
+        claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.resources.as_ref()?.requests.as_ref()),
+    )
+}
+
+/// Requests and limits under the names that quotas have for them.
+pub fn by_quota_names(requests: ResourceList, limits: ResourceList) -> ResourceList {
+    let mut used: ResourceList = limits
+        .into_iter()
+        .map(|(name, amount)| (format!("limits.{name}"), amount))
+        .collect();
+    for (name, amount) in requests {
+        used.insert(format!("requests.{name}"), amount);
+        if !name.contains('/') {
+            used.insert(name, amount);
+        }
+    }
+    used
+}
