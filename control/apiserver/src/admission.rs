@@ -1,23 +1,34 @@
-//! Admission: what is checked and changed on every write after authorization, as one ordered list.
+//! Admission: what is changed and checked on every write after authorization. The order of its plugins is in `lists`.
 //!
-//! A step decides on the snapshot it is given and carries what it relied on as `Check`s (and what it allocates as `Absent` puts)
-//! into the transaction. It never writes anything itself. Upstream: the default admission plugins of kube-apiserver.
+//! A plugin never writes anything itself. Upstream: the default admission plugins of kube-apiserver.
 
 mod access;
+pub(crate) mod allocate;
+mod budget;
 mod definition;
+mod legacy_token;
+mod limit_range;
+pub(crate) mod lists;
 mod namespace;
 mod node;
 mod pod;
-pub(crate) mod service_account;
+mod pod_preset;
+mod pod_security;
+mod priority;
+mod quota;
+mod service_account;
+mod standards;
 mod storage;
 
+use crate::ask::Annotations;
 use crate::server::ApiServer;
+use crate::target::Target;
 use crate::views::View;
-use crate::write::Target;
-use caravel_api::ApiError;
+use caravel_api::{ApiError, Encoded, Kind};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
-use caravel_store::{Change, Snapshot};
+use caravel_store::{Change, Expect, Snapshot};
+use std::sync::Arc;
 
 /// What kind of write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +42,8 @@ pub(crate) enum Operation {
 pub(crate) struct Admission<'a> {
     pub api: &'a ApiServer,
     pub user: &'a UserInfo,
-    pub snapshot: &'a Snapshot,
+    pub snapshot: Snapshot,
+    pub annotations: Option<&'a Annotations>,
     pub target: &'a Target,
     pub operation: Operation,
     /// What the transaction must carry besides the object.
@@ -39,65 +51,48 @@ pub(crate) struct Admission<'a> {
     pub warnings: Vec<String>,
 }
 
-/// A step: may change the object, add to the transaction, or refuse.
-type Step = fn(
-    &mut Admission<'_>,
-    &mut Option<&mut dyn Object>,
-    Option<&dyn Object>,
-) -> Result<(), ApiError>;
+/// The object as it is to be, and as it is. A deletion lacks the first, a creation the second.
+type New<'a> = Option<&'a mut dyn Object>;
+type Old<'a> = Option<&'a dyn Object>;
 
-/// The order matters: what changes objects comes before what judges them.
-const STEPS: &[(&str, Step)] = &[
-    ("NamespaceLifecycle", namespace::lifecycle),
-    ("CustomResourceDefinition", definition::holds),
-    ("ServiceAccount", service_account::admit),
-    ("NodeRestriction", node::restriction),
-    ("TaintNodesByCondition", node::taint),
-    ("Priority", pod::priority),
-    ("DefaultTolerationSeconds", pod::tolerations),
-    ("DefaultStorageClass", storage::class),
-    ("StorageObjectInUseProtection", storage::protection),
-    ("PersistentVolumePhaseTime", storage::phase_time),
-    ("RBACEscalation", access::escalation),
-    ("PersistentVolumeClaimResize", storage::resize),
-    ("ServiceAllocation", crate::allocate::admit),
-];
-
-impl<'a> Admission<'a> {
-    pub(crate) fn new(
-        api: &'a ApiServer,
-        user: &'a UserInfo,
-        snapshot: &'a Snapshot,
-        target: &'a Target,
-        operation: Operation,
-    ) -> Self {
-        Self {
-            api,
-            user,
-            snapshot,
-            target,
-            operation,
-            changes: Vec::new(),
-            warnings: Vec::new(),
-        }
+impl Admission<'_> {
+    /// The snapshot as rights and identities.
+    pub(crate) fn view(&self) -> View<'_> {
+        View(&self.snapshot)
     }
 
-    /// Runs the list.
-    pub(crate) fn run(
-        &mut self,
-        mut object: Option<&mut dyn Object>,
-        old: Option<&dyn Object>,
-    ) -> Result<(), ApiError> {
-        for (name, step) in STEPS {
-            step(self, &mut object, old)
-                .inspect_err(|error| tracing::debug!(step = name, %error, "admission refused"))?;
-        }
+    /// All objects of a kind in the namespace that is written to, or in the cluster.
+    fn all<K: Kind>(&self) -> Result<Vec<Arc<K>>, ApiError> {
+        self.snapshot
+            .all(Some(&self.target.namespace))
+            .collect::<Result<_, _>>()
+            .map_err(ApiError::internal)
+    }
+
+    /// Replaces another object in the same transaction, provided that it is still as the snapshot has it.
+    fn update_with<K: Kind + Object>(&mut self, other: &K) -> Result<(), ApiError> {
+        let key = K::row().key(
+            &self.target.namespace,
+            other.meta().name.as_deref().unwrap_or_default(),
+        );
+        let expect = self
+            .snapshot
+            .entry(&key)
+            .map_or(Expect::Absent, |entry| Expect::At(entry.revision));
+        self.changes.push(Change::Put {
+            key,
+            expect,
+            object: Encoded::new(other.to_vec()).map_err(ApiError::internal)?,
+        });
         Ok(())
     }
 
-    /// The snapshot as rights and identities.
-    pub(crate) fn view(&self) -> View<'a> {
-        View(self.snapshot)
+    /// The object, if it is a `K` that is being created.
+    fn created<'o, K: 'static>(&self, object: &'o mut New<'_>) -> Option<&'o mut K> {
+        object
+            .as_deref_mut()
+            .filter(|_| self.operation == Operation::Create)?
+            .typed_mut()
     }
 
     /// Whether this is a write of `group/resource` itself, not of a subresource.

@@ -4,27 +4,26 @@
 //! clients ask for (`shown`), and the way to the server that leads (`handed`), for only that one gathers. A request comes here
 //! authorized, as for any resource.
 
-use crate::body::Body;
 use crate::info::RequestInfo;
 use crate::query::Query;
-use crate::server::ApiServer;
-use crate::stack::Ask;
 use async_trait::async_trait;
 use caravel_api::selector::{FieldRequirement, Selector};
 use caravel_api::table::Column;
 use caravel_api::{ApiError, selector};
-use http::{Response, Uri};
+use caravel_schema::openapi::Document;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use tokio::time::Instant;
 
 pub(crate) mod discovery;
-mod handed;
+pub(crate) mod dispatch;
+pub(crate) mod handed;
 pub(crate) mod openapi;
 mod shown;
-
-pub use handed::{Leader, Leads};
 
 /// An API group that this program answers itself.
 #[async_trait]
@@ -186,16 +185,16 @@ impl Answer {
 /// The groups of one server.
 pub(crate) struct Groups {
     apis: Vec<Arc<dyn AnsweredApi>>,
-    told: discovery::Told,
-    documents: openapi::Documents,
+    told: Told,
+    documents: OnceLock<BTreeMap<String, Document>>,
 }
 
 impl Groups {
     pub(crate) fn new(apis: Vec<Arc<dyn AnsweredApi>>) -> Self {
         Self {
             apis,
-            told: discovery::Told::default(),
-            documents: openapi::Documents::default(),
+            told: Told::default(),
+            documents: OnceLock::new(),
         }
     }
 
@@ -208,41 +207,5 @@ impl Groups {
     }
 }
 
-/// Answers an authorized request for something in `group`.
-pub(crate) async fn answer(
-    api: &ApiServer,
-    group: &dyn AnsweredApi,
-    ask: &Ask,
-    uri: &Uri,
-) -> Result<Response<Body>, ApiError> {
-    let info = &ask.info;
-    if !group.versions().contains(&info.version.as_str()) {
-        return Err(ApiError::no_such_resource());
-    }
-    if !matches!(info.verb.as_str(), "get" | "list") {
-        let what = format!("{}.{}", info.resource, info.group);
-        return Err(ApiError::new(
-            405,
-            "MethodNotAllowed",
-            format!(
-                "{} is not supported on resources of kind {what:?}",
-                info.verb
-            ),
-        ));
-    }
-    if let Some(response) = handed::to_leader(api, ask, uri).await? {
-        return Ok(response);
-    }
-    let asked = Asked {
-        version: &info.version,
-        namespace: &info.namespace,
-        resource: &info.resource,
-        name: if info.verb == "get" { &info.name } else { "" },
-        subresource: &info.subresource,
-        table: shown::as_table(ask),
-        query: &ask.query,
-        info,
-    };
-    let answer = group.answer(&asked).await?;
-    shown::show(ask, answer)
-}
+/// The resources that the leader told of last, by path, and when.
+pub(crate) type Told = Mutex<BTreeMap<String, (Instant, Vec<Value>)>>;

@@ -8,9 +8,9 @@
 mod event;
 pub(crate) mod file;
 
+use crate::ask::Ask;
 use crate::body::{self, Body};
-use crate::server::{ConfigError, Peer};
-use crate::stack::Ask;
+use crate::peer::Peer;
 use caravel_auth::UserInfo;
 use caravel_exporter::prometheus::{IntCounter, IntCounterVec, Opts};
 use caravel_exporter::{MetricsError, Registry};
@@ -171,6 +171,12 @@ impl Trail {
         }
     }
 
+    pub(crate) fn annotate(&mut self, key: &'static str, value: String) {
+        if let Some(open) = &mut self.0 {
+            open.event.annotations.insert(key, value);
+        }
+    }
+
     /// The request has its answer. A long one is recorded now and at its end, others now.
     pub(crate) async fn answered(
         mut self,
@@ -224,11 +230,12 @@ impl Drop for Trail {
 }
 
 /// The thread's other end, made with the server and run until it goes.
-pub(crate) fn open(log: &AuditLog, registry: &Registry) -> Result<(Log, Writer), ConfigError> {
-    let file = file::Rotating::open(log).map_err(|cause| ConfigError::Audit {
-        path: log.path.clone(),
-        cause,
-    })?;
+pub(crate) fn open<E: From<caravel_exporter::MetricsError>>(
+    log: &AuditLog,
+    registry: &Registry,
+    unwritable: impl FnOnce(std::io::Error) -> E,
+) -> Result<(Log, Writer), E> {
+    let file = file::Rotating::open(log).map_err(unwritable)?;
     let (log, queue, errors) = Log::new(registry)?;
     Ok((
         log,

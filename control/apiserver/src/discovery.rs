@@ -2,12 +2,12 @@
 //!
 //! Everything is derived from the catalog of kinds by `caravel_api::discovery` and `caravel_schema::openapi`; nothing is decided here.
 
-use crate::answered;
+use crate::ask::Ask;
 use crate::body::Body;
 use crate::negotiate::Shape;
 use crate::respond;
 use crate::server::ApiServer;
-use crate::stack::Ask;
+use crate::{aggregation, answered};
 use bytes::Bytes;
 use caravel_api::{ApiError, Catalog, discovery};
 use caravel_schema::openapi;
@@ -35,17 +35,20 @@ pub(crate) async fn page(
         ["api", version] => {
             discovery::resource_list(catalog, "", version).ok_or_else(ApiError::no_such_resource)?
         }
-        ["apis"] => {
-            let mut list = discovery::group_list(catalog);
-            add(
-                &mut list["groups"],
-                answered::discovery::groups(&api.answered),
-            );
-            list
+        ["apis"] => groups(api, catalog),
+        ["apis", name] => {
+            let list = groups(api, catalog);
+            let mut group = list["groups"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|group| group["name"] == *name)
+                .cloned()
+                .ok_or_else(ApiError::no_such_resource)?;
+            group["kind"] = "APIGroup".into();
+            group["apiVersion"] = "v1".into();
+            group
         }
-        ["apis", group] => discovery::group(catalog, group)
-            .or_else(|| answered::discovery::group(&api.answered, group))
-            .ok_or_else(ApiError::no_such_resource)?,
         ["apis", group, version] => match discovery::resource_list(catalog, group, version) {
             Some(list) => list,
             None => answered::discovery::resource_list(api, group, version)
@@ -54,18 +57,14 @@ pub(crate) async fn page(
         },
         ["openapi", "v2"] => return Ok(openapi_v2(catalog, ask)),
         ["openapi", "v3"] => {
-            let more = answered::openapi::documents(&api.answered);
-            let index = openapi::v3_index(catalog, more);
+            let more = documents(api);
+            let index = openapi::v3_index(catalog, &more);
             return Ok(tagged(ask, &index, "application/json"));
         }
         ["openapi", "v3", rest @ ..] => {
             let path = rest.join("/");
             let found = openapi::v3_document(catalog, &path)
-                .or_else(|| {
-                    answered::openapi::documents(&api.answered)
-                        .get(&path)
-                        .cloned()
-                })
+                .or_else(|| documents(api).get(&path).cloned())
                 .ok_or_else(ApiError::no_such_resource)?;
             return Ok(tagged(ask, &found, "application/json"));
         }
@@ -76,6 +75,21 @@ pub(crate) async fn page(
         Bytes::from(document.to_string()),
         ask.accepted,
     ))
+}
+
+fn groups(api: &ApiServer, catalog: &Catalog) -> Value {
+    let mut list = discovery::group_list(catalog);
+    add(
+        &mut list["groups"],
+        answered::discovery::groups(&api.answered),
+    );
+    aggregation::discovery::groups(api, &mut list["groups"]);
+    list
+}
+
+/// OpenAPI v3 of the groups that are not in the catalog.
+fn documents(api: &ApiServer) -> std::collections::BTreeMap<String, openapi::Document> {
+    aggregation::discovery::openapi(api, answered::openapi::documents(&api.answered).clone())
 }
 
 fn aggregated(ask: &Ask) -> Option<(&'static str, &'static str)> {
@@ -103,6 +117,7 @@ async fn aggregated_page(
     if !core {
         let more = answered::discovery::aggregated(api).await;
         add(&mut document["items"], more);
+        aggregation::discovery::items(api, &mut document["items"]);
     }
     let body = Bytes::from(document.to_string());
     let mut response = respond::plain(StatusCode::OK, media, body);

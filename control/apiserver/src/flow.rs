@@ -12,7 +12,7 @@ use crate::info::RequestInfo;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
 use caravel_exporter::{MetricsError, Registry};
-use fair::{Arrival, Hall, Place};
+use fair::{Arrival, Hall, Ticket};
 use metrics::{Labels, Metrics, labels};
 use parking_lot::Mutex;
 use schema::LEVELS;
@@ -47,7 +47,7 @@ struct Waiter {
 /// A seat; dropping it lets the next one in.
 struct Seat {
     room: Arc<Room>,
-    place: Place,
+    place: Ticket,
     taken: bool,
 }
 
@@ -170,7 +170,7 @@ impl Room {
 }
 
 impl Seat {
-    fn new(room: &Arc<Room>, place: Place) -> Self {
+    fn new(room: &Arc<Room>, place: Ticket) -> Self {
         Self {
             room: room.clone(),
             place,
@@ -191,7 +191,7 @@ impl Drop for Seat {
 /// A place in a queue; dropping it gives it up.
 struct Waiting {
     room: Arc<Room>,
-    place: Place,
+    place: Ticket,
     number: u64,
     seat: oneshot::Receiver<Seat>,
 }

@@ -7,11 +7,13 @@
 mod health;
 mod objects;
 
+use crate::ask::Ask;
 use crate::audit::{Outcome, Trail};
 use crate::body::Body;
 use crate::outbox::Pace;
-use crate::server::{ApiServer, Peer};
-use crate::stack::{self, Ask};
+use crate::peer::Peer;
+use crate::server::ApiServer;
+use crate::stack;
 use caravel_api::ApiError;
 use caravel_rpc::cluster::v1::DESCRIPTION;
 use caravel_rpc::cluster::v1::objects_server::ObjectsServer;
@@ -104,7 +106,7 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
         let caller = Caller::of(&request);
         request.extensions_mut().insert(caller);
     } else if !OPEN.iter().any(|service| path.starts_with(service)) {
-        let mut ask = Ask::new(api, &request);
+        let mut ask = Ask::new(&api.store, &request);
         let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
         let admitted = stack::admit(api, &mut ask, &mut trail, &request);
         if let Err(error) = admitted {
@@ -116,7 +118,7 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
         request.extensions_mut().insert(ask.user);
     } else {
         // Who has a credential may be known by it: a node that renews its certificates shows the old one.
-        let mut ask = Ask::new(api, &request);
+        let mut ask = Ask::new(&api.store, &request);
         if stack::authenticate(api, &mut ask, &request).is_ok() {
             request.extensions_mut().insert(ask.user);
         }

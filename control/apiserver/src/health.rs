@@ -1,10 +1,10 @@
 //! `/version`, `/livez`, `/readyz`, `/healthz`, `/metrics`: what a load balancer, a person and Prometheus ask first.
 
+use crate::ask::Ask;
 use crate::body::Body;
 use crate::respond;
-use crate::router::text;
+use crate::respond::text;
 use crate::server::ApiServer;
-use crate::stack::Ask;
 use caravel_api::ApiError;
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::json;
@@ -134,6 +134,16 @@ pub(crate) fn check(api: &ApiServer, ask: &Ask, path: &str) -> Result<Response<B
 /// `/metrics`
 pub(crate) fn metrics(api: &ApiServer) -> Result<Response<Body>, ApiError> {
     let text = api.registry.text().map_err(ApiError::internal)?;
+    Ok(respond::plain(
+        StatusCode::OK,
+        caravel_exporter::TEXT,
+        text.into(),
+    ))
+}
+
+/// The state of objects, under the names of kube-state-metrics.
+pub(crate) async fn state(api: &ApiServer) -> Result<Response<Body>, ApiError> {
+    let text = caravel_state::page(&api.store).await?;
     Ok(respond::plain(
         StatusCode::OK,
         caravel_exporter::TEXT,

@@ -38,7 +38,7 @@ pub struct RequestInfo {
     /// Why there are none although some were sent.
     pub unclear: Option<BadSelector>,
     /// What answers.
-    pub place: Place,
+    pub place: Route,
     form: Form,
 }
 
@@ -59,7 +59,7 @@ struct Form {
 
 /// What answers a path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Place {
+pub enum Route {
     /// A page of the server's own, if anything.
     #[default]
     Page,
@@ -141,14 +141,14 @@ impl RequestInfo {
 
     /// What answers if these are the kinds.
     #[must_use]
-    pub fn placed(&self, catalog: &Catalog) -> Place {
+    pub fn placed(&self, catalog: &Catalog) -> Route {
         let form = self.form;
         if form.unclear {
-            return Place::Nowhere;
+            return Route::Nowhere;
         }
         match self.place(catalog) {
-            Place::Kind(..) if form.old_watch && form.deeper => Place::Nowhere,
-            Place::Kind(..) if form.old_watch && !form.reads => Place::OtherMethod,
+            Route::Kind(..) if form.old_watch && form.deeper => Route::Nowhere,
+            Route::Kind(..) if form.old_watch && !form.reads => Route::OtherMethod,
             place => place,
         }
     }
@@ -169,34 +169,43 @@ impl RequestInfo {
     }
 
     /// Kinds that live in namespaces are served there, and all their objects together to who reads; others only outside of them.
-    fn place(&self, catalog: &Catalog) -> Place {
+    fn place(&self, catalog: &Catalog) -> Route {
         let Form { below, named, .. } = self.form;
         let Some(row) = catalog.by_resource(&self.group, &self.version, &self.resource) else {
             return match self.rest.is_empty() {
-                true => Place::Elsewhere,
-                false => Place::Nowhere,
+                true => Route::Elsewhere,
+                false => Route::Nowhere,
             };
         };
         let part = match self.subresource.as_str() {
             "" => None,
             name => match row.subresource(name) {
-                None => return Place::Nowhere,
+                None => return Route::Nowhere,
                 found => found,
             },
         };
         let goes_on = part.is_some_and(|part| part.name == "proxy");
         let kept = row.is_stored();
         if !self.rest.is_empty() && !goes_on || named && !kept {
-            return Place::Nowhere;
+            return Route::Nowhere;
         }
         match (row.is_namespaced(), below) {
-            (true, true) | (false, false) => Place::Kind(row.clone(), part),
+            (true, true) | (false, false) => Route::Kind(row.clone(), part),
             (true, false) if kept && !named => match self.verb.as_str() {
-                "list" | "watch" => Place::Kind(row.clone(), part),
-                _ => Place::OtherMethod,
+                "list" | "watch" => Route::Kind(row.clone(), part),
+                _ => Route::OtherMethod,
             },
-            _ => Place::Nowhere,
+            _ => Route::Nowhere,
         }
+    }
+
+    /// The group and version whose own server could answer. Not of a path that it might read otherwise than it was authorized here.
+    pub(crate) fn extension(&self) -> Option<(&str, &str)> {
+        let mut steps = self.path.strip_prefix("/apis/")?.split('/');
+        let is_plain = !self.form.unclear
+            && steps.clone().all(is_segment)
+            && (self.is_resource || steps.clone().count() == 2);
+        is_plain.then_some((steps.next()?, steps.next()?))
     }
 
     /// As authorizers see it.
@@ -361,12 +370,12 @@ mod tests {
                 &Catalog::built_in(),
             );
             let place = match info.place {
-                Place::Page => "page".to_owned(),
-                Place::Elsewhere => "elsewhere".to_owned(),
-                Place::OtherMethod => "other method".to_owned(),
-                Place::Nowhere => "nowhere".to_owned(),
-                Place::Kind(row, None) => row.plural.to_string(),
-                Place::Kind(row, Some(part)) => format!("{} {}", row.plural, part.name),
+                Route::Page => "page".to_owned(),
+                Route::Elsewhere => "elsewhere".to_owned(),
+                Route::OtherMethod => "other method".to_owned(),
+                Route::Nowhere => "nowhere".to_owned(),
+                Route::Kind(row, None) => row.plural.to_string(),
+                Route::Kind(row, Some(part)) => format!("{} {}", row.plural, part.name),
             };
             assert_eq!(place, want, "{method} {target}");
         }
@@ -406,7 +415,7 @@ mod tests {
             let info =
                 RequestInfo::parse(&Method::GET, &path, &Query::default(), &Catalog::built_in());
             assert_eq!(info.rest, rest);
-            assert!(matches!(info.place, Place::Kind(_, Some(_))), "{path}");
+            assert!(matches!(info.place, Route::Kind(_, Some(_))), "{path}");
         }
     }
 }

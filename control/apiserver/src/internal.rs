@@ -64,6 +64,7 @@ impl Internal {
             api: &self.api,
             user: &self.user,
             epoch: self.epoch,
+            annotations: None,
             options,
         }
     }

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::Node;
 use rustls::pki_types::ServerName;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 const CONNECT: Duration = Duration::from_secs(10);
@@ -64,6 +65,13 @@ pub(crate) async fn send(
     node: &Endpoint,
     request: Request<Body>,
 ) -> Result<Response<hyper::body::Incoming>, KubeletError> {
+    send_over(connect(tls, node).await?, node, request).await
+}
+
+async fn connect(
+    tls: Arc<rustls::ClientConfig>,
+    node: &Endpoint,
+) -> Result<Box<tokio_rustls::client::TlsStream<TcpStream>>, KubeletError> {
     let Endpoint { host, port } = node.clone();
     let dial = async {
         let stream = TcpStream::connect((host.as_str(), port)).await?;
@@ -77,6 +85,15 @@ pub(crate) async fn send(
         .await
         .map_err(|_| KubeletError::Timeout(host.clone(), port))?
         .map_err(|error| KubeletError::Dial(host.clone(), port, error))?;
+    Ok(Box::new(stream))
+}
+
+async fn send_over(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    node: &Endpoint,
+    request: Request<Body>,
+) -> Result<Response<hyper::body::Incoming>, KubeletError> {
+    let Endpoint { host, port } = node.clone();
     let failed = |error: hyper::Error| KubeletError::Request(host.clone(), error.into());
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
@@ -144,6 +161,16 @@ pub(crate) async fn forward(
     tls: Arc<rustls::ClientConfig>,
     node: &Endpoint,
     target: &str,
+    original: Request<Body>,
+) -> Result<Response<Body>, KubeletError> {
+    forward_over(connect(tls, node).await?, node, target, original).await
+}
+
+/// As [`forward`], on a connection that is open.
+pub(crate) async fn forward_over(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    node: &Endpoint,
+    target: &str,
     mut original: Request<Body>,
 ) -> Result<Response<Body>, KubeletError> {
     let bad = |error: http::Error| KubeletError::Request(node.host.clone(), error.into());
@@ -169,7 +196,7 @@ pub(crate) async fn forward(
     } else {
         original.into_body()
     };
-    let mut response = send(tls, node, request.map(|()| body)).await?;
+    let mut response = send_over(stream, node, request.map(|()| body)).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let Some(client) = client else {
             return Err(KubeletError::Request(

@@ -5,7 +5,16 @@
 
 mod activity;
 mod admission;
-mod allocate;
+mod aggregation;
+mod ask;
+mod assembly;
+mod config;
+mod leader;
+mod peer;
+mod rights;
+mod service_range;
+mod target;
+
 mod answered;
 mod audit;
 mod body;
@@ -41,10 +50,13 @@ mod version;
 mod views;
 mod write;
 
-pub use answered::{Answer, AnsweredApi, Asked, Item, Leader, Leads, Offered};
+pub use answered::{Answer, AnsweredApi, Asked, Item, Offered};
 pub use audit::AuditLog;
 pub use body::{Body, BoxError, empty as empty_body, full as full_body};
+pub use config::{AdmissionSettings, Config, ConfigError};
 pub use internal::Internal;
 pub use kubelet::{Endpoint, KubeletError, endpoint};
-pub use server::{ApiServer, Config, ConfigError, Peer};
+pub use leader::{Leader, Leads};
+pub use peer::Peer;
+pub use server::ApiServer;
 pub use write::{DeleteOptions, Propagation, Written};

@@ -1,15 +1,16 @@
 //! Requests that end on a node: logs, exec, attach, port-forward, and the node proxy. They are checked here and passed on as bytes.
 //! Upstream: pkg/registry/core/pod/strategy.go (`LogLocation`, `streamLocation`), pkg/registry/core/node/strategy.go.
 
+use crate::ask::Ask;
 use crate::body::{Body, empty};
 use crate::kubelet::{self, Endpoint, KubeletError};
 use crate::outbox::Pace;
 use crate::query::Query;
 use crate::respond;
-use crate::router::text;
+use crate::respond::text;
+use crate::rights;
 use crate::server::ApiServer;
-use crate::stack::{self, Ask};
-use crate::write::Target;
+use crate::target::Target;
 use caravel_api::{ApiError, FieldError, FieldErrors, Kind, ObjectName, Path};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -334,7 +335,7 @@ pub(crate) async fn proxy(
     }
     if kubelet::wants_upgrade(request.headers()) {
         // Commands in containers are begun this way, with a GET as well.
-        stack::also(api, ask, "create")?;
+        rights::also(api, ask, "create")?;
     }
     let endpoint = node(api, &target.name)?;
     let query = request

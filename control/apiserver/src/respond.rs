@@ -196,6 +196,16 @@ impl http_body::Body for Gzip {
     }
 }
 
+/// Plain text.
+pub(crate) fn text(status: StatusCode, text: impl Into<bytes::Bytes>) -> Response<Body> {
+    let mut response = stream(status, "text/plain; charset=utf-8", full(text));
+    response.headers_mut().insert(
+        "x-content-type-options",
+        http::HeaderValue::from_static("nosniff"),
+    );
+    response
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,9 +1,9 @@
 //! Kinds that are asked and forgotten: who am I, who is this token, may somebody do this.
 //! Upstream: pkg/registry/{authentication,authorization}.
 
+use crate::ask::Ask;
 use crate::body::Body;
 use crate::server::ApiServer;
-use crate::stack::Ask;
 use crate::subresource::{decoded, shown};
 use crate::views::View;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, Row, time};

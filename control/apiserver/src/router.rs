@@ -1,16 +1,19 @@
 //! Where a request goes: a page of the server's own, or a verb of a row of the table of kinds.
 //!
-//! It decides by the request's attributes only, the ones that were authorized; nothing here reads a path, a body or the store.
+//! It decides by the request's attributes only, the ones that were authorized; nothing here reads a path or a body.
 
-use crate::body::{Body, full};
-use crate::info::Place;
+use crate::ask::Ask;
+use crate::body::Body;
+use crate::info::Route;
 use crate::respond;
+use crate::rights;
 use crate::server::ApiServer;
-use crate::stack::{self, Ask};
-use crate::write::Target;
-use crate::{answered, discovery, freshness, health, node_proxy, reviews, subresource, verbs};
+use crate::target::Target;
+use crate::{
+    aggregation, answered, discovery, freshness, health, node_proxy, reviews, subresource, verbs,
+};
 use caravel_api::{ApiError, RowRef, Subresource, versions};
-use http::{Method, Request, Response, StatusCode};
+use http::{Method, Request, Response};
 use std::sync::Arc;
 
 /// Answers an authorized request.
@@ -19,17 +22,23 @@ pub(crate) async fn route(
     ask: &Ask,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
+    if !matches!(ask.info.place, Route::Kind(..))
+        && let Some((group, version)) = ask.info.extension()
+        && let Some(remote) = aggregation::remote(&api.store.snapshot(), group, version)
+    {
+        return Box::pin(aggregation::proxy::pass(api, &remote, &ask.user, request)).await;
+    }
     match &ask.info.place {
-        Place::Kind(row, part) => resource(api, ask, row, *part, request).await,
-        Place::Elsewhere => match api.answered.find(&ask.info.group) {
-            Some(group) => answered::answer(api, group, ask, request.uri()).await,
+        Route::Kind(row, part) => resource(api, ask, row, *part, request).await,
+        Route::Elsewhere => match api.answered.find(&ask.info.group) {
+            Some(group) => answered::dispatch::answer(api, group, ask, request.uri()).await,
             None => defined(api, ask, request).await,
         },
-        Place::Nowhere => Err(ApiError::no_such_resource()),
-        Place::Page if matches!(ask.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
+        Route::Nowhere => Err(ApiError::no_such_resource()),
+        Route::Page if matches!(ask.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
             page(api, ask).await
         }
-        Place::Page | Place::OtherMethod => Err(ApiError::method_not_allowed_here()),
+        Route::Page | Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
     }
 }
 
@@ -41,8 +50,8 @@ async fn defined(
 ) -> Result<Response<Body>, ApiError> {
     let now = freshness::current(&api.store).await?;
     match ask.info.placed(&now.catalog()) {
-        Place::Kind(row, part) => resource(api, ask, &row, part, request).await,
-        Place::OtherMethod => Err(ApiError::method_not_allowed_here()),
+        Route::Kind(row, part) => resource(api, ask, &row, part, request).await,
+        Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
         _ => Err(ApiError::no_such_resource()),
     }
 }
@@ -62,6 +71,7 @@ async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
         "version" if path == "/version" => Ok(health::version(ask)),
         "healthz" | "livez" | "readyz" => health::check(api, ask, path),
         "metrics" if path == "/metrics" => health::metrics(api),
+        "metrics" if path == "/metrics/state" => health::state(api).await,
         ".well-known" | "openid" => discovery::identity(api, path),
         _ => Err(ApiError::no_such_resource()),
     }
@@ -156,7 +166,7 @@ async fn part_of(
         ("log", _) => node_proxy::log(api, ask, &target).await,
         ("exec" | "attach" | "portforward", _) => {
             // A WebSocket begins with a GET, and what it begins is no reading.
-            stack::also(api, ask, "create")?;
+            rights::also(api, ask, "create")?;
             node_proxy::stream(api, ask, &target, request).await
         }
         ("proxy", _) => node_proxy::proxy(api, ask, &target, request).await,
@@ -184,14 +194,4 @@ fn target(ask: &Ask, row: &RowRef, subresource: &'static str) -> Target {
         ""
     };
     Target::new(row, namespace, ask.info.name.as_str(), subresource)
-}
-
-/// Plain text.
-pub(crate) fn text(status: StatusCode, text: impl Into<bytes::Bytes>) -> Response<Body> {
-    let mut response = respond::stream(status, "text/plain; charset=utf-8", full(text));
-    response.headers_mut().insert(
-        "x-content-type-options",
-        http::HeaderValue::from_static("nosniff"),
-    );
-    response
 }

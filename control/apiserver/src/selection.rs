@@ -2,7 +2,7 @@
 //!
 //! Labels and the fields that every entry's metadata knows cost no decoding; other fields decode the object.
 
-use crate::stack::Ask;
+use crate::ask::Ask;
 use caravel_api::selector::{FieldRequirement, Selector};
 use caravel_api::{ApiError, RowRef};
 use caravel_store::Entry;

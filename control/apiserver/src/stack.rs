@@ -2,26 +2,27 @@
 //!
 //! Upstream: apiserver/pkg/server/config.go (`DefaultBuildHandlerChain`). No step may hold a request longer than its deadline.
 
+use crate::ask::Ask;
 use crate::audit::{Outcome, Trail};
 use crate::body::Body;
 use crate::grpc;
-use crate::info::RequestInfo;
-use crate::negotiate::{self, Accepted};
-use crate::query::Query;
+use crate::negotiate::{self};
+use crate::peer::Peer;
 use crate::respond;
+use crate::rights::{allowed, decide};
 use crate::router;
-use crate::server::{ApiServer, Peer};
+use crate::server::ApiServer;
 use crate::unread::Unread;
 use crate::views::View;
 use caravel_api::ApiError;
 use caravel_auth::impersonation::{self, ImpersonationError};
-use caravel_auth::{Attributes, Decision, Method, UserInfo};
+use caravel_auth::{Method, UserInfo};
 use caravel_exporter::Observation;
 use caravel_store::Epoch;
 use futures::FutureExt;
-use http::{HeaderMap, HeaderValue, Request, Response, header};
+use http::{HeaderMap, Request, Response, header};
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A request that is neither a watch nor another long-running one is answered within this.
@@ -29,66 +30,13 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// Longest path and query.
 const MAX_URI: usize = 64 * 1024;
 
-/// A request on its way: what is known of it.
-pub(crate) struct Ask {
-    pub method: http::Method,
-    pub info: RequestInfo,
-    pub query: Query,
-    pub headers: HeaderMap,
-    pub user: UserInfo,
-    /// A leader's request writes only under its reign.
-    pub epoch: Option<Epoch>,
-    pub accepted: Accepted,
-    pub audit: HeaderValue,
-    /// The name of what a create made.
-    pub created: OnceLock<String>,
-}
-
-impl Ask {
-    pub(crate) fn new(api: &ApiServer, request: &Request<Body>) -> Self {
-        let query = Query::parse(request.uri().query());
-        let catalog = api.store.snapshot().catalog();
-        let path = request.uri().path();
-        let info = RequestInfo::parse(request.method(), path, &query, &catalog);
-        let id = given_id(request.headers())
-            .map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
-        Self {
-            method: request.method().clone(),
-            accepted: Accepted::default(),
-            headers: request.headers().clone(),
-            user: UserInfo::anonymous(),
-            epoch: None,
-            audit: HeaderValue::from_str(&id).unwrap_or(HeaderValue::from_static("")),
-            info,
-            query,
-            created: OnceLock::new(),
-        }
-    }
-
-    /// Watches, logs and upgraded connections last as long as they last.
-    pub(crate) fn is_long_running(&self) -> bool {
-        self.info.verb == "watch"
-            || matches!(
-                self.info.subresource.as_str(),
-                "exec" | "attach" | "portforward" | "proxy"
-            )
-            || self.info.subresource == "log"
-    }
-
-    pub(crate) fn user_agent(&self) -> Option<&str> {
-        self.headers
-            .get(header::USER_AGENT)
-            .and_then(|value| value.to_str().ok())
-    }
-}
-
 /// Answers one request, whatever happens.
 pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Response<Body> {
     if grpc::is_grpc(&request) {
         return grpc::call(api, request).await;
     }
     let started = Instant::now();
-    let mut ask = Ask::new(api, &request);
+    let mut ask = Ask::new(&api.store, &request);
     let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
     let (request, unread) = Unread::of(request);
     let outcome = AssertUnwindSafe(run(api, &mut ask, &mut trail, request))
@@ -115,6 +63,9 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
     record(api, &ask, &response, started);
     if let Some(name) = ask.created.get() {
         trail.created(name);
+    }
+    for (key, value) in ask.annotations.lock().drain(..) {
+        trail.annotate(key, value);
     }
     let response = trail
         .answered(response, outcome, ask.is_long_running())
@@ -256,36 +207,6 @@ fn authorize(api: &ApiServer, ask: &Ask, trail: &mut Trail) -> Result<(), ApiErr
     allowed(&attributes, &decision)
 }
 
-fn decide(api: &ApiServer, attributes: &Attributes<'_>) -> Decision {
-    if attributes.user.is_master() {
-        return Decision::Allow(String::new());
-    }
-    let snapshot = api.store.snapshot();
-    api.authorizer.authorize(attributes, &View(&snapshot))
-}
-
-fn allowed(attributes: &Attributes<'_>, decision: &Decision) -> Result<(), ApiError> {
-    if decision.is_allowed() {
-        return Ok(());
-    }
-    let mut error = if attributes.is_resource() {
-        ApiError::forbidden_because(attributes.group, attributes.resource, attributes.name, "")
-    } else {
-        ApiError::forbidden_path(&attributes.user.name, attributes.verb, attributes.path)
-    };
-    error.message = attributes.forbidden_message(decision.reason());
-    Err(error)
-}
-
-/// For requests that do more than their method says: whether `verb` is allowed, too, on the very same object.
-pub(crate) fn also(api: &ApiServer, ask: &Ask, verb: &str) -> Result<(), ApiError> {
-    let attributes = Attributes {
-        verb,
-        ..ask.info.attributes(&ask.user)
-    };
-    allowed(&attributes, &decide(api, &attributes))
-}
-
 fn negotiate_form(ask: &mut Ask) -> Result<(), ApiError> {
     let agent = ask.user_agent().unwrap_or_default();
     let person =
@@ -359,12 +280,6 @@ fn record(api: &ApiServer, ask: &Ask, response: &Response<Body>, started: Instan
         dry_run: ask.query.text("dryRun") == Some("All"),
         took: started.elapsed(),
     });
-}
-
-/// A proxy in front may have given the request its id.
-fn given_id(headers: &HeaderMap) -> Option<&str> {
-    let id = headers.get("audit-id")?.to_str().ok()?;
-    (!id.is_empty() && id.len() <= 64).then_some(id)
 }
 
 fn is_apply(headers: &HeaderMap) -> bool {

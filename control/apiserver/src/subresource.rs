@@ -5,11 +5,11 @@ mod token;
 
 pub(crate) use token::token;
 
+use crate::ask::Ask;
 use crate::body::Body;
 use crate::negotiate::{self, Shape};
 use crate::respond;
 use crate::server::ApiServer;
-use crate::stack::Ask;
 use crate::verbs::patch::Patch;
 use crate::verbs::{check_depth, json_body, writer};
 use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
@@ -203,11 +203,9 @@ pub(crate) async fn bind(
 }
 
 fn scheduled(pod: &mut Pod) {
-    let conditions = pod
-        .status
-        .get_or_insert_default()
-        .conditions
-        .get_or_insert_default();
+    let status = pod.status.get_or_insert_default();
+    status.nominated_node_name = None;
+    let conditions = status.conditions.get_or_insert_default();
     conditions.retain(|condition| condition.type_ != "PodScheduled");
     conditions.push(PodCondition {
         type_: "PodScheduled".to_owned(),
@@ -257,7 +255,7 @@ pub(crate) async fn finalize_to(
         .await
 }
 
-/// pods/eviction: a deletion that a disruption budget could refuse; there are no budgets yet.
+/// pods/eviction: a deletion that a disruption budget may refuse.
 pub(crate) async fn evict(
     api: &ApiServer,
     ask: &Ask,
@@ -275,11 +273,7 @@ pub(crate) async fn evict(
         .unwrap_or_else(|| "{}".to_owned());
     let options = DeleteOptions::parse(options.as_bytes(), &ask.query)?;
     writer.options.dry_run |= options.dry_run;
-    let pod = Target {
-        subresource: "",
-        ..target.clone()
-    };
-    writer.delete(&pod, &options).await?;
+    writer.delete(target, &options).await?;
     Ok(success(ask, StatusCode::CREATED))
 }
 

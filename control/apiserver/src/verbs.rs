@@ -6,13 +6,13 @@ pub(crate) mod patch;
 pub(crate) mod read;
 pub(crate) mod watch;
 
+use crate::ask::Ask;
 use crate::body::{self, Body, ReadError};
 use crate::negotiate::{self, Encoding};
 use crate::options::{Validation, WriteOptions};
 use crate::respond;
 use crate::server::ApiServer;
 use crate::shape::{self, Include};
-use crate::stack::Ask;
 use crate::version;
 use crate::write::{Target, Writer, Written};
 use bytes::Bytes;
@@ -34,6 +34,7 @@ pub(crate) fn writer<'a>(
         api,
         user: &ask.user,
         epoch: ask.epoch,
+        annotations: Some(&ask.annotations),
         options,
     })
 }

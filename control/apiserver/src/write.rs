@@ -1,23 +1,26 @@
 //! The recipes of writing, once for every kind: create, change, delete. HTTP verbs and in-process callers both end here.
 //!
 //! Each recipe decides on one snapshot and commits with everything it relied on as a `Check`; a conflict runs it again on a
-//! newer snapshot, a bounded number of times. A refusal, or that nothing needs to be written, stands only if it was decided on a
+//! newer snapshot, a bounded number of times. Admission runs once for an object, not for each attempt.
+//! A refusal, or that nothing needs to be written, stands only if it was decided on a
 //! snapshot that is current: a replica that lags decides again on a fresh one. "May have committed" is 504 and never retried. Upstream: apiserver/pkg/registry/generic/registry/store.go.
 
 mod create;
 mod delete;
+mod transaction;
 mod update;
 
 pub(crate) use update::{Current, Edited, Part};
 
-use crate::admission::{Admission, Operation};
+use crate::ask::Annotations;
 use crate::freshness;
 use crate::options::WriteOptions;
 use crate::server::ApiServer;
+pub(crate) use crate::target::Target;
 use bytes::Bytes;
-use caravel_api::{ApiError, Encoded, Key, Revision, Row, RowRef};
+use caravel_api::{ApiError, Encoded, Key, Revision};
 use caravel_auth::UserInfo;
-use caravel_registry::{Object, Resource};
+use caravel_registry::Object;
 use caravel_schema::managed::{Writer as ManagedWriter, track_update};
 use caravel_store::{CommitError, Committed, Epoch, NoQuorum, Snapshot, Txn};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
@@ -37,43 +40,8 @@ pub(crate) struct Writer<'a> {
     /// A leader's write, refused once its reign is over.
     pub epoch: Option<Epoch>,
     pub options: WriteOptions,
-}
-
-/// Which object.
-#[derive(Clone, Debug)]
-pub(crate) struct Target {
-    /// The kind in the version that has rules: all is decided on this one.
-    pub row: RowRef,
-    /// The version in which the client speaks and is answered.
-    pub version: RowRef,
-    pub namespace: String,
-    pub name: String,
-    pub subresource: &'static str,
-}
-
-impl Target {
-    pub(crate) fn new(
-        version: &RowRef,
-        namespace: impl Into<String>,
-        name: impl Into<String>,
-        subresource: &'static str,
-    ) -> Self {
-        Self {
-            row: version.typed(),
-            version: version.clone(),
-            namespace: namespace.into(),
-            name: name.into(),
-            subresource,
-        }
-    }
-
-    pub(crate) fn key(&self) -> Key {
-        self.row.key(&self.namespace, &self.name)
-    }
-
-    pub(crate) fn resource(&self) -> &dyn Resource {
-        caravel_registry::resource(&self.row)
-    }
+    /// Of the request, if there is one.
+    pub annotations: Option<&'a Annotations>,
 }
 
 /// What a write left behind.
@@ -165,23 +133,6 @@ impl Writer<'_> {
         freshness::at_least(store, found).await
     }
 
-    /// Runs the admission list on a write.
-    pub(crate) fn admit(
-        &self,
-        snapshot: &Snapshot,
-        target: &Target,
-        operation: Operation,
-        object: Option<&mut dyn Object>,
-        old: Option<&dyn Object>,
-    ) -> Result<Admitted, ApiError> {
-        let mut admission = Admission::new(self.api, self.user, snapshot, target, operation);
-        admission.run(object, old)?;
-        Ok(Admitted {
-            changes: admission.changes,
-            warnings: admission.warnings,
-        })
-    }
-
     /// Notes the writer in managedFields and gives the bytes to store.
     pub(crate) fn finish(
         &self,
@@ -221,12 +172,6 @@ impl Writer<'_> {
     }
 }
 
-/// What admission added to a write.
-pub(crate) struct Admitted {
-    pub changes: Vec<caravel_store::Change>,
-    pub warnings: Vec<String>,
-}
-
 fn managed_fields(value: &Value) -> Result<Option<Vec<ManagedFieldsEntry>>, ApiError> {
     value
         .pointer("/metadata/managedFields")
@@ -246,9 +191,4 @@ fn place(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
     }
     meta.namespace = (!target.namespace.is_empty()).then(|| target.namespace.clone());
     Ok(())
-}
-
-/// A conflict that did not go away.
-pub(crate) fn still_in_conflict(row: &Row, name: &str) -> ApiError {
-    ApiError::stale(row, name)
 }

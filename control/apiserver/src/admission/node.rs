@@ -1,10 +1,11 @@
 //! What nodes may write, and the taint a new node starts with.
 //! Upstream: plugin/pkg/admission/{noderestriction,nodetaint}.
 
-use super::{Admission, Operation};
+use super::{Admission, New, Old, Operation};
 use caravel_api::ApiError;
 use caravel_auth::node_restriction;
 use caravel_registry::Object;
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Taint};
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -27,7 +28,12 @@ pub(super) fn restriction(
         },
         group: &target.row.group,
         resource: &target.row.plural,
-        subresource: target.subresource,
+        // An eviction comes here as the deletion that it is.
+        subresource: if write.operation == Operation::Delete {
+            ""
+        } else {
+            target.subresource
+        },
         namespace: &target.namespace,
         name: &target.name,
         object: object.as_deref().map(Object::as_any),
@@ -65,6 +71,31 @@ pub(super) fn taint(
             effect: "NoSchedule".to_owned(),
             ..Taint::default()
         });
+    }
+    Ok(())
+}
+
+/// Tells a node, by its Lease, that the servers wait less long than it assumes. It then renews more often.
+pub(super) fn lease(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    if write.target.namespace == "kube-node-lease"
+        && let Some(grace) = write
+            .api
+            .admission
+            .node_grace_seconds
+            .and_then(|grace| i32::try_from(grace).ok())
+        && let Some(lease) = object
+            .as_deref_mut()
+            .and_then(|object| object.typed_mut::<Lease>())
+        && let Some(seconds) = lease
+            .spec
+            .as_mut()
+            .and_then(|spec| spec.lease_duration_seconds.as_mut())
+    {
+        *seconds = grace.max(1).min(*seconds);
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! What every new pod is given: a priority, and patience with nodes that fail.
-//! Upstream: plugin/pkg/admission/{priority,defaulttolerationseconds}.
+//! A pod's patience with nodes that fail, and fields that nothing would enforce.
+//! Upstream: plugin/pkg/admission/defaulttolerationseconds.
 
-use super::{Admission, Operation};
+use super::{Admission, New, Old};
 use caravel_api::ApiError;
 use caravel_registry::Object;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
@@ -11,59 +11,22 @@ const PATIENCE: i64 = 300;
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
-/// The built-in classes, as long as PriorityClass is no kind of ours.
-const CLASSES: &[(&str, i32)] = &[
-    ("system-cluster-critical", 2_000_000_000),
-    ("system-node-critical", 2_000_001_000),
+const COPY_TEMPLATES: [&str; 7] = [
+    "cronjob-controller",
+    "daemon-set-controller",
+    "deployment-controller",
+    "job-controller",
+    "replicaset-controller",
+    "replication-controller",
+    "statefulset-controller",
 ];
-
-fn new_pod<'o>(
-    write: &Admission<'_>,
-    object: &'o mut Option<&mut dyn Object>,
-) -> Option<&'o mut Pod> {
-    if write.operation != Operation::Create || !write.is("", "pods") {
-        return None;
-    }
-    object
-        .as_deref_mut()
-        .and_then(|object| object.typed_mut::<Pod>())
-}
-
-pub(super) fn priority(
-    write: &mut Admission<'_>,
-    object: &mut Option<&mut dyn Object>,
-    _: Option<&dyn Object>,
-) -> Result<(), ApiError> {
-    let Some(pod) = new_pod(write, object) else {
-        return Ok(());
-    };
-    let spec = pod.spec.get_or_insert_default();
-    let class = spec.priority_class_name.as_deref().unwrap_or_default();
-    let value = match CLASSES.iter().find(|(name, _)| *name == class) {
-        Some((_, value)) => *value,
-        None if class.is_empty() => 0,
-        None => {
-            return Err(write.forbidden(format!("no PriorityClass with name {class} was found")));
-        }
-    };
-    if spec.priority.is_some_and(|given| given != value) {
-        return Err(write.forbidden(format!(
-            "the integer value of priority ({}) must not be provided in pod spec; priority admission controller computed {value} from the given PriorityClass name",
-            spec.priority.unwrap_or_default()
-        )));
-    }
-    spec.priority = Some(value);
-    spec.preemption_policy
-        .get_or_insert_with(|| "PreemptLowerPriority".to_owned());
-    Ok(())
-}
 
 pub(super) fn tolerations(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,
     _: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    let Some(pod) = new_pod(write, object) else {
+    let Some(pod) = write.created::<Pod>(object) else {
         return Ok(());
     };
     let tolerations = pod
@@ -82,10 +45,35 @@ pub(super) fn tolerations(
                 key: Some(key.to_owned()),
                 operator: Some("Exists".to_owned()),
                 effect: Some("NoExecute".to_owned()),
-                toleration_seconds: Some(PATIENCE),
+                toleration_seconds: write.api.admission.toleration_seconds.or(Some(PATIENCE)),
                 ..Toleration::default()
             });
         }
     }
     Ok(())
+}
+
+pub(super) fn supported(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let target = write.target;
+    let Some(object) = object.as_deref().filter(|_| target.subresource.is_empty()) else {
+        return Ok(());
+    };
+    // A controller copies a template that was accepted, perhaps by an earlier release. Its workload must go on.
+    let account = write
+        .user
+        .name
+        .strip_prefix("system:serviceaccount:kube-system:");
+    if account.is_some_and(|name| COPY_TEMPLATES.contains(&name)) {
+        return Ok(());
+    }
+    let errors = caravel_registry::support::refused(&target.row, object, old);
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(ApiError::invalid(&target.row, &target.name, &errors))
+    }
 }

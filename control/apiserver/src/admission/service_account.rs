@@ -1,15 +1,13 @@
 //! Every pod runs as a service account of its namespace and, unless it declines, is given that account's token.
 //! Upstream: plugin/pkg/admission/serviceaccount.
 
-use super::{Admission, Operation};
-use crate::server::ApiServer;
-use crate::write::Target;
-use caravel_api::{ApiError, Kind, ObjectName, generate};
+use super::{Admission, New, Old, Operation, legacy_token};
+use caravel_api::{ApiError, Kind, generate};
 use caravel_registry::Object;
-use caravel_store::{Change, Expect, Snapshot};
+use caravel_store::{Change, Expect};
 use k8s_openapi::api::core::v1::{
     ConfigMapProjection, Container, DownwardAPIProjection, DownwardAPIVolumeFile, KeyToPath,
-    Namespace, ObjectFieldSelector, Pod, PodSpec, ProjectedVolumeSource, ServiceAccount,
+    ObjectFieldSelector, Pod, PodSpec, ProjectedVolumeSource, ServiceAccount,
     ServiceAccountTokenProjection, Volume, VolumeMount, VolumeProjection,
 };
 use std::time::Duration;
@@ -25,34 +23,62 @@ const DEFAULT: &str = "default";
 /// So long a pod waits for its namespace's account, as upstream's about ten looks.
 const MADE_WITHIN: Duration = Duration::from_secs(2);
 
-/// A pod may come right after its namespace, while the account `default` is being made. The state that has it, if that is why
-/// `object` was refused on `seen`.
-pub(crate) async fn being_made(
-    api: &ApiServer,
-    target: &Target,
-    object: &dyn Object,
-    seen: &Snapshot,
-) -> Option<Snapshot> {
-    let spec = object.typed::<Pod>()?.spec.as_ref();
-    let name = spec.and_then(|spec| spec.service_account_name.as_deref());
-    if !matches!(name, None | Some("" | DEFAULT)) {
-        return None;
+/// A pod may come right after its namespace, while the account `default` is being made.
+pub(super) async fn await_default(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+) -> Result<(), ApiError> {
+    let Some(spec) = write
+        .created::<Pod>(object)
+        .and_then(|pod| pod.spec.as_ref())
+    else {
+        return Ok(());
+    };
+    let account = ServiceAccount::row().key(&write.target.namespace, DEFAULT);
+    if !matches!(
+        spec.service_account_name.as_deref(),
+        None | Some("" | DEFAULT)
+    ) || write.snapshot.entry(&account).is_some()
+    {
+        return Ok(());
     }
-    let account = <ServiceAccount as Kind>::row().key(&target.namespace, DEFAULT);
-    let namespace = seen.entry(&<Namespace as Kind>::row().key("", &target.namespace))?;
-    if seen.entry(&account).is_some() || namespace.meta.is_terminating() {
-        return None;
-    }
-    let deadline = Instant::now() + MADE_WITHIN;
-    let mut revisions = api.store.revisions();
+    let (deadline, mut revisions) = (Instant::now() + MADE_WITHIN, write.api.store.revisions());
     loop {
         revisions.borrow_and_update();
-        let now = api.store.snapshot();
-        if now.entry(&account).is_some() {
-            return Some(now);
+        write.snapshot = write.api.store.snapshot();
+        if write.snapshot.entry(&account).is_some()
+            || !matches!(timeout_at(deadline, revisions.changed()).await, Ok(Ok(())))
+        {
+            return Ok(());
         }
-        timeout_at(deadline, revisions.changed()).await.ok()?.ok()?;
     }
+}
+
+/// The account must still be there when the pod is stored.
+pub(super) fn holds(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    if let Some(name) = write
+        .created::<Pod>(object)
+        .and_then(|pod| pod.spec.as_ref()?.service_account_name.as_ref())
+    {
+        let entry = account(write, name)?;
+        write.changes.push(Change::Check {
+            key: entry.key.clone(),
+            expect: Expect::At(entry.revision),
+        });
+    }
+    Ok(())
+}
+
+fn account(
+    write: &Admission<'_>,
+    name: &str,
+) -> Result<std::sync::Arc<caravel_store::Entry>, ApiError> {
+    let namespace = &write.target.namespace;
+    write.snapshot.entry(&ServiceAccount::row().key(namespace, name)).ok_or_else(|| write.forbidden(format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found")))
 }
 
 pub(super) fn admit(
@@ -96,25 +122,11 @@ pub(super) fn admit(
     };
     spec.service_account_name = Some(name.clone());
     spec.service_account = Some(name.clone());
-    let namespace = &write.target.namespace;
-    let key = <ServiceAccount as Kind>::row().key(namespace, &name);
-    let entry = write.snapshot.entry(&key).ok_or_else(|| {
-        write.forbidden(format!(
-            "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
-        ))
-    })?;
-    let account = write
-        .snapshot
-        .get::<ServiceAccount>(&ObjectName::new(namespace.as_str(), name.as_str()))
-        .map_err(ApiError::internal)?
-        .unwrap_or_default();
-    // That it still exists is what matters, not that it is unchanged; but unchanged implies it, and changes are rare.
-    write.changes.push(Change::Check {
-        key,
-        expect: Expect::At(entry.revision),
-    });
+    let account = account(write, &name)?
+        .decode::<ServiceAccount>()
+        .map_err(ApiError::internal)?;
     if mounts_token(&account, spec) {
-        mount(spec);
+        mount(spec, legacy_token::volume(write, &account));
     }
     if spec.image_pull_secrets.as_ref().is_none_or(Vec::is_empty) {
         spec.image_pull_secrets = account
@@ -131,13 +143,6 @@ fn mounts_token(account: &ServiceAccount, spec: &PodSpec) -> bool {
         .unwrap_or(true)
 }
 
-fn containers(spec: &mut PodSpec) -> impl Iterator<Item = &mut Container> {
-    spec.init_containers
-        .iter_mut()
-        .flatten()
-        .chain(spec.containers.iter_mut())
-}
-
 fn has_mount(container: &Container) -> bool {
     container
         .volume_mounts
@@ -146,7 +151,7 @@ fn has_mount(container: &Container) -> bool {
         .any(|mount| mount.mount_path == MOUNT)
 }
 
-fn mount(spec: &mut PodSpec) {
+fn mount(spec: &mut PodSpec, legacy: Option<Volume>) {
     let existing = spec
         .volumes
         .iter()
@@ -157,7 +162,9 @@ fn mount(spec: &mut PodSpec) {
         None => (generate::name("kube-api-access-"), true),
     };
     let mut mounted = false;
-    for container in containers(spec).filter(|container| !has_mount(container)) {
+    for container in
+        caravel_pod::spec::containers_mut(spec).filter(|container| !has_mount(container))
+    {
         container
             .volume_mounts
             .get_or_insert_default()
@@ -170,7 +177,10 @@ fn mount(spec: &mut PodSpec) {
         mounted = true;
     }
     if mounted && new {
-        spec.volumes.get_or_insert_default().push(volume(name));
+        spec.volumes.get_or_insert_default().push(match legacy {
+            Some(secret) => Volume { name, ..secret },
+            None => volume(name),
+        });
     }
 }
 

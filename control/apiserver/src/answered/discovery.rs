@@ -1,14 +1,15 @@
 //! Answered groups as clients discover them: beside the table's groups in `/apis`, in the older form and the aggregated one.
 //! Upstream: apiserver/pkg/endpoints/discovery/aggregated, kube-aggregator's discovery manager.
 
-use super::handed::{self, Leads};
+use super::handed;
 use super::{AnsweredApi, Groups};
+use crate::leader::Leads;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
 use futures::future::join_all;
 use http_body_util::BodyExt;
-use parking_lot::Mutex;
+
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,20 +20,9 @@ const WITHIN: Duration = Duration::from_secs(2);
 /// What the leader told is good for so long: every command of kubectl may ask.
 const GOOD_FOR: Duration = Duration::from_secs(10);
 
-/// The resources that the leader told of last, by path, and when.
-pub(crate) type Told = Mutex<BTreeMap<String, (Instant, Vec<Value>)>>;
-
 /// `/apis`: the groups' entries.
 pub(crate) fn groups(groups: &Groups) -> Vec<Value> {
     groups.iter().map(members).collect()
-}
-
-/// `/apis/<group>`
-pub(crate) fn group(groups: &Groups, name: &str) -> Option<Value> {
-    let mut group = members(groups.find(name)?);
-    group["kind"] = "APIGroup".into();
-    group["apiVersion"] = "v1".into();
-    Some(group)
 }
 
 fn members(api: &dyn AnsweredApi) -> Value {
@@ -128,9 +118,13 @@ async fn resources(api: &ApiServer, group: &dyn AnsweredApi, version: &str) -> (
 }
 
 /// `pods/http_requests` becomes a subresource of `pods`, which is made up where nobody serves it.
-fn nested(group: &str, version: &str, resources: &[Value]) -> Vec<Value> {
+pub(crate) fn nested(group: &str, version: &str, resources: &[Value]) -> Vec<Value> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let kind = |one: &Value| json!({"group": group, "version": version, "kind": one["kind"]});
+    let kind = |one: &Value| {
+        let group = one["group"].as_str().unwrap_or(group);
+        let version = one["version"].as_str().unwrap_or(version);
+        json!({"group": group, "version": version, "kind": one["kind"]})
+    };
     let mut order = Vec::new();
     let mut found: BTreeMap<String, Value> = BTreeMap::new();
     for whole in [true, false] {
@@ -156,6 +150,11 @@ fn nested(group: &str, version: &str, resources: &[Value]) -> Vec<Value> {
                 None => {
                     entry["responseKind"] = kind(one);
                     entry["singularResource"] = one["singularName"].clone();
+                    for list in ["shortNames", "categories"] {
+                        if let Some(words) = one.get(list) {
+                            entry[list] = words.clone();
+                        }
+                    }
                     entry["verbs"] = one["verbs"].clone();
                 }
                 Some(sub) => {

@@ -1,10 +1,11 @@
 //! The way to the server that leads, for only that one knows what is answered: the request goes there over HTTPS with its user in
 //! the headers of a front proxy, which are believed from our own certificate alone, and is authorized there again.
 
+use crate::ask::Ask;
 use crate::body::{Body, empty, full};
 use crate::kubelet::{self, Endpoint};
+use crate::leader::Leads;
 use crate::server::ApiServer;
-use crate::stack::Ask;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
 use http::header::{ACCEPT, CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT, WARNING};
@@ -12,7 +13,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri};
 use http_body_util::{BodyExt, Limited};
 use std::net::SocketAddr;
-use std::sync::Arc;
+
 use std::time::Duration;
 
 /// Marks a request that was handed over once: a server that does not lead either refuses it.
@@ -21,25 +22,6 @@ const HANDED: &str = "caravel-handed-over";
 const WITHIN: Duration = Duration::from_secs(20);
 /// The longest answer: some 100,000 pods.
 const MOST: usize = 64 * 1024 * 1024;
-
-/// Which server leads, as another one sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leads {
-    /// This one.
-    Here,
-    /// The one whose API is reached here.
-    At(SocketAddr),
-    /// None that is known.
-    Nobody,
-}
-
-/// How the server that leads is found and spoken to.
-#[derive(Clone)]
-pub struct Leader {
-    pub who: Arc<dyn Fn() -> Leads + Send + Sync>,
-    /// Shows the front proxy's certificate.
-    pub tls: Arc<rustls::ClientConfig>,
-}
 
 /// The leader's answer; none where this server leads.
 pub(super) async fn to_leader(
@@ -118,7 +100,7 @@ fn headers(ask: &Ask) -> Result<HeaderMap, ApiError> {
 }
 
 /// A user as a front proxy tells of it. Upstream: apiserver/pkg/util/proxy, transport.SetAuthProxyHeaders.
-pub(super) fn of_user(user: &UserInfo) -> Result<HeaderMap, http::Error> {
+pub(crate) fn of_user(user: &UserInfo) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
     headers.insert(HANDED, HeaderValue::from_static("1"));
     headers.insert(

@@ -5,17 +5,12 @@ use caravel_api::Catalog;
 use caravel_schema::openapi::{self, Document};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 
 const SCHEMAS: &str = "#/components/schemas/";
 
-/// The groups' documents by path.
-#[derive(Default)]
-pub(crate) struct Documents(OnceLock<BTreeMap<String, Document>>);
-
 /// Of each group version that describes itself, by path: `apis/metrics.k8s.io/v1beta1`.
 pub(crate) fn documents(groups: &Groups) -> &BTreeMap<String, Document> {
-    groups.documents.0.get_or_init(|| {
+    groups.documents.get_or_init(|| {
         let parse = |document: Document| serde_json::from_slice::<Value>(&document.body());
         let core = openapi::v3_document(&Catalog::built_in(), "api/v1").map(parse);
         let mut core = core.and_then(Result::ok).unwrap_or_default();

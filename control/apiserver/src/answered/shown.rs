@@ -1,11 +1,11 @@
 //! An answer in the shape that the client asked for: the objects themselves, a Table, or metadata only.
 
 use super::Answer;
+use crate::ask::Ask;
 use crate::body::Body;
 use crate::negotiate::{Encoding, Shape};
 use crate::respond;
 use crate::shape::{self, Include};
-use crate::stack::Ask;
 use crate::verbs::list::joined;
 use bytes::Bytes;
 use caravel_api::{ApiError, table::Column};

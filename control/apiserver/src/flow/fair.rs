@@ -28,7 +28,7 @@ impl Refused {
 
 /// Where a request runs or waits: a level and a queue of it, by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Ticket {
     pub level: usize,
     pub queue: usize,
 }
@@ -36,8 +36,8 @@ pub(crate) struct Place {
 /// What becomes of a request that arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
-    Runs(Place),
-    Waits(Place),
+    Runs(Ticket),
+    Waits(Ticket),
     Refused(Refused),
 }
 
@@ -114,7 +114,7 @@ impl<T> Hall<T> {
     /// A request of a flow comes to a level.
     pub(crate) fn arrive(&mut self, level: usize, flow: u64) -> Arrival {
         let queue = self.shortest(level, flow);
-        let place = Place { level, queue };
+        let place = Ticket { level, queue };
         let seats = &self.levels[level];
         // Nobody overtakes: who waits in the level comes first.
         if seats.waiting == 0 && self.has_seat(level) {
@@ -131,14 +131,14 @@ impl<T> Hall<T> {
     }
 
     /// What [`arrive`](Self::arrive) sent to wait does.
-    pub(crate) fn wait(&mut self, place: Place, who: T) {
+    pub(crate) fn wait(&mut self, place: Ticket, who: T) {
         let level = &mut self.levels[place.level];
         level.queues[place.queue].waiting.push_back(who);
         level.waiting += 1;
     }
 
     /// A request that ran has ended. [`next`](Self::next) then says who may run.
-    pub(crate) fn leave(&mut self, place: Place) {
+    pub(crate) fn leave(&mut self, place: Ticket) {
         let level = &mut self.levels[place.level];
         level.running = level.running.saturating_sub(1);
         let queue = &mut level.queues[place.queue];
@@ -147,7 +147,7 @@ impl<T> Hall<T> {
     }
 
     /// A request that waits gives up. False where it does not wait (any more).
-    pub(crate) fn give_up(&mut self, place: Place, is: impl Fn(&T) -> bool) -> bool {
+    pub(crate) fn give_up(&mut self, place: Ticket, is: impl Fn(&T) -> bool) -> bool {
         let level = &mut self.levels[place.level];
         let waiting = &mut level.queues[place.queue].waiting;
         let Some(at) = waiting.iter().position(is) else {
@@ -159,7 +159,7 @@ impl<T> Hall<T> {
     }
 
     /// Lets in the next who waits, if there is a seat for it.
-    pub(crate) fn next(&mut self) -> Option<(Place, T)> {
+    pub(crate) fn next(&mut self) -> Option<(Ticket, T)> {
         let level = (0..self.levels.len())
             .filter(|level| self.levels[*level].waiting > 0 && self.has_seat(*level))
             .min_by_key(|level| {
@@ -174,12 +174,12 @@ impl<T> Hall<T> {
             .min_by_key(|(_, queue)| (queue.running, queue.turn))?;
         let who = self.levels[level].queues[queue].waiting.pop_front()?;
         self.levels[level].waiting -= 1;
-        let place = Place { level, queue };
+        let place = Ticket { level, queue };
         self.sit(place);
         Some((place, who))
     }
 
-    fn sit(&mut self, place: Place) {
+    fn sit(&mut self, place: Ticket) {
         self.turns += 1;
         self.running += 1;
         let level = &mut self.levels[place.level];

@@ -1,10 +1,10 @@
 //! serviceaccounts/token: a token of an account, bound to what it is for. Upstream: pkg/registry/core/serviceaccount/storage/token.go.
 
 use super::{decoded, same, shown};
+use crate::ask::Ask;
 use crate::body::Body;
 use crate::options::WriteOptions;
 use crate::server::ApiServer;
-use crate::stack::Ask;
 use crate::views::View;
 use crate::write::{Target, Writer};
 use caravel_api::{ApiError, FieldError, FieldErrors, ObjectName, Path, kinds, time};
@@ -41,15 +41,10 @@ pub(crate) async fn token(
         api,
         user: &ask.user,
         epoch: None,
+        annotations: None,
         options,
     };
-    let admission = crate::admission::Admission::new(
-        api,
-        writer.user,
-        &snapshot,
-        target,
-        crate::admission::Operation::Create,
-    );
+    let admission = writer.admission(&snapshot, target, crate::admission::Operation::Create);
     restrict(&admission, &request)?;
     let asked = request.spec.get_or_insert_default().clone();
     let seconds = asked.expiration_seconds.unwrap_or(3600);

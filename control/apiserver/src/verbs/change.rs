@@ -1,14 +1,15 @@
 //! create, replace, delete and deletecollection: from the body to the recipe to the answer.
 
 use super::{decode, json_body, protobuf_to_json, read, writer, written, yaml_to_json};
+use crate::ask::Ask;
 use crate::body::Body;
 use crate::freshness;
 use crate::negotiate::{self, Encoding};
 use crate::respond;
+use crate::rights;
 use crate::selection::Selection;
 use crate::server::ApiServer;
 use crate::shape;
-use crate::stack::{self, Ask};
 use crate::verbs::list;
 use crate::write::{Current, DeleteOptions, Part, Target, Written};
 use bytes::Bytes;
@@ -71,7 +72,7 @@ pub(crate) async fn replace(
             .await;
         let done = match done {
             Err(error) if error.is_not_found() && creates => {
-                stack::also(api, ask, "create")?;
+                rights::also(api, ask, "create")?;
                 writer.create(target.clone(), new(&*object), true).await
             }
             done => done,

@@ -1,6 +1,7 @@
 //! list: what a selection holds at one revision, a page at a time. The body is the stored objects joined by commas.
 //! Upstream: apiserver/pkg/registry/generic/registry/store.go (`ListPredicate`), apiserver/pkg/storage/continue.go.
 
+use crate::ask::Ask;
 use crate::body::{Body, Listing};
 use crate::freshness;
 use crate::negotiate::Shape;
@@ -10,7 +11,6 @@ use crate::respond;
 use crate::selection::Selection;
 use crate::server::ApiServer;
 use crate::shape::{self, Include};
-use crate::stack::Ask;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;

@@ -1,11 +1,12 @@
 //! patch in its four forms, one of which (apply) also creates. Upstream: apiserver/pkg/endpoints/handlers/patch.go.
 
 use super::{check_depth, decode, read, writer, written, yaml_to_json};
+use crate::ask::Ask;
 use crate::body::Body;
 use crate::freshness;
 use crate::options::{Validation, WriteOptions, refuse};
+use crate::rights;
 use crate::server::ApiServer;
-use crate::stack::{self, Ask};
 use crate::version;
 use crate::write::{Current, Part, Target, Writer};
 use bytes::Bytes;
@@ -252,7 +253,7 @@ async fn apply(
                 })
                 .await
         } else if target.subresource.is_empty() {
-            if let Err(refusal) = stack::also(writer.api, ask, "create") {
+            if let Err(refusal) = rights::also(writer.api, ask, "create") {
                 // A replica that lags may only not know the object yet.
                 let fresh = freshness::current(&writer.api.store).await?;
                 if fresh.entry(&target.key()).is_none() {

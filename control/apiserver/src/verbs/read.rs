@@ -1,14 +1,14 @@
 //! get: one object, served as it lies. Without a resourceVersion it shows every write acknowledged before, whichever server is
 //! asked; with one, a state at least as new; with 0, whatever this server has. Upstream: apiserver/pkg/storage/cacher.go, Get.
 
+use crate::ask::Ask;
 use crate::body::Body;
 use crate::freshness;
 use crate::respond;
 use crate::server::ApiServer;
 use crate::shape::{self, Include};
-use crate::stack::Ask;
+use crate::target::Target;
 use crate::verbs::list;
-use crate::write::Target;
 use caravel_api::ApiError;
 use caravel_store::Snapshot;
 use http::{Response, StatusCode};

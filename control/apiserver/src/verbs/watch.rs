@@ -4,6 +4,7 @@
 //! slowly costs no more memory than one batch: what it has not read lies in the ring, or in the objects that it is shown first.
 //! Upstream: apiserver/pkg/endpoints/handlers/{watch,get}.go, apiserver/pkg/storage/cacher.
 
+use crate::ask::Ask;
 use crate::body::{Body, BoxError};
 use crate::freshness;
 use crate::negotiate::Shape;
@@ -14,7 +15,6 @@ use crate::respond;
 use crate::selection::Selection;
 use crate::server::ApiServer;
 use crate::shape::{self, Include};
-use crate::stack::Ask;
 use crate::verbs::list;
 use bytes::{BufMut, Bytes, BytesMut};
 use caravel_api::{ApiError, FieldError, Path, Revision, Row, RowRef};

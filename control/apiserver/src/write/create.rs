@@ -1,10 +1,11 @@
 //! Creating an object. Upstream: registry/rest/create.go, registry/generic/registry/store.go.
 
-use super::{ATTEMPTS, Proposed, Target, Writer, Written, place, still_in_conflict};
-use crate::admission::{Operation, service_account};
-use caravel_api::{ApiError, Revision, generate, time};
+use super::transaction::Commit;
+use super::{ATTEMPTS, Target, Writer, Written, place};
+use crate::admission::{Operation, lists};
+use caravel_api::{ApiError, generate, time};
 use caravel_registry::Object;
-use caravel_store::{Snapshot, Txn};
+use caravel_store::{Change, Expect, Snapshot};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 impl Writer<'_> {
@@ -17,50 +18,27 @@ impl Writer<'_> {
     ) -> Result<Written, ApiError> {
         stamp(object.meta_mut(), &target)?;
         let mut snapshot = self.api.store.snapshot();
-        let (mut attempt, mut looked, mut waited) = (0, false, false);
+        let generated = object.meta().name.as_deref().is_none_or(str::is_empty);
+        let (mut attempt, mut looked) = (0, false);
         loop {
             attempt += 1;
-            // The last attempt needs no copy to fall back on; nearly always the first one is it.
-            let tried = self
+            let refusal = match self
                 .create_on(&snapshot, target.clone(), object.clone_object(), tracked)
-                .await;
-            if let Err(refusal) = &tried
-                && attempt < ATTEMPTS
-                && let Some(fresh) = self
-                    .second_look(&mut looked, &Err(refusal.clone()), snapshot.revision())
-                    .await?
+                .await
             {
-                snapshot = fresh;
-                continue;
-            }
-            if tried.is_err()
-                && !std::mem::replace(&mut waited, true)
-                && let Some(newer) =
-                    service_account::being_made(self.api, &target, &*object, &snapshot).await
-            {
-                snapshot = newer;
-                continue;
-            }
-            let (key, found) = match tried? {
-                Tried::Written(written) => return Ok(written),
-                Tried::Conflict { key, own, found } if key == own => {
-                    let meta = object.meta();
-                    let generated = meta
-                        .generate_name
-                        .as_deref()
-                        .is_some_and(|base| !base.is_empty());
-                    let given = meta.name.as_deref().is_some_and(|name| !name.is_empty());
-                    if given || !generated || attempt >= ATTEMPTS {
-                        return Err(ApiError::already_exists(&target.row, &own.object().name));
-                    }
-                    (key, found)
-                }
-                Tried::Conflict { key, found, .. } => (key, found),
+                Ok(written) => return Ok(written),
+                Err(refusal) => refusal,
             };
-            if attempt >= ATTEMPTS {
-                return Err(still_in_conflict(&target.row, &key.object().name));
+            if refusal.is_already_exists() {
+                if generated && attempt < ATTEMPTS {
+                    continue;
+                }
+                return Err(refusal);
             }
-            snapshot = self.newer(found).await?;
+            let fresh = self
+                .second_look(&mut looked, &Err(refusal.clone()), snapshot.revision())
+                .await?;
+            snapshot = fresh.ok_or(refusal)?;
         }
     }
 
@@ -70,66 +48,52 @@ impl Writer<'_> {
         mut target: Target,
         mut object: Box<dyn Object>,
         tracked: bool,
-    ) -> Result<Tried, ApiError> {
+    ) -> Result<Written, ApiError> {
         name(object.meta_mut());
         target.name = object.meta().name.clone().unwrap_or_default();
         let resource = target.resource();
         resource.apply_defaults(&mut *object);
         resource.prepare_create(&mut *object);
-        let admitted = self.admit(
-            snapshot,
-            &target,
-            Operation::Create,
-            Some(&mut *object),
-            None,
-        )?;
-        resource.apply_defaults(&mut *object);
-        let errors = resource.validate(&*object);
-        if !errors.is_empty() {
-            return Err(ApiError::invalid(&target.row, &target.name, &errors));
-        }
+        let mut admission = self.admission(snapshot, &target, Operation::Create);
+        lists::admit(&mut admission, Some(&mut *object), None).await?;
+        let mut stored = None;
+        let commit = self
+            .commit(&mut admission, &mut |admission| {
+                let mut object = object.clone_object();
+                lists::reserve(admission, Some(&mut *object), None)?;
+                resource.apply_defaults(&mut *object);
+                let errors = resource.validate(&*object);
+                if !errors.is_empty() {
+                    return Err(ApiError::invalid(&target.row, &target.name, &errors));
+                }
+                let object = stored
+                    .insert(self.finish(&target, &mut *object, None, tracked)?)
+                    .clone();
+                Ok(Some(Change::Put {
+                    key: target.key(),
+                    expect: Expect::Absent,
+                    object,
+                }))
+            })
+            .await?;
+        let (Commit::At(revision), Some(stored)) = (commit, stored) else {
+            return Err(ApiError::already_exists(&target.row, &target.name));
+        };
         let mut warnings = resource.warnings(&*object, None);
-        warnings.extend(admitted.warnings);
-        let encoded = self.finish(&target, &mut *object, None, tracked)?;
-        let key = target.key();
-        let txn = Txn::create(key.clone(), encoded.clone()).with_all(admitted.changes);
-        Ok(match self.propose(txn).await? {
-            Proposed::Done(committed) => {
-                let revision = committed
-                    .revisions
-                    .first()
-                    .copied()
-                    .unwrap_or(committed.revision);
-                let json = if self.options.dry_run {
-                    encoded.json
-                } else {
-                    encoded.at(revision)
-                };
-                Tried::Written(Written {
-                    json,
-                    name: target.name,
-                    revision,
-                    created: true,
-                    deleted: false,
-                    warnings,
-                })
-            }
-            Proposed::Conflict(found_key, found) => Tried::Conflict {
-                own: key,
-                key: found_key,
-                found,
+        warnings.extend(admission.warnings);
+        Ok(Written {
+            json: if self.options.dry_run {
+                stored.json
+            } else {
+                stored.at(revision)
             },
+            name: target.name.clone(),
+            revision,
+            created: true,
+            deleted: false,
+            warnings,
         })
     }
-}
-
-enum Tried {
-    Written(Written),
-    Conflict {
-        own: caravel_api::Key,
-        key: caravel_api::Key,
-        found: Revision,
-    },
 }
 
 /// What the server says about a new object, and what a client may not say.

@@ -1,13 +1,14 @@
 //! Deleting an object: at once, after its grace, or when its finalizers are gone.
 //! Upstream: registry/rest/delete.go, registry/generic/registry/store.go (`Delete`, `deletionFinalizersForGarbageCollection`).
 
-use super::{ATTEMPTS, Proposed, Target, Writer, Written};
-use crate::admission::Operation;
+use super::transaction::Commit;
+use super::{ATTEMPTS, Target, Writer, Written};
+use crate::admission::{Operation, allocate, lists};
 use crate::options::{dry_run_list, refuse};
 use crate::query::Query;
 use caravel_api::{ApiError, FieldError, Path, Revision, time};
 use caravel_registry::{Grace, Object};
-use caravel_store::{Change, Expect, Snapshot, Txn};
+use caravel_store::{Change, Expect, Snapshot};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 
@@ -169,9 +170,10 @@ impl Writer<'_> {
         let old = resource
             .decode_stored(&entry.json)
             .map_err(ApiError::internal)?;
-        let admitted = self.admit(snapshot, target, Operation::Delete, None, Some(&*old))?;
+        let mut admission = self.admission(snapshot, target, Operation::Delete);
+        lists::admit(&mut admission, None, Some(&*old)).await?;
         let grace = resource.grace(&*old, options.grace);
-        let mut warnings = admitted.warnings;
+        let mut warnings = admission.warnings.clone();
         if options.propagation.is_none() && !resource.deletion_warning().is_empty() {
             warnings.push(resource.deletion_warning().to_owned());
         }
@@ -196,18 +198,29 @@ impl Writer<'_> {
         finalizers(new.meta_mut(), options.propagation.or(by_default));
         let held = resource.held(&*new);
         let step = mark(&mut *new, grace, held);
-        if step != Step::Remove && new.meta().deletion_timestamp != old.meta().deletion_timestamp {
+        if step != Fate::Remove && new.meta().deletion_timestamp != old.meta().deletion_timestamp {
             resource.begin_deletion(&mut *new);
         }
+        if target.subresource == "eviction"
+            && !entry.meta.is_terminating()
+            && let Some(pod) = new.typed_mut()
+        {
+            *pod = caravel_pod::status::disrupted(
+                pod,
+                "EvictionByEvictionAPI",
+                "Eviction API: evicting",
+                time::now(),
+            );
+        }
         let change = match step {
-            Step::Remove => Change::Delete {
+            Fate::Remove => Change::Delete {
                 key: key.clone(),
                 expect: Expect::At(entry.revision),
             },
-            Step::Keep if resource.same(&*new, &*old) => {
+            Fate::Keep if resource.same(&*new, &*old) => {
                 return Ok(Ok(written(entry.json.clone(), entry.revision, false)));
             }
-            Step::Keep => {
+            Fate::Keep => {
                 let object = self.finish(target, &mut *new, Some(&*old), false)?;
                 Change::Put {
                     key: key.clone(),
@@ -220,31 +233,32 @@ impl Writer<'_> {
             Change::Put { object, .. } => Some(object.clone()),
             _ => None,
         };
-        let mut txn = Txn::new().with(change).with_all(admitted.changes);
-        if step == Step::Remove {
-            txn = txn.with_all(crate::allocate::released(&*old));
-        }
-        match self.propose(txn).await? {
-            Proposed::Done(committed) => {
-                let revision = committed
-                    .revisions
-                    .first()
-                    .copied()
-                    .unwrap_or(committed.revision);
+        let commit = self
+            .commit(&mut admission, &mut |admission| {
+                lists::reserve(admission, None, Some(&*old))?;
+                if step == Fate::Remove {
+                    admission.changes.extend(allocate::released(&*old));
+                }
+                Ok(Some(change.clone()))
+            })
+            .await?;
+        match commit {
+            Commit::At(revision) => {
                 let json = match encoded {
                     Some(encoded) if !self.options.dry_run => encoded.at(revision),
                     Some(encoded) => encoded.json,
                     None => entry.encoded().at(revision),
                 };
-                Ok(Ok(written(json, revision, step == Step::Remove)))
+                Ok(Ok(written(json, revision, step == Fate::Remove)))
             }
-            Proposed::Conflict(_, found) => Ok(Err(found)),
+            Commit::Unchanged => Ok(Ok(written(entry.json.clone(), entry.revision, false))),
+            Commit::Overtaken(found) => Ok(Err(found)),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum Fate {
     /// Take it away now.
     Remove,
     /// Store it, marked.
@@ -252,7 +266,7 @@ enum Step {
 }
 
 /// Marks an object as being deleted, or says that it goes now. A grace that runs already is only ever shortened.
-fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Step {
+fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Fate {
     let now = time::now();
     let meta = object.meta_mut();
     let asked = match grace {
@@ -264,33 +278,33 @@ fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Step {
             meta.deletion_timestamp = Some(time::time(time::after(now, seconds)));
             meta.deletion_grace_period_seconds = Some(seconds);
             generation(meta);
-            Step::Keep
+            Fate::Keep
         }
         (Some(at), seconds) if seconds > 0 => {
             let running = meta.deletion_grace_period_seconds.unwrap_or(0);
             if running == 0 && !held {
-                return Step::Remove;
+                return Fate::Remove;
             }
             if seconds < running {
                 meta.deletion_timestamp = Some(time::time(time::after(at.0, seconds - running)));
                 meta.deletion_grace_period_seconds = Some(seconds);
                 generation(meta);
             }
-            Step::Keep
+            Fate::Keep
         }
-        (_, _) if !held => Step::Remove,
+        (_, _) if !held => Fate::Remove,
         (None, _) => {
             meta.deletion_timestamp = Some(time::time(now));
             meta.deletion_grace_period_seconds = Some(0);
             generation(meta);
-            Step::Keep
+            Fate::Keep
         }
         (Some(_), _) => {
             if meta.deletion_grace_period_seconds != Some(0) {
                 meta.deletion_timestamp = Some(time::time(now));
                 meta.deletion_grace_period_seconds = Some(0);
             }
-            Step::Keep
+            Fate::Keep
         }
     }
 }

@@ -1,11 +1,12 @@
 //! Changing an object that is there: replace, patch, and the subresources that write into it.
 //! Upstream: registry/rest/update.go, registry/generic/registry/store.go (`Update`).
 
-use super::{ATTEMPTS, Proposed, Target, Writer, Written, place};
-use crate::admission::Operation;
+use super::transaction::Commit;
+use super::{ATTEMPTS, Target, Writer, Written, place};
+use crate::admission::{Operation, allocate, lists};
 use caravel_api::{ApiError, Revision};
 use caravel_registry::Object;
-use caravel_store::{Change, Entry, Expect, Snapshot, Txn};
+use caravel_store::{Change, Entry, Expect, Snapshot};
 
 /// What part of the object the writer may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +40,8 @@ impl From<Box<dyn Object>> for Edited {
     }
 }
 
+type Edit<'a> = dyn FnMut(&Current<'_>) -> Result<Edited, ApiError> + Send + 'a;
+
 impl Writer<'_> {
     /// Applies `edit` to the object and stores the result. A resourceVersion in the result is a condition; without one the edit runs again on a conflict.
     pub(crate) async fn update<E>(
@@ -53,7 +56,11 @@ impl Writer<'_> {
         let mut snapshot = self.api.store.snapshot();
         let mut looked = false;
         for _ in 0..ATTEMPTS {
-            let tried = self.update_on(&snapshot, target, part, &mut edit).await;
+            let tried = self
+                .update_on(&snapshot, target, part, &mut |current| {
+                    edit(current).map(Into::into)
+                })
+                .await;
             let decided = match &tried {
                 Ok(done) => Ok(done.as_ref().ok().map(|written| written.revision)),
                 Err(refusal) => Err(refusal.clone()),
@@ -73,16 +80,13 @@ impl Writer<'_> {
         Err(ApiError::stale(&target.row, &target.name))
     }
 
-    async fn update_on<E>(
+    async fn update_on(
         &self,
         snapshot: &Snapshot,
         target: &Target,
         part: Part,
-        edit: &mut (impl FnMut(&Current<'_>) -> Result<E, ApiError> + Send),
-    ) -> Result<Result<Written, Revision>, ApiError>
-    where
-        E: Into<Edited>,
-    {
+        edit: &mut Edit<'_>,
+    ) -> Result<Result<Written, Revision>, ApiError> {
         let (row, resource) = (&target.row, target.resource());
         let key = target.key();
         let entry = snapshot
@@ -94,7 +98,7 @@ impl Writer<'_> {
         let Edited {
             object: mut new,
             tracked,
-        } = edit(&Current { old: &*old })?.into();
+        } = edit(&Current { old: &*old })?;
         same_object(&*new, &entry, target)?;
         let meta = new.meta_mut();
         place(meta, target)?;
@@ -109,70 +113,67 @@ impl Writer<'_> {
             Part::Status => resource.prepare_status(&mut *new, &*old),
             Part::Raw => {}
         }
-        let admitted = self.admit(
-            snapshot,
-            target,
-            Operation::Update,
-            Some(&mut *new),
-            Some(&*old),
-        )?;
-        let errors = match part {
-            Part::Main => resource.validate_update(&*new, &*old),
-            Part::Status => resource.validate_status(&*new, &*old),
-            Part::Raw => resource.validate_meta_update(&*new, &*old),
+        let mut admission = self.admission(snapshot, target, Operation::Update);
+        lists::admit(&mut admission, Some(&mut *new), Some(&*old)).await?;
+        let meta = new.meta();
+        let finished = meta.deletion_timestamp.is_some()
+            && meta.deletion_grace_period_seconds.unwrap_or(0) == 0
+            && !resource.held(&*new);
+        let mut stored = None;
+        let commit = self
+            .commit(&mut admission, &mut |admission| {
+                let mut new = new.clone_object();
+                lists::reserve(admission, Some(&mut *new), Some(&*old))?;
+                let errors = match part {
+                    Part::Main => resource.validate_update(&*new, &*old),
+                    Part::Status => resource.validate_status(&*new, &*old),
+                    Part::Raw => resource.validate_meta_update(&*new, &*old),
+                };
+                if !errors.is_empty() {
+                    return Err(ApiError::invalid(row, &target.name, &errors));
+                }
+                let object = stored
+                    .insert(self.finish(
+                        target,
+                        &mut *new,
+                        Some(&*old),
+                        !tracked && part != Part::Raw,
+                    )?)
+                    .clone();
+                let only_checked = |change: &Change| matches!(change, Change::Check { .. });
+                if resource.same(&*new, &*old) && admission.changes.iter().all(only_checked) {
+                    return Ok(None);
+                }
+                let (key, expect) = (key.clone(), Expect::At(entry.revision));
+                if !finished {
+                    return Ok(Some(Change::Put {
+                        key,
+                        expect,
+                        object,
+                    }));
+                }
+                admission.changes.extend(allocate::released(&*old));
+                Ok(Some(Change::Delete { key, expect }))
+            })
+            .await?;
+        let (json, revision, deleted) = match (commit, stored) {
+            (Commit::Overtaken(found), _) => return Ok(Err(found)),
+            (Commit::At(revision), Some(stored)) if self.options.dry_run => {
+                (stored.json, revision, finished)
+            }
+            (Commit::At(revision), Some(stored)) => (stored.at(revision), revision, finished),
+            _ => (entry.json.clone(), entry.revision, false),
         };
-        if !errors.is_empty() {
-            return Err(ApiError::invalid(row, &target.name, &errors));
-        }
         let mut warnings = resource.warnings(&*new, Some(&*old));
-        warnings.extend(admitted.warnings);
-        let encoded = self.finish(
-            target,
-            &mut *new,
-            Some(&*old),
-            !tracked && part != Part::Raw,
-        )?;
-        let written = |json, revision, deleted| Written {
+        warnings.extend(admission.warnings);
+        Ok(Ok(Written {
             json,
             name: target.name.clone(),
             revision,
             created: false,
             deleted,
-            warnings: warnings.clone(),
-        };
-        let only_checked = |change: &Change| matches!(change, Change::Check { .. });
-        if resource.same(&*new, &*old) && admitted.changes.iter().all(only_checked) {
-            return Ok(Ok(written(entry.json.clone(), entry.revision, false)));
-        }
-        let meta = new.meta();
-        let finished = meta.deletion_timestamp.is_some()
-            && meta.deletion_grace_period_seconds.unwrap_or(0) == 0
-            && !resource.held(&*new);
-        let txn = if finished {
-            Txn::delete(key.clone(), entry.revision).with_all(crate::allocate::released(&*old))
-        } else {
-            Txn::new().with(Change::Put {
-                key: key.clone(),
-                expect: Expect::At(entry.revision),
-                object: encoded.clone(),
-            })
-        };
-        match self.propose(txn.with_all(admitted.changes)).await? {
-            Proposed::Done(committed) => {
-                let revision = committed
-                    .revisions
-                    .first()
-                    .copied()
-                    .unwrap_or(committed.revision);
-                let json = if self.options.dry_run {
-                    encoded.json
-                } else {
-                    encoded.at(revision)
-                };
-                Ok(Ok(written(json, revision, finished)))
-            }
-            Proposed::Conflict(_, found) => Ok(Err(found)),
-        }
+            warnings,
+        }))
     }
 }
 

@@ -77,7 +77,7 @@ fn who_has_the_least_of_its_share_is_next() {
     assert_eq!(come(&mut hall, B, 1, 20), "13/2/5");
     assert_eq!(come(&mut hall, A, 2, 8), "5/3/0");
     // b has 13 of 8, a has 5 of 10: the seat that b frees is a's.
-    hall.leave(Place { level: B, queue: 0 });
+    hall.leave(Ticket { level: B, queue: 0 });
     let (place, flow) = hall.next().unwrap();
     assert_eq!((place.level, flow), (A, 2));
     assert_eq!(hall.next(), None);
@@ -92,7 +92,7 @@ fn a_flood_does_not_close_the_level_to_others() {
         .unwrap();
     assert_eq!(come(&mut hall, A, quiet, 1), "0/1/0");
     // One seat comes free: the quiet flow runs before all that the flood has waiting.
-    hall.leave(Place {
+    hall.leave(Ticket {
         level: A,
         queue: hand(7, 8, 2).next().unwrap(),
     });
@@ -131,7 +131,7 @@ fn hands_are_distinct_queues() {
 fn seats_are_never_exceeded_whatever_comes() {
     let mut hall = Hall::new(crate::flow::schema::LEVELS, 600);
     let levels = crate::flow::schema::LEVELS.len();
-    let mut inside: Vec<Place> = Vec::new();
+    let mut inside: Vec<Ticket> = Vec::new();
     let mut random = 88_172_645_463_325_252_u64;
     for _ in 0..50_000 {
         random ^= random << 13;

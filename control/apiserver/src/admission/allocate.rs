@@ -3,9 +3,8 @@
 //! A cluster IP, of one of the [`range`]s, is an `IPAddress` object, a node port an internal key; both go in the transaction that frees them. Two services can
 //! therefore never hold the same one. Upstream: pkg/registry/core/service/{storage/alloc.go,ipallocator,portallocator}.
 
-mod range;
-
 use crate::admission::{Admission, Operation};
+use crate::service_range::{self as range, ip_key};
 use caravel_api::{ApiError, Encoded, FieldError, FieldErrors, Key, Kind, Path, generate, time};
 use caravel_registry::Object;
 use caravel_store::{Change, Expect};
@@ -16,12 +15,6 @@ use rand::Rng;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-
-pub(crate) use range::ServiceRange;
-
-fn ip_key(address: Ipv4Addr) -> Key {
-    <IPAddress as Kind>::row().key("", &address.to_string())
-}
 
 fn port_key(port: u16) -> Key {
     Key::from(format!("/registry/caravel/nodeports/{port}"))
@@ -144,11 +137,11 @@ fn allocate_address(
         return;
     }
     let path = Path::new("spec").child("clusterIPs");
-    let ranges = range::all(write.api.services, write.snapshot);
+    let ranges = range::all(write.api.services, &write.snapshot);
     let address = if given.is_empty() {
         let free = ranges
             .iter()
-            .find_map(|range| Some((range.network.free(write.snapshot)?, range)));
+            .find_map(|range| Some((range.network.free(&write.snapshot)?, range)));
         match free {
             Some((address, range)) => {
                 write.changes.extend(range.check());
@@ -313,32 +306,19 @@ fn allocate_ports(
                 None if of_port.contains_key(&port.port) => {
                     port.node_port = of_port.get(&port.port).copied();
                 }
-                None => {
-                    let size = u32::from(range.end() - range.start()) + 1;
-                    let start = rand::rng().random_range(0..size);
-                    let free = (0..size)
-                        .map(|step| {
-                            range.start() + u16::try_from((start + step) % size).unwrap_or(0)
-                        })
-                        .find(|number| {
-                            !taken.contains(number)
-                                && !held.contains(number)
-                                && write.snapshot.entry(&port_key(*number)).is_none()
-                        });
-                    match free {
-                        Some(number) => {
-                            port.node_port = Some(i32::from(number));
-                            taken.push(number);
-                            if old.is_none() {
-                                of_port.insert(port.port, i32::from(number));
-                            }
+                None => match free_port(write, &[&taken[..], &held].concat()) {
+                    Some(number) => {
+                        port.node_port = Some(i32::from(number));
+                        taken.push(number);
+                        if old.is_none() {
+                            of_port.insert(port.port, i32::from(number));
                         }
-                        None => errors.push(FieldError::internal(
-                            &at,
-                            "failed to allocate a nodePort: range is full",
-                        )),
                     }
-                }
+                    None => errors.push(FieldError::internal(
+                        &at,
+                        "failed to allocate a nodePort: range is full",
+                    )),
+                },
             }
         }
     } else if let Some(spec) = service.spec.as_mut() {
@@ -351,6 +331,36 @@ fn allocate_ports(
             {
                 port.node_port = None;
             }
+        }
+    }
+    if let Some(spec) = &mut service.spec
+        && spec.type_.as_deref() == Some("LoadBalancer")
+        && spec.external_traffic_policy.as_deref() == Some("Local")
+    {
+        let had = old.and_then(|old| old.spec.as_ref()?.health_check_node_port);
+        let wanted = spec
+            .health_check_node_port
+            .or(had)
+            .or_else(|| free_port(write, &[&taken[..], &held].concat()).map(i32::from));
+        let is_free = |port: &u16| {
+            !taken.contains(port)
+                && (held.contains(port)
+                    || write.api.node_ports.contains(port)
+                        && write.snapshot.entry(&port_key(*port)).is_none())
+        };
+        match wanted
+            .and_then(|port| u16::try_from(port).ok())
+            .filter(is_free)
+        {
+            Some(port) => {
+                spec.health_check_node_port = wanted;
+                taken.push(port);
+            }
+            None => errors.push(FieldError::invalid(
+                &Path::new("spec").child("healthCheckNodePort"),
+                wanted,
+                "provided port is already allocated, or not in the valid range",
+            )),
         }
     }
     taken.sort_unstable();
@@ -372,6 +382,14 @@ fn allocate_ports(
             expect: Expect::Any,
         });
     }
+}
+
+fn free_port(write: &Admission<'_>, taken: &[u16]) -> Option<u16> {
+    let range = &write.api.node_ports;
+    let start = rand::rng().random_range(range.clone());
+    (start..=*range.end())
+        .chain(*range.start()..start)
+        .find(|port| !taken.contains(port) && write.snapshot.entry(&port_key(*port)).is_none())
 }
 
 #[cfg(test)]

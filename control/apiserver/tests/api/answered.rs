@@ -20,8 +20,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 #[allow(dead_code, reason = "the servers here have groups of their own")]
-#[path = "whole/server.rs"]
-mod whole;
+use crate::server as whole;
 
 /// Has two toys in every namespace; `where` says who answered.
 struct Toys(&'static str);

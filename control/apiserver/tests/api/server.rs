@@ -34,6 +34,7 @@ pub fn config(store: Store, authority: Arc<Authority>, audit: Option<AuditLog>) 
         advertise: "192.0.2.1:6443".into(),
         audit,
         answered: Vec::new(),
+        admission: Default::default(),
         leader: Leader {
             who: Arc::new(|| Leads::Here),
             tls: kubelet_tls,

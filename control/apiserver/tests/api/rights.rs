@@ -13,8 +13,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-#[path = "whole/server.rs"]
-mod whole;
+use crate::server as whole;
 
 /// What only objects outside of the namespace say.
 const ELSEWHERE: &str = "said-only-elsewhere";

@@ -2,7 +2,6 @@
 //!
 //! Upstream: pkg/registry/core/service/ipallocator/cidrallocator.go.
 
-use super::ip_key;
 use caravel_store::{Change, Entry, Expect, Snapshot};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use rand::Rng;
@@ -48,7 +47,7 @@ impl ServiceRange {
     }
 
     /// A free address. The lower band (at most 256) is left to those who choose their own, as long as there is another.
-    pub(super) fn free(self, snapshot: &Snapshot) -> Option<Ipv4Addr> {
+    pub(crate) fn free(self, snapshot: &Snapshot) -> Option<Ipv4Addr> {
         let low = (self.size / 16).clamp(16, 256).min(self.size / 2).max(1);
         let usable = self.size - 1;
         let is_free = |offset: &u32| snapshot.entry(&ip_key(self.at(*offset))).is_none();
@@ -68,7 +67,7 @@ impl fmt::Display for ServiceRange {
 }
 
 /// A network, and the ServiceCIDR that it stands in, if it is not the server's own.
-pub(super) struct Range {
+pub(crate) struct Range {
     pub network: ServiceRange,
     of: Option<Arc<Entry>>,
 }
@@ -84,7 +83,7 @@ impl Range {
 }
 
 /// All of them, in the order in which they are used.
-pub(super) fn all(own: ServiceRange, snapshot: &Snapshot) -> Vec<Range> {
+pub(crate) fn all(own: ServiceRange, snapshot: &Snapshot) -> Vec<Range> {
     let mut ranges = vec![Range {
         network: own,
         of: None,
@@ -121,6 +120,11 @@ fn is_ready(cidr: &ServiceCIDR) -> bool {
         .into_iter()
         .flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+pub(crate) fn ip_key(address: Ipv4Addr) -> caravel_api::Key {
+    <k8s_openapi::api::networking::v1::IPAddress as caravel_api::Kind>::row()
+        .key("", &address.to_string())
 }
 
 #[cfg(test)]

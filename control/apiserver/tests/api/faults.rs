@@ -22,8 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-#[path = "whole/server.rs"]
-mod whole;
+use crate::server as whole;
 
 /// No guard is this patient.
 const NEVER: Duration = Duration::from_secs(3600);

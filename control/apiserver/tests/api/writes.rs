@@ -6,12 +6,9 @@ use http::Request;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-#[path = "whole/ask.rs"]
-mod asked;
-#[path = "whole/server.rs"]
-mod whole;
+use crate::server as whole;
 
-use asked::{ask, prepared};
+use crate::ask::{ask, prepared};
 
 async fn server() -> Arc<ApiServer> {
     prepared(whole::server(whole::authority(), None).await).await

@@ -10,8 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[path = "whole/server.rs"]
-mod whole;
+use crate::server as whole;
 
 async fn server(path: &Path) -> Arc<ApiServer> {
     let log = AuditLog {

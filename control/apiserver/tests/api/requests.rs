@@ -14,12 +14,9 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-#[path = "whole/ask.rs"]
-mod asked;
-#[path = "whole/server.rs"]
-mod whole;
+use crate::server as whole;
 
-use asked::{ask, prepared, read};
+use crate::ask::{ask, prepared, read};
 
 async fn server() -> Arc<ApiServer> {
     prepared(whole::server(whole::authority(), None).await).await

@@ -1,0 +1,87 @@
+//! An eviction spends one disruption of its pod's budget, in the transaction that deletes the pod.
+//! Upstream: pkg/registry/core/pod/storage/eviction.go.
+
+use super::{Admission, New, Old};
+use caravel_api::{ApiError, Selector};
+use caravel_pod::status::{is_active, is_ready, phase};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::StatusCause;
+
+pub(super) fn spend(
+    write: &mut Admission<'_>,
+    _: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let evicted = old
+        .filter(|_| write.target.subresource == "eviction")
+        .and_then(|old| old.typed::<Pod>());
+    let Some(pod) = evicted.filter(|pod| is_active(pod) && phase(pod) != "Pending") else {
+        return Ok(());
+    };
+    let labels = pod.metadata.labels.clone().unwrap_or_default();
+    let mut budgets = write.all::<PodDisruptionBudget>()?;
+    budgets.retain(|budget| {
+        budget
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.selector.as_ref())
+            .is_some_and(|selector| {
+                Selector::from_label_selector(Some(selector))
+                    .is_ok_and(|selector| selector.matches(&labels))
+            })
+    });
+    let mut budget = match &budgets[..] {
+        [] => return Ok(()),
+        [one] => (**one).clone(),
+        _ => {
+            return Err(ApiError::new(
+                500,
+                "",
+                "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
+            ));
+        }
+    };
+    let name = budget.metadata.name.as_deref().unwrap_or_default();
+    let status = budget.status.get_or_insert_default();
+    let [healthy, desired, allowed] = [
+        status.current_healthy,
+        status.desired_healthy,
+        status.disruptions_allowed,
+    ]
+    .map(Option::unwrap_or_default);
+    let policy = budget
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.unhealthy_pod_eviction_policy.as_deref());
+    if !is_ready(pod) && (policy == Some("AlwaysAllow") || healthy >= desired && desired > 0) {
+        return Ok(());
+    }
+    if status.observed_generation < budget.metadata.generation {
+        return Err(refusal(format!(
+            "The disruption budget {name} is still being processed by the server."
+        )));
+    }
+    if allowed <= 0 {
+        return Err(refusal(format!(
+            "The disruption budget {name} needs {desired} healthy pods and has {healthy} currently"
+        )));
+    }
+    status.disruptions_allowed = Some(allowed - 1);
+    status.current_healthy = Some(healthy.saturating_sub(is_ready(pod).into()));
+    write.update_with(&budget)
+}
+
+fn refusal(why: String) -> ApiError {
+    let mut error = ApiError::new(
+        429,
+        "TooManyRequests",
+        "Cannot evict pod as it would violate the pod's disruption budget.",
+    );
+    error.details.get_or_insert_default().causes = Some(vec![StatusCause {
+        reason: Some("DisruptionBudget".into()),
+        message: Some(why),
+        field: None,
+    }]);
+    error
+}

@@ -1,0 +1,169 @@
+//! The defaults and bounds of a namespace's LimitRanges. Upstream: plugin/pkg/admission/limitranger.
+
+use super::{Admission, New, Old};
+use caravel_api::ApiError;
+use caravel_pod::resources::{self, ResourceList, limited, read, requested};
+use caravel_pod::spec::{containers, containers_mut};
+use caravel_registry::policy::usage::claimed;
+use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, PersistentVolumeClaim, Pod};
+
+fn items(write: &Admission<'_>) -> Result<Vec<LimitRangeItem>, ApiError> {
+    let ranges = write.all::<LimitRange>()?;
+    Ok(ranges
+        .iter()
+        .flat_map(|range| &range.spec)
+        .flat_map(|spec| spec.limits.clone())
+        .collect())
+}
+
+pub(super) fn defaults(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    let Some(pod) = write.created::<Pod>(object) else {
+        return Ok(());
+    };
+    let (spec, mut told) = (pod.spec.get_or_insert_default(), Vec::new());
+    let inits = spec.init_containers.iter().flatten().count();
+    for item in items(write)?
+        .iter()
+        .filter(|item| item.type_ == "Container")
+    {
+        for (index, container) in containers_mut(spec).enumerate() {
+            let own = container.resources.get_or_insert_default();
+            for (word, list, defaults) in [
+                ("request", &mut own.requests, &item.default_request),
+                ("limit", &mut own.limits, &item.default),
+            ] {
+                let mut missing = defaults.clone().unwrap_or_default();
+                missing.retain(|name, _| list.as_ref().is_none_or(|list| !list.contains_key(name)));
+                if !missing.is_empty() {
+                    let names = missing.keys().cloned().collect::<Vec<_>>().join(", ");
+                    let init = if index < inits { "init " } else { "" };
+                    told.push(format!(
+                        "{names} {word} for {init}container {}",
+                        container.name
+                    ));
+                    list.get_or_insert_default().extend(missing);
+                }
+            }
+        }
+    }
+    if !told.is_empty() {
+        pod.status.get_or_insert_default().qos_class = Some(caravel_pod::qos::class(spec).into());
+        pod.metadata.annotations.get_or_insert_default().insert(
+            "kubernetes.io/limit-ranger".into(),
+            format!("LimitRanger plugin set: {}", told.join("; ")),
+        );
+    }
+    Ok(())
+}
+
+pub(super) fn enforce(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let mut found = Vec::new();
+    if let Some(pod) = write
+        .created::<Pod>(object)
+        .and_then(|pod| pod.spec.as_ref())
+    {
+        for item in items(write)? {
+            match item.type_.as_str() {
+                "Pod" => check(
+                    &item,
+                    &resources::requests(pod),
+                    Some(&resources::limits(pod)),
+                    &mut found,
+                ),
+                "Container" => {
+                    for own in containers(pod).map(|container| container.resources.as_ref()) {
+                        check(&item, &requested(own), Some(&limited(own)), &mut found);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+    let size = |claim: Old<'_>| claim?.typed::<PersistentVolumeClaim>().map(claimed);
+    if let Some(new) = size(object.as_deref())
+        && size(old).as_ref() != Some(&new)
+    {
+        for item in items(write)?
+            .iter()
+            .filter(|item| item.type_ == "PersistentVolumeClaim")
+        {
+            check(item, &new, None, &mut found);
+        }
+    }
+    found.dedup();
+    match &found[..] {
+        [] => Ok(()),
+        [one] => Err(write.forbidden(one)),
+        all => Err(write.forbidden(format!("[{}]", all.join(", ")))),
+    }
+}
+
+/// Claims have no limits: their request stands against the maximum.
+fn check(
+    item: &LimitRangeItem,
+    requests: &ResourceList,
+    limits: Option<&ResourceList>,
+    found: &mut Vec<String>,
+) {
+    let kind = &item.type_;
+    let (asked, capped) = (
+        ("request", requests),
+        limits.map_or(("request", requests), |limits| ("limit", limits)),
+    );
+    for (bound, list, beyond, sides) in [
+        (
+            "minimum",
+            &item.min,
+            std::cmp::Ordering::Less,
+            [asked, capped],
+        ),
+        (
+            "maximum",
+            &item.max,
+            std::cmp::Ordering::Greater,
+            [capped, asked],
+        ),
+    ] {
+        for (name, amount) in read(list.as_ref()) {
+            let rule = format!("{bound} {name} usage per {kind} is {amount}");
+            let (needed, own) = sides[0];
+            if !own.contains_key(&name) {
+                found.push(format!("{rule}.  No {needed} is specified"));
+                continue;
+            }
+            found.extend(sides.iter().find_map(|(word, own)| {
+                own.get(&name)
+                    .filter(|own| (*own).cmp(&amount) == beyond)
+                    .map(|own| format!("{rule}, but {word} is {own}"))
+            }));
+        }
+    }
+    for (name, most) in read(item.max_limit_request_ratio.as_ref()) {
+        let rule = format!("{name} max limit to request ratio per {kind} is {most}");
+        let of = |list: &ResourceList| {
+            list.get(&name)
+                .filter(|own| !own.is_zero())
+                .map(|own| own.nanos() as f64)
+        };
+        match (of(requests), of(capped.1)) {
+            (None, _) => found.push(format!(
+                "{rule}, but no request is specified or request is 0"
+            )),
+            (_, None) => found.push(format!("{rule}, but no limit is specified or limit is 0")),
+            (Some(request), Some(limit)) if limit / request > most.milli() as f64 / 1000.0 => found
+                .push(format!(
+                    "{rule}, but provided ratio is {:.6}",
+                    limit / request
+                )),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! The plugins of admission, in their order.
+
+use super::{
+    Admission, New, Old, access, allocate, budget, definition, legacy_token, limit_range,
+    namespace, node, pod, pod_preset, pod_security, priority, quota, service_account, storage,
+};
+use Plugin::{Now, Waits};
+use caravel_api::ApiError;
+use futures::future::BoxFuture;
+
+type Rule = fn(&mut Admission<'_>, &mut New<'_>, Old<'_>) -> Result<(), ApiError>;
+type Waiting = for<'a> fn(
+    &'a mut Admission<'_>,
+    &'a mut New<'_>,
+    Old<'a>,
+) -> BoxFuture<'a, Result<(), ApiError>>;
+
+enum Plugin {
+    Now(Rule),
+    Waits(Waiting),
+}
+
+/// These may change the object.
+const CHANGE: &[(&str, Plugin)] = &[
+    ("NamespaceLifecycle", Now(namespace::lifecycle)),
+    ("LimitRanger", Now(limit_range::defaults)),
+    (
+        "DefaultServiceAccount",
+        Waits(|write, object, _| Box::pin(service_account::await_default(write, object))),
+    ),
+    ("ServiceAccount", Now(service_account::admit)),
+    ("NodeRestriction", Now(node::restriction)),
+    ("TaintNodesByCondition", Now(node::taint)),
+    ("NodeLeaseDuration", Now(node::lease)),
+    ("PodPreset", Now(pod_preset::apply)),
+    ("Priority", Now(priority::resolve)),
+    ("DefaultTolerationSeconds", Now(pod::tolerations)),
+    ("DefaultStorageClass", Now(storage::class)),
+    ("StorageObjectInUseProtection", Now(storage::protection)),
+    ("PersistentVolumePhaseTime", Now(storage::phase_time)),
+];
+
+/// These judge the result.
+const JUDGE: &[(&str, Plugin)] = &[
+    ("SupportedFields", Now(pod::supported)),
+    ("LimitRanger", Now(limit_range::enforce)),
+    ("PodSecurity", Now(pod_security::enforce)),
+    ("PodSecurityLabels", Now(pod_security::labels)),
+    ("PriorityClass", Now(priority::classes)),
+    ("RBACEscalation", Now(access::escalation)),
+    ("PersistentVolumeClaimResize", Now(storage::resize)),
+];
+
+/// These run for each attempt to commit, and put what they count or rely on into the transaction.
+const RESERVE: &[Rule] = &[
+    namespace::lifecycle,
+    definition::holds,
+    service_account::holds,
+    legacy_token::make,
+    allocate::admit,
+    budget::spend,
+    quota::charge,
+];
+
+/// Changes, then judges.
+pub(crate) async fn admit(
+    write: &mut Admission<'_>,
+    mut object: New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    for (name, plugin) in CHANGE.iter().chain(JUDGE) {
+        let result = match plugin {
+            Now(rule) => rule(write, &mut object, old),
+            Waits(rule) => rule(write, &mut object, old).await,
+        };
+        result.inspect_err(|error| tracing::debug!(plugin = name, %error, "admission refused"))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn reserve(
+    write: &mut Admission<'_>,
+    mut object: New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    RESERVE
+        .iter()
+        .try_for_each(|rule| rule(write, &mut object, old))
+}

@@ -1,0 +1,89 @@
+//! Adds what PodPresets say to the pods that they select. Upstream: plugin/pkg/admission/podpreset of Kubernetes 1.19.
+
+use super::{Admission, New, Old};
+use caravel_api::pod_preset::PodPreset;
+use caravel_api::storage::annotation;
+use caravel_api::{ApiError, Selector};
+use caravel_pod::spec::containers_mut;
+use k8s_openapi::api::core::v1::Pod;
+
+const PREFIX: &str = "podpreset.admission.kubernetes.io";
+
+/// All presets apply or, where two things conflict, none.
+pub(super) fn apply(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    let Some(pod) = write.created::<Pod>(object) else {
+        return Ok(());
+    };
+    let mut presets = write.all::<PodPreset>()?;
+    if presets.is_empty()
+        || annotation(&pod.metadata, &format!("{PREFIX}/exclude")) == Some("true")
+        || annotation(&pod.metadata, "kubernetes.io/config.mirror").is_some()
+    {
+        return Ok(());
+    }
+    let labels = pod.metadata.labels.clone().unwrap_or_default();
+    presets.retain(|preset| {
+        Selector::from_label_selector(Some(&preset.spec.selector))
+            .is_ok_and(|selector| selector.matches(&labels))
+    });
+    let mut changed = pod.clone();
+    for preset in presets {
+        let name = preset.metadata.name.as_deref().unwrap_or_default();
+        if let Err(what) = add(&mut changed, &preset) {
+            write.warnings.push(format!(
+                "no PodPreset was applied: {name} conflicts with the pod on {what:?}"
+            ));
+            return Ok(());
+        }
+        // The name of an annotation has 63 characters at most.
+        let key = format!("{PREFIX}/podpreset-{name:.53}")
+            .trim_end_matches(['-', '.'])
+            .to_owned();
+        changed.metadata.annotations.get_or_insert_default().insert(
+            key,
+            preset.metadata.resource_version.clone().unwrap_or_default(),
+        );
+    }
+    *pod = changed;
+    Ok(())
+}
+
+fn add(pod: &mut Pod, preset: &PodPreset) -> Result<(), String> {
+    let (spec, preset) = (pod.spec.get_or_insert_default(), &preset.spec);
+    merge(&mut spec.volumes, &preset.volumes, |volume| &volume.name)?;
+    for container in containers_mut(spec) {
+        merge(&mut container.env, &preset.env, |variable| &variable.name)?;
+        merge(
+            &mut container.volume_mounts,
+            &preset.volume_mounts,
+            |mount| &mount.mount_path,
+        )?;
+        for source in &preset.env_from {
+            let own = container.env_from.get_or_insert_default();
+            if !own.contains(source) {
+                own.push(source.clone());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn merge<T: Clone + PartialEq>(
+    list: &mut Option<Vec<T>>,
+    more: &[T],
+    key: fn(&T) -> &String,
+) -> Result<(), String> {
+    for item in more {
+        let list = list.get_or_insert_default();
+        match list.iter().find(|own| key(own) == key(item)) {
+            None => list.push(item.clone()),
+            Some(own) if own == item => {}
+            Some(_) => return Err(key(item).clone()),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! The labels `pod-security.kubernetes.io/{enforce,audit,warn}` of a namespace. Upstream: k8s.io/pod-security-admission.
+//!
+//! Only pods are refused; the template of a workload is warned of. Every version label gets today's standards.
+
+use super::standards::violations;
+use super::{Admission, New, Old};
+use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path};
+use caravel_pod::spec::containers;
+use caravel_registry::Object;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use std::collections::BTreeMap;
+
+const PREFIX: &str = "pod-security.kubernetes.io/";
+const LEVELS: [&str; 3] = ["privileged", "baseline", "restricted"];
+/// Pods that are looked at when a namespace gets stricter.
+const EXISTING: usize = 3000;
+
+#[derive(PartialEq)]
+struct Policy {
+    restricted: bool,
+    /// `baseline:latest`
+    name: String,
+}
+
+/// `None` allows everything. A level that nobody knows is the strictest.
+fn policy(labels: &BTreeMap<String, String>, mode: &str) -> Option<Policy> {
+    let level = labels
+        .get(&format!("{PREFIX}{mode}"))
+        .filter(|level| *level != "privileged")?;
+    let version = labels
+        .get(&format!("{PREFIX}{mode}-version"))
+        .map_or("latest", String::as_str);
+    Some(Policy {
+        restricted: level != "baseline",
+        name: format!("{level}:{version}"),
+    })
+}
+
+pub(super) fn enforce(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let target = write.target;
+    let (Some(object), Some(pointer), "") = (
+        object.as_deref(),
+        caravel_registry::support::pod_in(&target.row),
+        target.subresource,
+    ) else {
+        return Ok(());
+    };
+    let Some(namespace) = write
+        .snapshot
+        .entry(&Namespace::row().key("", &target.namespace))
+    else {
+        return Ok(());
+    };
+    let labels = &namespace.meta.labels;
+    // A pod that runs already can still be labelled and let go.
+    let images = |pod: &dyn Object| {
+        Some(
+            containers(pod.typed::<Pod>()?.spec.as_ref()?)
+                .map(|container| container.image.clone())
+                .collect::<Vec<_>>(),
+        )
+    };
+    if !labels.keys().any(|key| key.starts_with(PREFIX))
+        || pointer.is_empty() && old.and_then(images) == images(object)
+    {
+        return Ok(());
+    }
+    let value = object.to_value();
+    let violated = |mode| {
+        let policy = policy(labels, mode)?;
+        let found = violations(value.pointer(pointer)?, policy.restricted);
+        let found: Vec<_> = found
+            .iter()
+            .map(|(what, detail)| format!("{what} ({detail})"))
+            .collect();
+        (!found.is_empty()).then(|| format!("PodSecurity {:?}: {}", policy.name, found.join(", ")))
+    };
+    if let (Some(what), Some(audit)) = (violated("audit"), write.annotations) {
+        audit.lock().push((
+            "pod-security.kubernetes.io/audit-violations",
+            format!("would violate {what}"),
+        ));
+    }
+    if pointer.is_empty()
+        && let Some(what) = violated("enforce")
+    {
+        return Err(write.forbidden(format!("violates {what}")));
+    }
+    let mode = if labels.contains_key(&format!("{PREFIX}warn")) {
+        "warn"
+    } else {
+        "enforce"
+    };
+    write
+        .warnings
+        .extend(violated(mode).map(|what| format!("would violate {what}")));
+    Ok(())
+}
+
+/// Refuses labels that mean nothing, and warns of the pods that a new level would not admit.
+pub(super) fn labels(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let Some(new) = object
+        .as_deref()
+        .filter(|_| write.is("", "namespaces"))
+        .and_then(|new| new.meta().labels.as_ref())
+    else {
+        return Ok(());
+    };
+    let (old, name) = (
+        old.and_then(|old| old.meta().labels.clone())
+            .unwrap_or_default(),
+        &write.target.name,
+    );
+    let changed = new
+        .iter()
+        .filter(|(key, value)| old.get(*key) != Some(value));
+    let errors = FieldErrors(
+        changed
+            .filter_map(|(key, value)| {
+                Some(FieldError::invalid(
+                    &Path::new("metadata").child("labels").key(key),
+                    value.as_str(),
+                    fault(key.strip_prefix(PREFIX)?, value)?,
+                ))
+            })
+            .collect(),
+    );
+    if !errors.is_empty() {
+        return Err(ApiError::invalid(Namespace::row(), name, &errors));
+    }
+    let Some(enforced) =
+        policy(new, "enforce").filter(|new| Some(new) != policy(&old, "enforce").as_ref())
+    else {
+        return Ok(());
+    };
+    let mut offenders: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for pod in write
+        .snapshot
+        .list(&Pod::row().prefix(Some(name)))
+        .take(EXISTING)
+    {
+        let found = violations(
+            &serde_json::from_slice(&pod.json).map_err(ApiError::internal)?,
+            enforced.restricted,
+        );
+        if !found.is_empty() {
+            offenders
+                .entry(
+                    found
+                        .iter()
+                        .map(|(what, _)| *what)
+                        .collect::<Vec<_>>()
+                        .join(", "),
+                )
+                .or_default()
+                .push(&pod.meta.name);
+        }
+    }
+    if !offenders.is_empty() {
+        write.warnings.push(format!(
+            "existing pods in namespace {name:?} violate the new PodSecurity enforce level {:?}",
+            enforced.name
+        ));
+    }
+    write
+        .warnings
+        .extend(offenders.iter().map(|(what, pods)| match pods.len() - 1 {
+            0 => format!("{}: {what}", pods[0]),
+            others => format!("{} (and {others} other pods): {what}", pods[0]),
+        }));
+    Ok(())
+}
+
+fn fault(label: &str, value: &str) -> Option<&'static str> {
+    let is_version = value == "latest"
+        || value
+            .strip_prefix("v1.")
+            .is_some_and(|minor| minor.parse::<u16>().is_ok());
+    match label {
+        "enforce" | "audit" | "warn" => {
+            (!LEVELS.contains(&value)).then_some("must be one of privileged, baseline, restricted")
+        }
+        "enforce-version" | "audit-version" | "warn-version" => {
+            (!is_version).then_some("must be \"latest\" or \"v1.x\"")
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,124 @@
+//! Charges a write to its namespace's quotas. Upstream: apiserver/pkg/admission/plugin/resourcequota.
+//!
+//! A quota's `status.used` rises in the object's own transaction, so concurrent writers cannot pass a limit together.
+//! The quota controller lowers it.
+
+use super::{Admission, New, Old};
+use caravel_api::{ApiError, time};
+use caravel_pod::resources::{self, ResourceList, limited, requested};
+use caravel_pod::spec::containers;
+use caravel_registry::policy::usage;
+use k8s_openapi::api::core::v1::{Pod, PodSpec, ResourceQuota, ResourceRequirements};
+
+pub(super) fn charge(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let target = write.target;
+    let Some(object) = object
+        .as_deref()
+        .filter(|_| target.row.is_namespaced() && target.subresource.is_empty())
+    else {
+        return Ok(());
+    };
+    let quotas = write.all::<ResourceQuota>()?;
+    // Who creates what exists is told that, not that there is no room for it.
+    if let (Some(_), None, Some(_)) = (quotas.first(), old, write.snapshot.entry(&target.key())) {
+        return Err(ApiError::already_exists(&target.row, &target.name));
+    }
+    for quota in quotas {
+        let scopes = usage::scopes(&quota);
+        if !usage::covers(&scopes, object.as_any()) {
+            continue;
+        }
+        let name = quota.metadata.name.as_deref().unwrap_or_default();
+        let hard = resources::read(quota.spec.as_ref().and_then(|spec| spec.hard.as_ref()));
+        if old.is_none()
+            && let Some(pod) = object.typed::<Pod>().and_then(|pod| pod.spec.as_ref())
+            && let Some(missing) = unstated(pod, &hard)
+        {
+            return Err(write.forbidden(format!("failed quota: {name}: must specify {missing}")));
+        }
+        let now = time::now();
+        let before = old
+            .filter(|old| usage::covers(&scopes, old.as_any()))
+            .map(|old| usage::of_object(&target.row, old.as_any(), now))
+            .unwrap_or_default();
+        let mut more = usage::of_object(&target.row, object.as_any(), now);
+        more.retain(|resource, amount| {
+            if let Some(before) = before.get(resource) {
+                *amount = amount.sub(before);
+            }
+            hard.contains_key(resource) && amount.nanos() > 0
+        });
+        if more.is_empty() {
+            continue;
+        }
+        let mut quota = (*quota).clone();
+        let status = quota.status.get_or_insert_default();
+        let mut used = resources::read(status.used.as_ref());
+        fits(name, &more, &used, &hard).map_err(|why| write.forbidden(why))?;
+        resources::add(&mut used, &more);
+        status.used = Some(resources::written(&used));
+        write.update_with(&quota)?;
+    }
+    Ok(())
+}
+
+fn fits(
+    quota: &str,
+    more: &ResourceList,
+    used: &ResourceList,
+    hard: &ResourceList,
+) -> Result<(), String> {
+    let names = more.keys().map(String::as_str);
+    let unknown: Vec<&str> = names
+        .clone()
+        .filter(|name| !used.contains_key(*name))
+        .collect();
+    if !unknown.is_empty() {
+        return Err(format!(
+            "status unknown for quota: {quota}, resources: {}",
+            unknown.join(",")
+        ));
+    }
+    let exceeded: Vec<&str> = names
+        .filter(|name| used[*name].add(&more[*name]) > hard[*name])
+        .collect();
+    if exceeded.is_empty() {
+        return Ok(());
+    }
+    let [more, used, hard] = [more, used, hard].map(|list| {
+        exceeded
+            .iter()
+            .map(|name| format!("{name}={}", list[*name]))
+            .collect::<Vec<_>>()
+            .join(",")
+    });
+    Err(format!(
+        "exceeded quota: {quota}, requested: {more}, used: {used}, limited: {hard}"
+    ))
+}
+
+/// `limits.cpu for: a,b; limits.memory for: a`
+fn unstated(pod: &PodSpec, hard: &ResourceList) -> Option<String> {
+    let states = |resources: &Option<ResourceRequirements>, name: &str| {
+        usage::by_quota_names(requested(resources.as_ref()), limited(resources.as_ref()))
+            .contains_key(name)
+    };
+    let mut missing = Vec::new();
+    for name in usage::COMPUTE
+        .iter()
+        .filter(|name| hard.contains_key(**name) && !states(&pod.resources, name))
+    {
+        let silent: Vec<&str> = containers(pod)
+            .filter(|container| !states(&container.resources, name))
+            .map(|container| container.name.as_str())
+            .collect();
+        if !silent.is_empty() {
+            missing.push(format!("{name} for: {}", silent.join(",")));
+        }
+    }
+    (!missing.is_empty()).then(|| missing.join("; "))
+}

@@ -1,0 +1,56 @@
+//! API groups that other servers serve, registered by APIService objects. Upstream: k8s.io/kube-aggregator.
+//!
+//! `proxy` passes requests on, `backend` finds the way, `availability` checks each backend and keeps what it serves, and
+//! `discovery` merges that with our own.
+
+pub(crate) mod availability;
+mod backend;
+pub(crate) mod discovery;
+pub(crate) mod proxy;
+
+use caravel_api::ObjectName;
+use caravel_registry::aggregation::{group_version, service};
+use caravel_schema::openapi::Document;
+use caravel_store::Snapshot;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use parking_lot::Mutex;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What the backends that answer told this server last, by the name of their APIService.
+pub(crate) type Backends = Mutex<BTreeMap<String, Served>>;
+
+#[derive(Clone)]
+pub(crate) struct Served {
+    resources: Arc<[Value]>,
+    openapi: Option<Document>,
+}
+
+/// Stored kinds come first: only what the catalog lacks can be served elsewhere.
+fn is_remote(snapshot: &Snapshot, api: &APIService) -> bool {
+    service(api).is_some()
+        && !snapshot
+            .catalog()
+            .rows()
+            .any(|row| (&*row.group, &*row.version) == group_version(api))
+}
+
+pub(crate) fn remote(snapshot: &Snapshot, group: &str, version: &str) -> Option<Arc<APIService>> {
+    snapshot
+        .get(&ObjectName::cluster(format!("{version}.{group}")))
+        .ok()?
+        .filter(|api| group_version(api) == (group, version) && is_remote(snapshot, api))
+}
+
+fn remotes(snapshot: &Snapshot) -> Vec<Arc<APIService>> {
+    snapshot
+        .all(None)
+        .flatten()
+        .filter(|api| is_remote(snapshot, api))
+        .collect()
+}
+
+fn name(api: &APIService) -> &str {
+    api.metadata.name.as_deref().unwrap_or_default()
+}

@@ -1,0 +1,150 @@
+//! Asks each backend what it serves. Every server does so for its own discovery; the leader also writes the condition.
+
+use super::backend::Unavailable;
+use super::{Served, name, proxy, remotes};
+use crate::body::empty;
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::Kind;
+use caravel_auth::UserInfo;
+use caravel_registry::Object;
+use caravel_registry::aggregation::{group_version, set_available};
+use caravel_schema::openapi::Document;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use http::Request;
+use http_body_util::{BodyExt, Limited};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, interval, sleep, timeout};
+
+/// How often it is looked for new and changed APIServices.
+const LOOK: Duration = Duration::from_millis(500);
+/// Between two checks of a backend that answers, of one that does not, and between two reads of its OpenAPI.
+const WELL: Duration = Duration::from_secs(10);
+const FAILING: Duration = Duration::from_secs(2);
+const OPENAPI: Duration = Duration::from_secs(60);
+const WITHIN: Duration = Duration::from_secs(15);
+const MOST_BYTES: usize = 16 << 20;
+
+/// Never returns. A slow backend holds up no other.
+pub(crate) async fn follow(server: &Arc<ApiServer>) {
+    let (mut followed, mut checks, mut look) =
+        (BTreeSet::new(), FuturesUnordered::new(), interval(LOOK));
+    loop {
+        tokio::select! {
+            Some(ended) = checks.next() => drop(followed.remove(&ended)),
+            _ = look.tick() => {}
+        }
+        for api in remotes(&server.store.snapshot()) {
+            if followed.insert(name(&api).to_owned()) {
+                checks.push(follow_one(server, api));
+            }
+        }
+    }
+}
+
+/// Until the APIService is changed or gone; returns its name.
+async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
+    let (group, version) = group_version(&first);
+    let name = name(&first).to_owned();
+    let (mut due, mut openapi_due, mut openapi) = (Instant::now(), Instant::now(), None);
+    while let Some(api) = super::remote(&server.store.snapshot(), group, version)
+        .filter(|now| now.spec == first.spec && now.metadata.uid == first.metadata.uid)
+    {
+        if Instant::now() < due {
+            sleep(LOOK).await;
+            continue;
+        }
+        let found = resources(server, &api).await;
+        if found.is_ok() && Instant::now() >= openapi_due {
+            let document = get(server, &api, format!("/openapi/v3/apis/{group}/{version}")).await;
+            openapi = document
+                .ok()
+                .filter(|json| serde_json::from_slice::<serde::de::IgnoredAny>(json).is_ok())
+                .map(|json| Document::new(json.into()));
+            openapi_due = Instant::now() + OPENAPI;
+        }
+        let mut checked = (*api).clone();
+        due = Instant::now() + if found.is_ok() { WELL } else { FAILING };
+        match found {
+            Ok(resources) => {
+                server.backends.lock().insert(
+                    name.clone(),
+                    Served {
+                        resources,
+                        openapi: openapi.clone(),
+                    },
+                );
+                set_available(&mut checked, true, "Passed", "all checks passed");
+            }
+            Err((reason, message)) => {
+                server.backends.lock().remove(&name);
+                set_available(&mut checked, false, reason, &message);
+            }
+        }
+        let epoch = *server.store.leadership().borrow();
+        if epoch.is_some()
+            && checked != *api
+            && let Err(error) = server
+                .internal(UserInfo::apiserver(), epoch)
+                .update_status(APIService::row(), "", checked.to_value())
+                .await
+        {
+            tracing::debug!(name, %error, "availability not written");
+            due = Instant::now() + LOOK;
+        }
+    }
+    server.backends.lock().remove(&name);
+    name
+}
+
+async fn resources(server: &ApiServer, api: &APIService) -> Result<Arc<[Value]>, Unavailable> {
+    let (group, version) = group_version(api);
+    // Typed, so that one backend's nonsense cannot break discovery for all groups.
+    let list: k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList =
+        serde_json::from_slice(&get(server, api, format!("/apis/{group}/{version}")).await?)
+            .map_err(|error| {
+                (
+                    "FailedDiscoveryCheck",
+                    format!("the answer is no APIResourceList: {error}"),
+                )
+            })?;
+    Ok(list
+        .resources
+        .iter()
+        .map(|resource| serde_json::json!(resource))
+        .collect())
+}
+
+async fn get(server: &ApiServer, api: &APIService, path: String) -> Result<Bytes, Unavailable> {
+    let failed = |why: String| {
+        (
+            "FailedDiscoveryCheck",
+            format!("failing or missing response from {path}: {why}"),
+        )
+    };
+    let request = Request::get(&path)
+        .header("accept", "application/json")
+        .body(empty())
+        .map_err(|error| failed(error.to_string()))?;
+    let user = UserInfo::new("system:kube-aggregator", &["system:masters"]);
+    let asked = async {
+        let response = proxy::send(server, api, &user, request).await?;
+        if !response.status().is_success() {
+            return Err(failed(format!("bad status {}", response.status())));
+        }
+        let body: crate::body::Body = Limited::new(response.into_body(), MOST_BYTES).boxed_unsync();
+        Ok(body
+            .collect()
+            .await
+            .map_err(|error| failed(error.to_string()))?
+            .to_bytes())
+    };
+    timeout(WITHIN, Box::pin(asked))
+        .await
+        .map_err(|_| failed("no answer in time".into()))?
+}

@@ -1,0 +1,124 @@
+//! Merges what other servers serve into discovery and OpenAPI v3.
+
+use super::{name, remotes};
+use crate::answered::discovery::nested;
+use crate::server::ApiServer;
+use caravel_api::{KINDS, definition};
+use caravel_registry::aggregation::group_version;
+use caravel_schema::openapi::Document;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use serde_json::{Value, json};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// Adds to the groups of `/apis` in the older form.
+pub(crate) fn groups(server: &ApiServer, groups: &mut Value) {
+    merge(server, groups, "/name", |api| {
+        let (group, version) = group_version(api);
+        (
+            json!({"name": group, "versions": []}),
+            json!({"groupVersion": format!("{group}/{version}"), "version": version}),
+        )
+    });
+    for group in groups.as_array_mut().into_iter().flatten() {
+        group["preferredVersion"] = group["versions"][0].clone();
+    }
+}
+
+/// Adds to the items of `/apis` in the aggregated form. A backend that does not answer is stale.
+pub(crate) fn items(server: &ApiServer, items: &mut Value) {
+    merge(server, items, "/metadata/name", |api| {
+        let (group, version) = group_version(api);
+        let served = server.backends.lock().get(name(api)).cloned();
+        let freshness = if served.is_some() { "Current" } else { "Stale" };
+        let resources = served
+            .map(|served| nested(group, version, &served.resources))
+            .unwrap_or_default();
+        (
+            json!({"metadata": {"name": group}, "versions": []}),
+            json!({"version": version, "resources": resources, "freshness": freshness}),
+        )
+    });
+}
+
+/// `entries` gives an APIService's empty group and its version; `named` points to a group's name.
+fn merge(
+    server: &ApiServer,
+    groups: &mut Value,
+    named: &str,
+    entries: impl Fn(&APIService) -> (Value, Value),
+) {
+    let snapshot = server.store.snapshot();
+    let remotes = remotes(&snapshot);
+    let Some(groups) = groups.as_array_mut().filter(|_| !remotes.is_empty()) else {
+        return;
+    };
+    let all: Vec<_> = snapshot.all::<APIService>(None).flatten().collect();
+    let specs = |group: String| {
+        all.iter()
+            .flat_map(|api| &api.spec)
+            .filter(move |spec| spec.group.as_ref() == Some(&group))
+    };
+    let name_of = |group: &Value| {
+        group
+            .pointer(named)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+            .to_owned()
+    };
+    for api in remotes {
+        let (group, version) = entries(&api);
+        let name = name_of(&group);
+        let at = groups
+            .iter()
+            .position(|known| name_of(known) == name)
+            .unwrap_or_else(|| {
+                groups.push(group);
+                groups.len() - 1
+            });
+        let Some(versions) = groups[at]["versions"].as_array_mut() else {
+            continue;
+        };
+        // An adapter that takes over one version of a built-in metrics group is meant for all of it: clients must prefer its versions.
+        versions.retain(|known| known["version"] != version["version"]);
+        versions.push(version);
+        let overrides = server.answered.find(&name).is_some();
+        versions.sort_by_cached_key(|known| {
+            let version = known["version"].as_str();
+            let spec = specs(name.clone()).find(|spec| spec.version.as_deref() == version);
+            Reverse((
+                spec.map(|spec| (overrides && spec.service.is_some(), spec.version_priority)),
+                definition::priority(version.unwrap_or_default()),
+            ))
+        });
+    }
+    // The built-in groups stay in front, so that `kubectl get deployments` keeps its meaning.
+    groups.sort_by_cached_key(|group| {
+        let name = name_of(group);
+        KINDS
+            .iter()
+            .all(|row| row.group != name)
+            .then(|| Reverse(specs(name).map(|spec| spec.group_priority_minimum).max()))
+    });
+}
+
+/// Puts the backends' documents in the place of ours, by path.
+pub(crate) fn openapi(
+    server: &ApiServer,
+    mut documents: BTreeMap<String, Document>,
+) -> BTreeMap<String, Document> {
+    for api in remotes(&server.store.snapshot()) {
+        let (group, version) = group_version(&api);
+        let path = format!("apis/{group}/{version}");
+        match server
+            .backends
+            .lock()
+            .get(name(&api))
+            .and_then(|served| served.openapi.clone())
+        {
+            Some(document) => documents.insert(path, document),
+            None => documents.remove(&path),
+        };
+    }
+    documents
+}

@@ -1,0 +1,99 @@
+//! Puts an API server together, and the ways in: a socket, a call, and the verbs for this process.
+
+use crate::aggregation::availability;
+use crate::answered::Groups;
+use crate::body::Body;
+use crate::config::{Config, ConfigError};
+use crate::flow::Flow;
+use crate::internal::Internal;
+use crate::outbox::Outbox;
+use crate::pages::Pages;
+use crate::server::ApiServer;
+use crate::service_range::ServiceRange;
+use crate::{audit, grpc, tasks};
+use caravel_auth::{Authenticator, Authorizer, UserInfo};
+use caravel_exporter::RequestMetrics;
+use caravel_schema::Schema;
+use caravel_store::Epoch;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+impl ApiServer {
+    /// Puts a server together; nothing is served yet.
+    ///
+    /// # Errors
+    /// See [`ConfigError`].
+    pub fn new(config: Config) -> Result<Arc<Self>, ConfigError> {
+        let services = ServiceRange::parse(&config.service_cidr)
+            .map_err(|why| ConfigError::ServiceCidr(config.service_cidr.clone(), why))?;
+        let audit = match &config.audit {
+            None => None,
+            Some(wanted) => {
+                let (log, writer) =
+                    audit::open(wanted, &config.metrics, |cause| ConfigError::Audit {
+                        path: wanted.path.clone(),
+                        cause,
+                    })?;
+                tasks::audit(writer).map_err(ConfigError::Thread)?;
+                Some(log)
+            }
+        };
+        Ok(Arc::new(Self {
+            audit,
+            answered: Groups::new(config.answered),
+            leader: config.leader,
+            admission: config.admission,
+            backends: Default::default(),
+            turns: Default::default(),
+            authenticator: Authenticator::new(config.authority.clone())?,
+            authorizer: Authorizer,
+            schema: Schema::get(),
+            services,
+            node_ports: config.node_ports,
+            kubelet_tls: config.kubelet_tls,
+            grpc: config.grpc.map(grpc::with_own).transpose()?,
+            metrics: RequestMetrics::new(&config.metrics)?,
+            flow: Flow::new(&config.metrics)?,
+            registry: config.metrics,
+            pages: Pages::default(),
+            outbox: Outbox::new(),
+            advertise: config.advertise,
+            authority: config.authority,
+            store: config.store,
+            ending: CancellationToken::new(),
+        }))
+    }
+
+    /// Serves until `shutdown`; watches end at once, other requests get a moment to finish.
+    pub async fn serve(
+        self: &Arc<Self>,
+        listener: TcpListener,
+        tls: Arc<rustls::ServerConfig>,
+        shutdown: CancellationToken,
+    ) {
+        let checks = shutdown.run_until_cancelled(Box::pin(availability::follow(self)));
+        tokio::join!(
+            tasks::serve(self.clone(), listener, tls, shutdown.clone()),
+            checks
+        );
+    }
+
+    /// Runs one request through the whole stack. Never fails: what goes wrong is a Status.
+    ///
+    /// Boxed, so that whoever calls it need not know what is inside: the compiler gives up on futures nested this deep.
+    pub fn handle<'a>(
+        self: &'a Arc<Self>,
+        request: Request<Body>,
+    ) -> BoxFuture<'a, Response<Body>> {
+        Box::pin(crate::stack::handle(self, request))
+    }
+
+    /// The verbs for callers in this process.
+    #[must_use]
+    pub fn internal(self: &Arc<Self>, user: UserInfo, epoch: Option<Epoch>) -> Internal {
+        Internal::new(self.clone(), user, epoch)
+    }
+}

@@ -1,0 +1,78 @@
+//! What an API server is told at its start, and why that may not work.
+
+use crate::answered::AnsweredApi;
+use crate::audit::AuditLog;
+use crate::leader::Leader;
+use caravel_auth::Authority;
+use caravel_exporter::{MetricsError, Registry};
+use caravel_store::Store;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// What the server is built from.
+pub struct Config {
+    /// The shared state.
+    pub store: Store,
+    /// The cluster's CA and signing key.
+    pub authority: Arc<Authority>,
+    /// Cluster IPs are taken from this network (`10.43.0.0/16`).
+    pub service_cidr: String,
+    /// Node ports are taken from this range.
+    pub node_ports: RangeInclusive<u16>,
+    /// How to speak TLS with nodes, as the API server.
+    pub kubelet_tls: Arc<rustls::ClientConfig>,
+    /// Requests of content type `application/grpc` go here.
+    pub grpc: Option<tonic::service::Routes>,
+    /// Where metrics are kept.
+    pub metrics: Registry,
+    /// `host:port` under which clients reach this server, for `/api`.
+    pub advertise: String,
+    /// Where each request is recorded; nowhere by default.
+    pub audit: Option<AuditLog>,
+    /// Groups whose objects are worked out on request.
+    pub answered: Vec<Arc<dyn AnsweredApi>>,
+    /// Who answers for those.
+    pub leader: Leader,
+    pub admission: AdmissionSettings,
+}
+
+/// Why a configuration cannot work.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// A bad service network.
+    #[error("service CIDR {0:?}: {1}")]
+    ServiceCidr(String, String),
+    /// Client-certificate verification could not be set up.
+    #[error("set up authentication: {0}")]
+    Tls(#[from] caravel_auth::tls::TlsError),
+    /// A metric was registered twice.
+    #[error(transparent)]
+    Metrics(#[from] MetricsError),
+    /// What is told of the gRPC services does not fit together.
+    #[error("describe the gRPC services: {0}")]
+    Reflection(#[from] tonic_reflection::server::Error),
+    /// The audit log cannot be written.
+    #[error(
+        "open the audit log {}: {cause}. Its directory must be there and writable for the server", path.display()
+    )]
+    Audit {
+        path: PathBuf,
+        #[source]
+        cause: std::io::Error,
+    },
+    /// The thread that writes it could not be started.
+    #[error("start the audit log's writer: {0}")]
+    Thread(#[source] std::io::Error),
+}
+
+/// What admission gives to new objects. The default is upstream's behaviour.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AdmissionSettings {
+    /// Seconds that a pod stays on a failed node unless it says otherwise.
+    pub toleration_seconds: Option<i64>,
+    /// Seconds after which a silent node counts as failed.
+    pub node_grace_seconds: Option<i64>,
+    /// Each new service account gets a token Secret that its pods mount, as before Kubernetes 1.24.
+    pub legacy_token_secrets: bool,
+}

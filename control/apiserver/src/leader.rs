@@ -1,0 +1,23 @@
+//! How the server that leads is found.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// Which server leads, as another one sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leads {
+    /// This one.
+    Here,
+    /// The one whose API is reached here.
+    At(SocketAddr),
+    /// None that is known.
+    Nobody,
+}
+
+/// How the server that leads is found and spoken to.
+#[derive(Clone)]
+pub struct Leader {
+    pub who: Arc<dyn Fn() -> Leads + Send + Sync>,
+    /// Shows the front proxy's certificate.
+    pub tls: Arc<rustls::ClientConfig>,
+}

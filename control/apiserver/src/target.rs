@@ -1,0 +1,41 @@
+//! The object that a request is about.
+
+use caravel_api::{Key, RowRef};
+use caravel_registry::Resource;
+
+/// Which object.
+#[derive(Clone, Debug)]
+pub(crate) struct Target {
+    /// The kind in the version that has rules: all is decided on this one.
+    pub row: RowRef,
+    /// The version in which the client speaks and is answered.
+    pub version: RowRef,
+    pub namespace: String,
+    pub name: String,
+    pub subresource: &'static str,
+}
+
+impl Target {
+    pub(crate) fn new(
+        version: &RowRef,
+        namespace: impl Into<String>,
+        name: impl Into<String>,
+        subresource: &'static str,
+    ) -> Self {
+        Self {
+            row: version.typed(),
+            version: version.clone(),
+            namespace: namespace.into(),
+            name: name.into(),
+            subresource,
+        }
+    }
+
+    pub(crate) fn key(&self) -> Key {
+        self.row.key(&self.namespace, &self.name)
+    }
+
+    pub(crate) fn resource(&self) -> &dyn Resource {
+        caravel_registry::resource(&self.row)
+    }
+}

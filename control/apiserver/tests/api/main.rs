@@ -1,0 +1,11 @@
+//! Tests over a whole API server, in one program so that it is linked once.
+
+mod answered;
+mod ask;
+mod audit;
+mod faults;
+mod policies;
+mod requests;
+mod rights;
+mod server;
+mod writes;
