@@ -6,6 +6,7 @@
 //! those of upstream's kube-controller-manager.
 
 pub mod action;
+pub mod api_service;
 pub mod autoscaling;
 pub mod batch;
 mod carry_out;
@@ -19,6 +20,9 @@ pub mod identity;
 pub mod namespace;
 pub mod network;
 pub mod node;
+pub mod policy;
+#[cfg(test)]
+mod property_tests;
 mod queue;
 pub mod recorder;
 pub mod row;
@@ -28,6 +32,7 @@ pub mod storage;
 pub mod tasks;
 #[cfg(test)]
 mod testing;
+mod wakes;
 pub mod workload;
 
 pub use action::{Action, Deletion, Note, Outcomes, Plan, Propagation};
@@ -71,6 +76,9 @@ pub static CONTROLLERS: &[Row] = &[
     storage::ephemeral::CONTROLLER,
     storage::protection::CLAIMS,
     storage::protection::VOLUMES,
+    policy::quota::CONTROLLER,
+    policy::budget::CONTROLLER,
+    api_service::CONTROLLER,
     garbage::CONTROLLER,
     event_expiry::CONTROLLER,
 ];

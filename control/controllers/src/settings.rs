@@ -25,6 +25,8 @@ pub struct Settings {
     pub event_ttl_seconds: i64,
     /// The API's own Service, and the servers behind it; not kept where none is named.
     pub api: Option<ApiService>,
+    /// The group versions that are served and not stored: the metrics APIs.
+    pub answered: Vec<(&'static str, &'static str)>,
     /// Where the length of queues is told.
     pub queues: QueueMetrics,
 }
@@ -47,6 +49,7 @@ impl Default for Settings {
             node_period_seconds: 5,
             event_ttl_seconds: 3600,
             api: None,
+            answered: Vec::new(),
             queues: QueueMetrics::default(),
         }
     }

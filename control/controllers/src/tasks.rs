@@ -1,4 +1,4 @@
-//! The loop that runs every controller: watches, queues keys, decides on a snapshot, carries out, waits for what it
+//! The loop that runs every controller: queues keys, decides on a snapshot, carries out, waits for what it
 //! wrote, and looks again. Runs only while this replica leads, under that leadership's epoch.
 //!
 //! The only place of this crate where tasks are spawned.
@@ -8,8 +8,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::{KeyRange, ObjectName, clock, time};
-use caravel_store::{Epoch, EventKind, Snapshot, Store, WatchItem};
+use caravel_api::{ObjectName, clock, time};
+use caravel_store::{Epoch, Snapshot, Store};
 use jiff::Timestamp;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -23,16 +23,15 @@ use crate::events::EventRecord;
 use crate::hand::Hand;
 use crate::queue::Queue;
 use crate::recorder;
-use crate::row::{Changed, Row, Situation};
+use crate::row::{Row, Situation};
 use crate::settings::Settings;
 use crate::sightings::Sightings;
+use crate::wakes::{Inbox, Wakes};
 
 /// How long to wait until this replica shows what it wrote.
 const SHOWN_WITHIN: Duration = Duration::from_secs(10);
 /// How often it is looked whether nodes can be heard at all.
 const LISTEN: Duration = Duration::from_secs(1);
-/// Before a watch that was refused is asked for again.
-const WATCH_AGAIN: Duration = Duration::from_millis(200);
 
 struct World {
     store: Store,
@@ -88,9 +87,11 @@ pub async fn run_rows(
                 records,
             ));
             reign.spawn(listen(world.clone()));
+            let mut wakes = Wakes::default();
             for row in rows {
-                reign.spawn(control(row, world.clone()));
+                reign.spawn(control(row, world.clone(), wakes.subscribe(row)));
             }
+            reign.spawn(wakes.follow(store.clone()));
         }
         let ended = tokio::select! {
             () = cancel.cancelled() => true,
@@ -149,84 +150,37 @@ struct Worked {
     took: Duration,
 }
 
-async fn control(row: &'static Row, world: Arc<World>) {
+async fn control(row: &'static Row, world: Arc<World>, inbox: Arc<Inbox>) {
     let mut queue = Queue::default();
     let metric = world.settings.queues.of(row.name);
     let mut last: BTreeMap<ObjectName, Last> = BTreeMap::new();
     let mut workers: JoinSet<Worked> = JoinSet::new();
-    loop {
-        let snapshot = world.store.snapshot();
-        let mut watch = match world
-            .store
-            .watch(KeyRange::all(), snapshot.revision())
-            .await
-        {
-            Ok(watch) => watch,
-            Err(error) => {
-                tracing::debug!(controller = row.name, ?error, "cannot watch yet");
-                sleep(WATCH_AGAIN).await;
-                continue;
-            }
-        };
-        for entry in snapshot.list(&KeyRange::all()) {
-            wake(
-                row,
-                &mut queue,
-                &Changed {
-                    entry,
-                    previous: None,
-                    deleted: false,
-                    cluster: &snapshot,
-                },
-            );
-        }
-        drop(snapshot);
-        loop {
-            queue.wake(Instant::now());
-            while workers.len() < row.workers
-                && let Some(key) = queue.take()
-            {
-                let last = last.remove(&key).unwrap_or_default();
-                workers.spawn(work(row, world.clone(), key, last));
-            }
-            queue.tell(&metric);
-            let due = queue
-                .next_due()
-                .unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
-            tokio::select! {
-                item = watch.next() => match item {
-                    Ok(WatchItem::Event(event)) => {
-                        let cluster = world.store.snapshot();
-                        let deleted = event.kind == EventKind::Deleted;
-                        wake(row, &mut queue, &Changed { entry: &event.entry, previous: event.previous.as_ref(), deleted, cluster: &cluster });
-                    }
-                    Ok(_) => {}
-                    Err(_) => break,
-                },
-                Some(worked) = workers.join_next(), if !workers.is_empty() => match worked {
-                    Ok(worked) => {
-                        metric.worked(worked.took);
-                        if !worked.last.is_empty() {
-                            last.insert(worked.key.clone(), worked.last);
-                        }
-                        queue.done(&worked.key, worked.success, worked.again, Instant::now());
-                    }
-                    Err(error) => tracing::error!(controller = row.name, %error, "a worker ended badly"),
-                },
-                () = sleep_until(due) => {}
-            }
-        }
-    }
-}
 
-fn wake(row: &Row, queue: &mut Queue, changed: &Changed<'_>) {
-    for wake in row.wakes {
-        let concerned = (wake.kind)()
-            .is_none_or(|kind| changed.entry.key.kind_prefix() == kind.prefix(None).start.as_str());
-        if concerned {
-            for key in (wake.keys)(changed) {
-                queue.add(key);
-            }
+    loop {
+        queue.wake(Instant::now());
+        while workers.len() < row.workers
+            && let Some(key) = queue.take()
+        {
+            let last = last.remove(&key).unwrap_or_default();
+            workers.spawn(work(row, world.clone(), key, last));
+        }
+        queue.tell(&metric);
+        let due = queue
+            .next_due()
+            .unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
+        tokio::select! {
+            keys = inbox.take() => keys.into_iter().for_each(|key| queue.add(key)),
+            Some(worked) = workers.join_next(), if !workers.is_empty() => match worked {
+                Ok(worked) => {
+                    metric.worked(worked.took);
+                    if !worked.last.is_empty() {
+                        last.insert(worked.key.clone(), worked.last);
+                    }
+                    queue.done(&worked.key, worked.success, worked.again, Instant::now());
+                }
+                Err(error) => tracing::error!(controller = row.name, %error, "a worker ended badly"),
+            },
+            () = sleep_until(due) => {}
         }
     }
 }

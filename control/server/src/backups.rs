@@ -1,7 +1,7 @@
 //! Backups on this server's own disk, made by the clock: one every so often, the newest few kept. And coming back from one.
 
 use crate::config::ServerConfig;
-use crate::place::{self, Place};
+use crate::place::{self, Enrollment};
 use crate::{rotation, saved};
 use anyhow::{Context, Result, ensure};
 use caravel_store::backup::{self, Backup, BackupError, BackupHead};
@@ -258,7 +258,7 @@ pub fn restore(
         told(Stage::Write { objects, of });
     })?;
     place::forget(&config.etc_dir)?;
-    let place = Place {
+    let place = Enrollment {
         cluster: caravel_store::cluster_of(&store)?,
         id: store.node_id,
         founder: true,

@@ -1,5 +1,5 @@
 //! What every cluster has from its first start on: namespaces, default policy, the service network, the Services of the API and of
-//! DNS, and a class of volumes.
+//! DNS, classes of volumes and priorities, and what extension servers must trust.
 //!
 //! Level-triggered: run at every start, it makes what is missing and leaves alone what is there, but for what upstream restores too.
 
@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use caravel_api::storage::{LOCAL_PATH, is_default};
 use caravel_api::{ApiError, Kind, ObjectName, Row};
 use caravel_apiserver::{ApiServer, Internal};
-use caravel_auth::{UserInfo, policy};
+use caravel_auth::{Authority, UserInfo, policy};
 use caravel_store::{NoQuorum, Store};
 use k8s_openapi::api::rbac::v1::{
     ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, Subject,
@@ -21,7 +21,11 @@ const NAMESPACES: &[&str] = &["default", "kube-system", "kube-public", "kube-nod
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
 /// Makes everything.
-pub(crate) async fn bootstrap(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<()> {
+pub(crate) async fn bootstrap(
+    api: &Arc<ApiServer>,
+    config: &ServerConfig,
+    authority: &Authority,
+) -> Result<()> {
     let verbs = api
         .internal(UserInfo::apiserver(), None)
         .manager("kube-apiserver");
@@ -40,6 +44,18 @@ pub(crate) async fn bootstrap(api: &Arc<ApiServer>, config: &ServerConfig) -> Re
     let (api_service, dns_service) = services(config);
     ensure(&verbs, "", "services", "default", api_service).await?;
     ensure(&verbs, "", "services", "kube-system", dns_service).await?;
+    for (name, value) in caravel_registry::policy::priority_class::SYSTEM {
+        let class = json!({ "metadata": { "name": name }, "value": value });
+        ensure(&verbs, "scheduling.k8s.io", "priorityclasses", "", class).await?;
+    }
+    ensure(
+        &verbs,
+        "",
+        "configmaps",
+        "kube-system",
+        extension_authentication(authority),
+    )
+    .await?;
     let class = local_path(api.store())?;
     ensure(&verbs, "storage.k8s.io", "storageclasses", "", class).await
 }
@@ -58,6 +74,22 @@ fn local_path(store: &Store) -> Result<Value> {
         },
         "provisioner": LOCAL_PATH, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
     }))
+}
+
+/// How the server behind an APIService knows our proxy, and the user that it speaks for.
+fn extension_authentication(authority: &Authority) -> Value {
+    json!({
+        "metadata": { "name": "extension-apiserver-authentication" },
+        "data": {
+            "client-ca-file": authority.ca_pem(),
+            "requestheader-client-ca-file": authority.front_proxy_ca().cert_pem(),
+            "requestheader-allowed-names": r#"["front-proxy-client"]"#,
+            "requestheader-username-headers": r#"["X-Remote-User"]"#,
+            "requestheader-uid-headers": r#"["X-Remote-Uid"]"#,
+            "requestheader-group-headers": r#"["X-Remote-Group"]"#,
+            "requestheader-extra-headers-prefix": r#"["X-Remote-Extra-"]"#,
+        },
+    })
 }
 
 fn row(group: &str, plural: &str) -> Result<&'static Row> {

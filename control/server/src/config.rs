@@ -1,6 +1,7 @@
 //! What a server is told: plain data, made by the program from its file, flags and environment.
 
 use caravel_adapter::PrometheusConfig;
+use caravel_apiserver::AdmissionSettings;
 use caravel_apiserver::AuditLog;
 use caravel_controllers::autoscaling::Tuning;
 use caravel_store::Timing;
@@ -8,6 +9,7 @@ use ipnet::Ipv4Net;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// A server's configuration.
 #[derive(Clone, Debug)]
@@ -53,14 +55,16 @@ pub struct ServerConfig {
     pub kubeconfig: Option<PathBuf>,
     /// The server's URL in that file; `https://127.0.0.1:<port>` by default where the server listens there.
     pub kubeconfig_server: Option<String>,
-    /// Seconds after which a node that is silent is Unknown; upstream's 40 by default.
-    pub node_grace_seconds: Option<i64>,
+    /// How long failed nodes are waited for, and what else admission is told.
+    pub admission: AdmissionSettings,
     /// Where each request is recorded (`--audit-log-path`); nowhere by default.
     pub audit_log: Option<AuditLog>,
     /// Where custom and external metrics come from.
     pub metrics: MetricsConfig,
     /// How pods are scaled by their metrics (`--horizontal-pod-autoscaler-*`).
     pub autoscaler: Tuning,
+    /// Profiles and extenders (`--scheduler-config`).
+    pub scheduler: Arc<caravel_scheduler::Config>,
 }
 
 /// By default nodes read their pods, and the usual rules make metrics of it.
@@ -120,10 +124,11 @@ impl Default for ServerConfig {
             node_beside: false,
             kubeconfig: None,
             kubeconfig_server: None,
-            node_grace_seconds: None,
+            admission: AdmissionSettings::default(),
             audit_log: None,
             metrics: MetricsConfig::default(),
             autoscaler: Tuning::default(),
+            scheduler: Arc::default(),
         }
     }
 }

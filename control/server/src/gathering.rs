@@ -1,15 +1,20 @@
 //! Gathers the nodes' metrics while this server leads, for the APIs that answer from them (`caravel_metrics_api`).
 
+mod monitoring;
+mod tasks;
+
 use crate::config::MetricsConfig;
 use anyhow::{Context, Result};
 use caravel_adapter::{Adapter, PodSeries, Prometheus, Rules, Source};
 use caravel_api::{Kind, Revision};
 use caravel_apiserver::{AnsweredApi, endpoint};
+use caravel_controllers::{Hand, recorder};
 use caravel_gather::{Gatherer, Node, Progress, Reading};
 use caravel_metrics_api::{CustomMetrics, ExternalMetrics, ResourceMetrics};
 use caravel_store::{Entry, Store};
 use caravel_usage::Usages;
 use k8s_openapi::api::core::v1::Node as NodeObject;
+use monitoring::Monitoring;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -72,7 +77,12 @@ impl Gathering {
     }
 
     /// Gathers whenever this server leads, until `stop`. `tls` is how nodes are spoken to.
-    pub(crate) async fn follow(self, tls: Arc<rustls::ClientConfig>, stop: CancellationToken) {
+    pub(crate) async fn follow(
+        self,
+        hand: Arc<dyn Hand>,
+        tls: Arc<rustls::ClientConfig>,
+        stop: CancellationToken,
+    ) {
         let mut leadership = self.store.leadership();
         loop {
             let leads = leadership.wait_for(Option::is_some);
@@ -80,6 +90,7 @@ impl Gathering {
                 Some(Ok(epoch)) => *epoch,
                 _ => return,
             };
+            let Some(leading) = epoch else { continue };
             let term = stop.child_token();
             let gatherer = Gatherer {
                 readings: self.readings(),
@@ -92,8 +103,15 @@ impl Gathering {
                 let _ = term.run_until_cancelled(other).await;
                 term.cancel();
             };
+            let (events, records) = tokio::sync::mpsc::channel(recorder::WAITING);
+            let recorded = recorder::record(self.store.clone(), hand.clone(), leading, records);
+            let mut monitoring = Monitoring::new(&self.store, &self.adapter, events);
+            // Before the first round: a node forgets the values of pages that it is not asked to read.
+            term.run_until_cancelled(monitoring.refresh()).await;
+            let monitored =
+                term.run_until_cancelled(futures::future::join(monitoring.follow(), recorded));
             let gathered = gatherer.run(nodes(&self.store), term.clone());
-            tokio::join!(gathered, self.adapter.follow(term.clone()), led);
+            tokio::join!(gathered, self.adapter.follow(term.clone()), monitored, led);
         }
     }
 }

@@ -21,8 +21,11 @@ mod rotation;
 mod saved;
 mod start;
 mod tasks;
+#[cfg(test)]
+mod tests;
 
 pub use caravel_adapter::PrometheusConfig;
+pub use caravel_apiserver::AdmissionSettings;
 pub use caravel_apiserver::AuditLog;
 pub use caravel_controllers::autoscaling::Tuning as AutoscalerTuning;
 pub use config::{MetricsConfig, ServerConfig, ServerConfigError};

@@ -6,7 +6,7 @@
 use crate::bootstrap::ensure;
 use crate::config::ServerConfig;
 use crate::kubeconfig;
-use crate::place::Place;
+use crate::place::Enrollment;
 use anyhow::{Context, Result};
 use caravel_api::{Kind as _, ObjectName, time};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
@@ -41,7 +41,7 @@ pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<
         tokens.take(&token).await?;
         return write(&path, &token);
     }
-    let founder = Place::load(&config.etc_dir)?.is_none_or(|place| place.founder);
+    let founder = Enrollment::load(&config.etc_dir)?.is_none_or(|place| place.founder);
     if !founder && !config.node_beside {
         return tokens.forget(&path).await;
     }

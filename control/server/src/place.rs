@@ -15,7 +15,7 @@ const DIR: &str = "peer";
 
 /// What this machine knows of its place before it has read its store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct Enrollment {
     /// 32 hexadecimal digits.
     pub cluster: String,
     pub id: u64,
@@ -27,7 +27,7 @@ pub(crate) struct Place {
     pub peers: Vec<(u64, String)>,
 }
 
-impl Place {
+impl Enrollment {
     /// The cluster's number.
     pub fn cluster(&self) -> Result<u128> {
         u128::from_str_radix(&self.cluster, 16).context("the cluster's number")
@@ -117,8 +117,8 @@ mod tests {
     #[test]
     fn it_is_written_down_for_root_only() {
         let etc = tempfile::tempdir().unwrap();
-        assert_eq!(Place::load(etc.path()).unwrap(), None);
-        let place = Place {
+        assert_eq!(Enrollment::load(etc.path()).unwrap(), None);
+        let place = Enrollment {
             cluster: format!("{:032x}", 5),
             id: 3,
             founder: false,
@@ -126,7 +126,7 @@ mod tests {
             peers: vec![(1, "192.0.2.1:2380".into())],
         };
         place.save(etc.path()).unwrap();
-        assert_eq!(Place::load(etc.path()).unwrap(), Some(place.clone()));
+        assert_eq!(Enrollment::load(etc.path()).unwrap(), Some(place.clone()));
         assert_eq!(place.cluster().unwrap(), 5);
         let mode = fs::metadata(etc.path().join("peer/server.json")).unwrap();
         assert_eq!(mode.permissions().mode() & 0o777, 0o600);

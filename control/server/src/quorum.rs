@@ -5,7 +5,7 @@
 
 use crate::authority;
 use crate::config::ServerConfig;
-use crate::place::{self, Place};
+use crate::place::{self, Enrollment};
 use anyhow::{Context, Result, bail, ensure};
 use caravel_auth::Authority;
 use caravel_auth::certificate;
@@ -37,14 +37,14 @@ enum Start {
     /// A cluster of one server.
     Found,
     /// With the number got from a cluster that this machine has not been admitted to yet.
-    Join(Place),
+    Join(Enrollment),
     /// Ask a cluster for a number first.
     Ask,
-    Return(Option<Place>),
+    Return(Option<Enrollment>),
 }
 
 /// What to do, from what the machine remembers.
-fn decide(begun: bool, place: Option<Place>, join: bool) -> Result<Start> {
+fn decide(begun: bool, place: Option<Enrollment>, join: bool) -> Result<Start> {
     Ok(match (begun, place) {
         (true, place) => Start::Return(place),
         (false, Some(place)) if place.admitted && !join => bail!(
@@ -83,7 +83,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     let dir = config.data_dir.join("db");
     let start = decide(
         caravel_store::is_begun(&dir),
-        Place::load(etc)?,
+        Enrollment::load(etc)?,
         config.join.is_some(),
     )?;
     let transport = GrpcTransport::new();
@@ -121,7 +121,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         None => authority::load_or_create(&store).await?,
     };
     let identity = store.identity();
-    let place = Place {
+    let place = Enrollment {
         cluster: format!("{:032x}", identity.cluster),
         id: identity.node,
         founder: place.as_ref().is_none_or(|place| place.founder),
@@ -190,7 +190,7 @@ fn member(config: &ServerConfig, store: &Store) -> Member {
 
 async fn open_store(
     config: &ServerConfig,
-    place: Option<&Place>,
+    place: Option<&Enrollment>,
     transport: Arc<GrpcTransport>,
 ) -> Result<Store> {
     let dir = config.data_dir.join("db");
@@ -216,7 +216,7 @@ async fn mended(
     config: &ServerConfig,
     store: StoreConfig,
     lost: &Lost,
-    place: Option<&Place>,
+    place: Option<&Enrollment>,
     transport: Arc<GrpcTransport>,
 ) -> Result<Store> {
     let told = place.map(|place| place.peers.clone()).unwrap_or_default();
@@ -255,7 +255,7 @@ async fn mended(
 async fn credentials(
     etc: &Path,
     store: &Store,
-    place: Option<&Place>,
+    place: Option<&Enrollment>,
 ) -> Result<(Option<Authority>, PeerTls)> {
     let founds = place.is_none_or(|place| place.founder);
     let authority = match authority::local(store)? {
@@ -279,7 +279,7 @@ async fn credentials(
 }
 
 /// Gets a number, a certificate and the key ring from a cluster.
-async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<Place> {
+async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<Enrollment> {
     let servers = config.join.clone().unwrap_or_default();
     let token = config.join_token.as_deref().context(
         "joining needs --token: `caravel token create --role server` on a server prints one",
@@ -312,7 +312,7 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<Place> 
         .try_into()
         .map_err(|_| anyhow::anyhow!("the server told no cluster number"))?;
     let cluster = u128::from_be_bytes(cluster);
-    let place = Place {
+    let place = Enrollment {
         cluster: format!("{cluster:032x}"),
         id: answer.id,
         founder: false,
@@ -472,7 +472,7 @@ mod tests {
 
     #[test]
     fn what_a_start_is() {
-        let place = |founder: bool, admitted: bool| Place {
+        let place = |founder: bool, admitted: bool| Enrollment {
             cluster: String::new(),
             id: 2,
             founder,
@@ -504,14 +504,14 @@ mod tests {
     async fn a_founder_whose_newest_entries_are_lost_shows_the_certificate_it_had() {
         let etc = tempfile::tempdir().unwrap();
         let store = Store::memory().await.unwrap();
-        let place = Place {
+        let place = Enrollment {
             cluster: String::new(),
             id: 1,
             founder: true,
             admitted: true,
             peers: Vec::new(),
         };
-        let joined = Place {
+        let joined = Enrollment {
             founder: false,
             ..place.clone()
         };

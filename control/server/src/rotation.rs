@@ -137,7 +137,7 @@ async fn new_key(store: &Store, least: u32) -> Result<Named> {
 
 /// What a server does next about its keys.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum KeyAction {
     Nothing,
     /// Seal with this one, which is held.
     Use(u32),
@@ -164,28 +164,28 @@ fn decide(
     sealing: &Sealing,
     mine: impl Fn(&Named) -> Mine,
     leads: bool,
-) -> Step {
+) -> KeyAction {
     if let Some(agreed) = agreed {
         // Never back to a lower number: that would be a cluster restored to before this server's key.
         if agreed.current.id > sealing.key {
             return match mine(&agreed.current) {
-                Mine::Same => Step::Use(agreed.current.id),
-                Mine::None | Mine::Other => Step::Fetch(agreed.current.clone()),
+                Mine::Same => KeyAction::Use(agreed.current.id),
+                Mine::None | Mine::Other => KeyAction::Fetch(agreed.current.clone()),
             };
         }
         if let Some(next) = &agreed.next {
             return match mine(next) {
-                _ if !leads => Step::Nothing,
-                Mine::Same => Step::HandRound(next.clone()),
-                Mine::None => Step::Fetch(next.clone()),
-                Mine::Other => Step::Replace(next.clone()),
+                _ if !leads => KeyAction::Nothing,
+                Mine::Same => KeyAction::HandRound(next.clone()),
+                Mine::None => KeyAction::Fetch(next.clone()),
+                Mine::Other => KeyAction::Replace(next.clone()),
             };
         }
     }
     let old = sealing.holds.iter().find(|id| **id < sealing.key);
     match old {
-        Some(old) if !sealing.is_resealing() => Step::Retire(*old),
-        _ => Step::Nothing,
+        Some(old) if !sealing.is_resealing() => KeyAction::Retire(*old),
+        _ => KeyAction::Nothing,
     }
 }
 
@@ -230,9 +230,9 @@ async fn turn(membership: &Membership) -> Result<Round> {
     let step = decide(agreed, &store.sealing(), mine, epoch.is_some());
     let mut round = Round::default();
     match (step, known, epoch) {
-        (Step::Nothing, ..) => {}
-        (Step::Use(id), ..) => store.use_key(id).await?,
-        (Step::Retire(id), ..) => {
+        (KeyAction::Nothing, ..) => {}
+        (KeyAction::Use(id), ..) => store.use_key(id).await?,
+        (KeyAction::Retire(id), ..) => {
             let store = store.clone();
             tokio::task::spawn_blocking(move || store.retire_key(id)).await??;
             tracing::info!(
@@ -240,7 +240,7 @@ async fn turn(membership: &Membership) -> Result<Round> {
                 "no record needs this key any more: it is put aside"
             );
         }
-        (Step::Fetch(named), known, epoch) => {
+        (KeyAction::Fetch(named), known, epoch) => {
             let (found, asked) = fetch(membership, &named).await;
             if let Some(key) = found {
                 hold(store, named.id, key).await?;
@@ -253,7 +253,7 @@ async fn turn(membership: &Membership) -> Result<Round> {
             }
             round = asked;
         }
-        (Step::HandRound(next), Some((agreed, revision)), Some(epoch)) => {
+        (KeyAction::HandRound(next), Some((agreed, revision)), Some(epoch)) => {
             let key = held
                 .get(&next.id)
                 .copied()
@@ -274,11 +274,11 @@ async fn turn(membership: &Membership) -> Result<Round> {
                 );
             }
         }
-        (Step::Replace(_), Some((agreed, revision)), Some(epoch)) => {
+        (KeyAction::Replace(_), Some((agreed, revision)), Some(epoch)) => {
             replace(store, &agreed, revision, epoch).await?;
         }
         // Deposed in between.
-        (Step::HandRound(_) | Step::Replace(_), ..) => {}
+        (KeyAction::HandRound(_) | KeyAction::Replace(_), ..) => {}
     }
     Ok(round)
 }
@@ -382,7 +382,7 @@ mod tests {
                 sealing(1, &[1], false),
                 Mine::None,
                 true,
-                Step::Nothing,
+                KeyAction::Nothing,
             ),
             (
                 "a follower waits for the leader",
@@ -390,7 +390,7 @@ mod tests {
                 sealing(1, &[1], false),
                 Mine::None,
                 false,
-                Step::Nothing,
+                KeyAction::Nothing,
             ),
             (
                 "the leader hands round what it holds",
@@ -398,7 +398,7 @@ mod tests {
                 sealing(1, &[1, 2], false),
                 Mine::Same,
                 true,
-                Step::HandRound(named(2)),
+                KeyAction::HandRound(named(2)),
             ),
             (
                 "and looks for what it does not",
@@ -406,7 +406,7 @@ mod tests {
                 sealing(1, &[1], false),
                 Mine::None,
                 true,
-                Step::Fetch(named(2)),
+                KeyAction::Fetch(named(2)),
             ),
             (
                 "a number that is taken",
@@ -414,7 +414,7 @@ mod tests {
                 sealing(1, &[1, 2], false),
                 Mine::Other,
                 true,
-                Step::Replace(named(2)),
+                KeyAction::Replace(named(2)),
             ),
             (
                 "agreed: used",
@@ -422,7 +422,7 @@ mod tests {
                 sealing(1, &[1, 2], false),
                 Mine::Same,
                 false,
-                Step::Use(2),
+                KeyAction::Use(2),
             ),
             (
                 "agreed while this server was away",
@@ -430,7 +430,7 @@ mod tests {
                 sealing(1, &[1], false),
                 Mine::None,
                 false,
-                Step::Fetch(named(2)),
+                KeyAction::Fetch(named(2)),
             ),
             (
                 "old records are left",
@@ -438,7 +438,7 @@ mod tests {
                 sealing(2, &[1, 2], true),
                 Mine::Same,
                 true,
-                Step::Nothing,
+                KeyAction::Nothing,
             ),
             (
                 "none are",
@@ -446,7 +446,7 @@ mod tests {
                 sealing(2, &[1, 2], false),
                 Mine::Same,
                 true,
-                Step::Retire(1),
+                KeyAction::Retire(1),
             ),
             (
                 "not while the next rotation is under way",
@@ -454,7 +454,7 @@ mod tests {
                 sealing(2, &[1, 2], false),
                 Mine::None,
                 false,
-                Step::Nothing,
+                KeyAction::Nothing,
             ),
             (
                 "an old record never leads back to an old key",
@@ -462,7 +462,7 @@ mod tests {
                 sealing(2, &[2], false),
                 Mine::None,
                 true,
-                Step::Nothing,
+                KeyAction::Nothing,
             ),
         ];
         for (name, agreed, sealing, mine, leads, expected) in cases {

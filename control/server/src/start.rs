@@ -77,24 +77,32 @@ async fn serve(
     let nodes = authority::kubelet_client(&authority)?;
     let registry = Registry::new();
     let api = make_api(config, quorum, &gathering, &registry, &shutdown)?;
-    let made = shutdown.run_until_cancelled(everything(&api, config).boxed_local());
+    let made = shutdown.run_until_cancelled(everything(&api, config, &authority).boxed_local());
     match made.await {
         Some(made) => made?,
         None => return Ok(()),
     }
     let door = listen(door)?;
     let kubeconfig = kubeconfig::write(&authority, config, &store)?;
-    let settings = settings(config, &store, &authority);
+    let mut settings = settings(config, &store, &authority);
+    for group in gathering.apis() {
+        settings.answered.extend(
+            group
+                .versions()
+                .iter()
+                .map(|version| (group.group(), *version)),
+        );
+    }
     settings.queues.register(&registry)?;
     // Nothing below fails: what runs ends in its own order.
     let mut running = Running::new(shutdown.child_token());
     let hand = Arc::new(ApiHand { api: api.clone() });
     running.controllers(store.clone(), hand.clone(), settings);
-    running.scheduler(store.clone(), hand.clone());
-    running.autoscaler(store.clone(), hand, config.autoscaler.clone());
+    running.scheduler(store.clone(), hand.clone(), config);
+    running.autoscaler(store.clone(), hand.clone(), config.autoscaler.clone());
     running.backups(store.clone(), config);
     running.kubeconfig(kubeconfig, store.clone());
-    running.gathering(gathering, nodes);
+    running.gathering(gathering, hand, nodes);
     running.quorum(store, quorum.transport());
     running.rotation(quorum.membership.clone());
     running.level(quorum.membership.clone());
@@ -104,9 +112,16 @@ async fn serve(
 }
 
 /// Makes what every cluster has. A leader that dies meanwhile is no reason to end: it is all looked at again.
-async fn everything(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<()> {
+async fn everything(
+    api: &Arc<ApiServer>,
+    config: &ServerConfig,
+    authority: &Authority,
+) -> Result<()> {
     loop {
-        let made = match bootstrap::bootstrap(api, config).boxed_local().await {
+        let made = match bootstrap::bootstrap(api, config, authority)
+            .boxed_local()
+            .await
+        {
             Ok(()) => node_token::keep(api, config).boxed_local().await,
             Err(error) => Err(error),
         };
@@ -204,6 +219,7 @@ fn make_api(
         advertise: std::net::SocketAddr::new(config.advertise, config.listen.port()).to_string(),
         audit: config.audit_log.clone(),
         answered: gathering.apis(),
+        admission: config.admission,
         leader: Leader {
             who: leader(store.clone()),
             tls: authority::proxy_client(authority)?,
@@ -244,6 +260,7 @@ fn settings(config: &ServerConfig, store: &Store, authority: &Arc<Authority>) ->
             servers: Arc::new(move || crate::living::servers(&store)),
         }),
         node_grace_seconds: config
+            .admission
             .node_grace_seconds
             .unwrap_or(defaults.node_grace_seconds),
         ..defaults

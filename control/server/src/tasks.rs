@@ -67,10 +67,10 @@ impl Running {
         });
     }
 
-    pub(crate) fn scheduler(&mut self, store: Store, hand: Arc<ApiHand>) {
-        let stop = self.stop.clone();
+    pub(crate) fn scheduler(&mut self, store: Store, hand: Arc<ApiHand>, config: &ServerConfig) {
+        let (stop, config) = (self.stop.clone(), config.scheduler.clone());
         self.tasks.spawn(async move {
-            caravel_scheduler::run(store, hand, stop).await;
+            caravel_scheduler::run(store, hand, config, stop).await;
             Ok("scheduler")
         });
     }
@@ -119,10 +119,15 @@ impl Running {
     }
 
     /// Gathers the nodes' metrics while this server leads.
-    pub(crate) fn gathering(&mut self, gathering: Gathering, tls: Arc<rustls::ClientConfig>) {
+    pub(crate) fn gathering(
+        &mut self,
+        gathering: Gathering,
+        hand: Arc<ApiHand>,
+        tls: Arc<rustls::ClientConfig>,
+    ) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            gathering.follow(tls, stop).await;
+            gathering.follow(hand, tls, stop).await;
             Ok("gathering of metrics")
         });
     }

@@ -244,7 +244,17 @@ impl Cron<'_> {
                 return self.tell(true, "UnknownTimeZone", message);
             }
         };
-        let Some(next) = schedule.next(self.now) else {
+        // From the last time that was due: `@every` counts from there, not from this look.
+        let last = self
+            .status
+            .last_schedule_time
+            .as_ref()
+            .or(self.object.metadata.creation_timestamp.as_ref())
+            .map_or(self.now, |last| last.0);
+        let last = schedule
+            .latest(last, self.now)
+            .unwrap_or(last.min(self.now));
+        let Some(next) = schedule.next(last) else {
             let message = format!(
                 "invalid schedule: {} : time difference between two schedules is less than 1 second",
                 spec.schedule

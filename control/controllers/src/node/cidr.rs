@@ -46,27 +46,27 @@ fn reconcile(
             .and_then(|spec| spec.pod_cidr.clone())
             .filter(|cidr| !cidr.is_empty())
     };
-    let mut used: BTreeSet<Ipv4Net> = nodes
+    let used: BTreeSet<Ipv4Net> = nodes
         .iter()
         .filter_map(|node| own(node)?.parse().ok())
         .collect();
+    let parts = situation
+        .settings
+        .cluster_cidr
+        .subnets(situation.settings.node_mask);
+    let overlaps = |part: &Ipv4Net| {
+        used.contains(part)
+            || used
+                .iter()
+                .any(|used| used.contains(part) || part.contains(used))
+    };
+    let mut free = parts.into_iter().flatten().filter(|part| !overlaps(part));
     let mut plan = Plan::nothing();
     for node in nodes
         .iter()
         .filter(|node| own(node).is_none() && node.metadata.deletion_timestamp.is_none())
     {
-        let mut parts = situation
-            .settings
-            .cluster_cidr
-            .subnets(situation.settings.node_mask)
-            .ok()
-            .into_iter()
-            .flatten();
-        let Some(part) = parts.find(|part| {
-            !used
-                .iter()
-                .any(|used| used.contains(part) || part.contains(used))
-        }) else {
+        let Some(part) = free.next() else {
             let message = format!(
                 "Node {} status is now: CIDRNotAvailable",
                 node.metadata.name.as_deref().unwrap_or_default()
@@ -79,7 +79,7 @@ fn reconcile(
             )));
             continue;
         };
-        used.insert(part);
+
         let mut node = (**node).clone();
         let spec = node.spec.get_or_insert_default();
         spec.pod_cidr = Some(part.to_string());

@@ -1,4 +1,4 @@
-//! Removes pods that no node will ever report on: of nodes that are gone, and deleted before they were bound.
+//! Removes pods that no node will ever report on: of nodes that are gone or out of service, and deleted before they were bound.
 //!
 //! Follows `pkg/controller/podgc`: 40 s of quarantine, in which a node may come back.
 
@@ -7,9 +7,10 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::action::{Action, Deletion, Plan, name_of};
-use crate::node::taint_eviction::disrupted;
+use crate::node::health::condition;
 use crate::row::{Changed, Row, Situation, itself, on};
 use crate::workload::pods;
+use caravel_pod::status::disrupted;
 
 pub const CONTROLLER: Row = Row {
     name: "pod-gc",
@@ -24,7 +25,9 @@ const QUARANTINE: i64 = 40;
 fn candidate(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let orphaned = match &meta.node {
-        Some(node) => changed.cluster.entry(&Node::row().key("", node)).is_none(),
+        Some(node) => {
+            changed.cluster.entry(&Node::row().key("", node)).is_none() || meta.is_terminating()
+        }
         None => meta.is_terminating(),
     };
     if orphaned && !changed.deleted {
@@ -35,7 +38,12 @@ fn candidate(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn of_gone(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if !changed.deleted {
+    if !changed.deleted
+        && !changed
+            .entry
+            .decode()
+            .is_ok_and(|node| is_out_of_service(&node))
+    {
         return Vec::new();
     }
     let prefix = Pod::row().prefix(None).start;
@@ -64,14 +72,15 @@ fn reconcile(
     match node {
         None if pod.metadata.deletion_timestamp.is_some() => plan.push(force(&pod)),
         Some(node) if cluster.entry(&Node::row().key("", node)).is_none() => {
-            let created = pod
-                .metadata
-                .creation_timestamp
-                .as_ref()
-                .map_or(situation.since, |time| time.0);
-            let until = time::after(created.max(situation.since), QUARANTINE);
-            if until > situation.now {
-                plan.again(until);
+            // From when the node was seen to be gone: its daemon may be running the pod, and about to register again.
+            let waited = situation
+                .last
+                .waited
+                .get(node)
+                .map_or(0, |waited| waited.as_secs() as i64);
+            plan.waits.insert(node.to_owned());
+            if waited < QUARANTINE {
+                plan.again(time::after(situation.now, QUARANTINE - waited));
                 return Ok(plan);
             }
             if !pods::is_terminal(&pod) {
@@ -86,9 +95,32 @@ fn reconcile(
             }
             plan.push(force(&pod));
         }
+        Some(node)
+            if pod.metadata.deletion_timestamp.is_some()
+                && cluster
+                    .get(&ObjectName::cluster(node))?
+                    .is_some_and(|node| is_out_of_service(&node)) =>
+        {
+            if !pods::is_terminal(&pod) {
+                let mut failed = (*pod).clone();
+                failed.status.get_or_insert_default().phase = Some("Failed".to_owned());
+                plan.push(Action::update_status(&failed));
+            }
+            plan.push(force(&pod));
+        }
         _ => {}
     }
     Ok(plan)
+}
+
+/// By this taint a person vouches that the machine is off.
+fn is_out_of_service(node: &Node) -> bool {
+    let mut taints = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.taints.iter().flatten());
+    taints.any(|taint| taint.key == "node.kubernetes.io/out-of-service")
+        && condition(node, "Ready").is_none_or(|ready| ready.status != "True")
 }
 
 /// Nobody is there to end it gently.
@@ -108,7 +140,7 @@ fn force(pod: &Pod) -> Action {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::plan;
+    use crate::testing::plan_waited;
 
     #[tokio::test]
     async fn pods_that_nobody_keeps_are_removed() {
@@ -119,6 +151,9 @@ mod tests {
             )
         };
         let deleted = ", deletionTimestamp: 2026-01-01T00:00:00Z";
+        let off = "{apiVersion: v1, kind: Node, metadata: {name: n}, spec: {taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]}}";
+        let early = plan_waited(5, &super::CONTROLLER, "a/p", &[pod(", nodeName: n", "")]).await;
+        assert_eq!(early, "again at 2026-01-01T00:01:35Z\n");
         for (objects, expected) in [
             (vec![node.clone(), pod(", nodeName: n", "")], ""),
             (vec![node, pod(", nodeName: n", deleted)], ""),
@@ -127,16 +162,17 @@ mod tests {
                 "status pod a/p\ndelete pod a/p\n",
             ),
             (
-                vec![pod(
-                    ", nodeName: n",
-                    ", creationTimestamp: 2026-01-01T00:00:55Z",
-                )],
-                "again at 2026-01-01T00:01:35Z\n",
+                vec![off.to_owned(), pod(", nodeName: n", deleted)],
+                "status pod a/p\ndelete pod a/p\n",
             ),
+            (vec![off.to_owned(), pod(", nodeName: n", "")], ""),
             (vec![pod("", "")], ""),
             (vec![pod("", deleted)], "delete pod a/p\n"),
         ] {
-            assert_eq!(plan(&super::CONTROLLER, "a/p", &objects).await, expected);
+            assert_eq!(
+                plan_waited(40, &super::CONTROLLER, "a/p", &objects).await,
+                expected
+            );
         }
     }
 }

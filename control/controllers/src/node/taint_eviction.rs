@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use caravel_api::{Kind, ObjectName, time};
+use caravel_pod::placement::tolerates;
+use caravel_pod::status::disrupted;
 use caravel_store::{Snapshot, Undecodable};
-use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, PodCondition, Taint, Toleration};
+
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Taint, Toleration};
 
 use crate::action::{Action, Note, Plan, reference};
 use crate::events::EventRecord;
@@ -126,26 +128,6 @@ fn reconcile(
     Ok(plan)
 }
 
-/// The pod with the condition that tells why it is deleted.
-pub fn disrupted(pod: &Pod, reason: &str, message: &str, now: Timestamp) -> Pod {
-    let mut pod = pod.clone();
-    let conditions = pod
-        .status
-        .get_or_insert_default()
-        .conditions
-        .get_or_insert_default();
-    conditions.retain(|condition| condition.type_ != "DisruptionTarget");
-    conditions.push(PodCondition {
-        type_: "DisruptionTarget".to_owned(),
-        status: "True".to_owned(),
-        reason: Some(reason.to_owned()),
-        message: Some(message.to_owned()),
-        last_transition_time: Some(time::time(now)),
-        ..PodCondition::default()
-    });
-    pod
-}
-
 /// What was to be evicted is not any more.
 fn cancelled(key: &ObjectName, situation: &Situation<'_>) -> Plan {
     if situation.last.waited.is_empty() {
@@ -177,22 +159,6 @@ fn patience(taint: &Taint, tolerations: &[&Toleration]) -> Option<Duration> {
         Some(toleration) => toleration.toleration_seconds?,
     };
     Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
-}
-
-fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let filled = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-    if filled(&toleration.effect).is_some_and(|effect| effect != taint.effect)
-        || filled(&toleration.key).is_some_and(|key| key != taint.key)
-    {
-        return false;
-    }
-    match toleration.operator.as_deref().unwrap_or("Equal") {
-        "Exists" => true,
-        "Equal" | "" => {
-            filled(&toleration.key).is_some() && filled(&toleration.value) == filled(&taint.value)
-        }
-        _ => false,
-    }
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::action::{Action, Note, Plan, name_of, reference};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
 use crate::row::{Changed, Row, Situation, its_controller, itself, on};
-use crate::workload::revision::{self, Revisions, Step, Wanted};
+use crate::workload::revision::{self, Revisions, SetChange, Wanted};
 use crate::workload::{claim, pods};
 
 pub mod manage;
@@ -84,7 +84,7 @@ fn selector(set: &DaemonSet) -> Selector {
 }
 
 /// A node, whether the set's pods should be there, and those that are.
-pub struct Place {
+pub struct NodePods {
     pub node: String,
     pub fitness: Fitness,
     /// The oldest first.
@@ -96,7 +96,7 @@ pub struct Daemon<'a> {
     pub set: &'a DaemonSet,
     /// By which pods of the present template are known.
     pub hash: String,
-    pub places: Vec<Place>,
+    pub places: Vec<NodePods>,
     pub now: jiff::Timestamp,
 }
 
@@ -153,13 +153,13 @@ fn reconcile(
         label: revision::HASH,
     };
     let revisions = match revision::sync(cluster, &*set, &wanted)? {
-        Step::First(actions) => return Ok(Plan::of(actions)),
-        Step::Collision => {
+        SetChange::First(actions) => return Ok(Plan::of(actions)),
+        SetChange::Collision => {
             let mut status = set.status.clone().unwrap_or_default();
             status.collision_count = Some(status.collision_count.unwrap_or(0) + 1);
             return Ok(Plan::of(vec![with_status(&set, status)]));
         }
-        Step::Ready(revisions) => revisions,
+        SetChange::Ready(revisions) => revisions,
     };
     let mut plan = Plan::nothing();
     plan.tried = situation.last.tried.clone();
@@ -211,7 +211,7 @@ fn places(
     cluster: &Snapshot,
     set: &DaemonSet,
     mine: &[Arc<Pod>],
-) -> Result<(Vec<Place>, Vec<Arc<Pod>>), Undecodable> {
+) -> Result<(Vec<NodePods>, Vec<Arc<Pod>>), Undecodable> {
     let rules = nodes::Rules::of(set);
     let mut by_node: BTreeMap<&str, Vec<Arc<Pod>>> = BTreeMap::new();
     // One that has ended and is deleted is only waited for by its finalizers.
@@ -230,7 +230,7 @@ fn places(
             let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
             (!nodes::is_bound(pod), created, pod.metadata.name.clone())
         });
-        places.push(Place {
+        places.push(NodePods {
             fitness: rules.judge(&node),
             node: name,
             pods,

@@ -28,7 +28,7 @@ pub struct Revisions {
 }
 
 /// What must be done before the rest can be decided.
-pub enum Step {
+pub enum SetChange {
     /// These writes; then look again.
     First(Vec<Action>),
     /// The name of the new revision is taken by another one: count a collision in the workload's status.
@@ -52,7 +52,7 @@ pub fn sync<O: Kind>(
     cluster: &Snapshot,
     owner: &O,
     wanted: &Wanted<'_>,
-) -> Result<Step, Undecodable> {
+) -> Result<SetChange, Undecodable> {
     let metadata = owner.metadata();
     let namespace = metadata.namespace.as_deref().unwrap_or_default();
     let uid = metadata.uid.as_deref().unwrap_or_default();
@@ -60,7 +60,7 @@ pub fn sync<O: Kind>(
         claim::candidates::<ControllerRevision>(cluster, namespace, uid, wanted.selector)?;
     let claimed = claim::claim(candidates, owner, wanted.selector, |_| true);
     if !claimed.actions.is_empty() {
-        return Ok(Step::First(claimed.actions));
+        return Ok(SetChange::First(claimed.actions));
     }
     let mut all = claimed.mine;
     all.sort_by_key(|revision| (number(revision), revision.metadata.name.clone()));
@@ -74,16 +74,16 @@ pub fn sync<O: Kind>(
         let name = new.metadata.name.as_deref().unwrap_or_default();
         let taken = cluster.entry(&ControllerRevision::row().key(namespace, name));
         return Ok(match taken {
-            Some(_) => Step::Collision,
-            None => Step::First(vec![Action::create(&new)]),
+            Some(_) => SetChange::Collision,
+            None => SetChange::First(vec![Action::create(&new)]),
         });
     };
     if number(&current) < next {
         let mut renumbered = (*current).clone();
         renumbered.revision = Some(next);
-        return Ok(Step::First(vec![Action::update(&renumbered)]));
+        return Ok(SetChange::First(vec![Action::update(&renumbered)]));
     }
-    Ok(Step::Ready(Revisions { current, old: all }))
+    Ok(SetChange::Ready(Revisions { current, old: all }))
 }
 
 pub fn number(revision: &ControllerRevision) -> i64 {
@@ -188,13 +188,13 @@ mod tests {
             let selector = Selector::from_label_selector(Some(&set.spec.selector)).unwrap();
             let step = sync(&store.snapshot(), &set, &wanted(&set, &selector));
             let told = match step.unwrap() {
-                Step::First(actions) => match &actions[..] {
+                SetChange::First(actions) => match &actions[..] {
                     [Action::Create { object, .. }] => format!("create {}", object["revision"]),
                     [Action::Update { object, .. }] => format!("update {}", object["revision"]),
                     other => format!("{other:?}"),
                 },
-                Step::Collision => "collision".to_owned(),
-                Step::Ready(revisions) => format!("ready {}", number(&revisions.current)),
+                SetChange::Collision => "collision".to_owned(),
+                SetChange::Ready(revisions) => format!("ready {}", number(&revisions.current)),
             };
             assert_eq!(told, expected, "{story}");
         }

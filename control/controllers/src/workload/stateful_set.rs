@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use crate::action::{Action, Plan, name_of};
 use crate::identity::service_account::is_active;
 use crate::row::{Changed, Row, Situation, its_controller, itself, on};
-use crate::workload::revision::{self, Revisions, Step, Wanted};
+use crate::workload::revision::{self, Revisions, SetChange, Wanted};
 use crate::workload::{claim, pods};
 
 mod claims;
@@ -180,10 +180,10 @@ fn reconcile(
         current: update,
         old,
     } = match revision::sync(cluster, &*set, &wanted)? {
-        Step::Ready(revisions) => revisions,
+        SetChange::Ready(revisions) => revisions,
         _ if ends => return Ok(Plan::nothing()),
-        Step::First(actions) => return Ok(Plan::of(actions)),
-        Step::Collision => {
+        SetChange::First(actions) => return Ok(Plan::of(actions)),
+        SetChange::Collision => {
             let collision_count = Some(before.collision_count.unwrap_or(0) + 1);
             let status = StatefulSetStatus {
                 collision_count,

@@ -8,7 +8,7 @@ use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::rollout::surges;
-use super::{Daemon, Moves, Place, tell};
+use super::{Daemon, Moves, NodePods, tell};
 use crate::action::{Plan, Tried};
 use crate::workload::pods;
 
@@ -39,7 +39,12 @@ pub fn decide(daemon: &Daemon<'_>, plan: &mut Plan) -> Moves {
 }
 
 /// Removes pods that have ended; returns those that have not. What fails again and again is replaced less and less often.
-fn clear(daemon: &Daemon<'_>, place: &Place, moves: &mut Moves, plan: &mut Plan) -> Vec<Arc<Pod>> {
+fn clear(
+    daemon: &Daemon<'_>,
+    place: &NodePods,
+    moves: &mut Moves,
+    plan: &mut Plan,
+) -> Vec<Arc<Pod>> {
     let mut running = Vec::new();
     for pod in &place.pods {
         if pod.metadata.deletion_timestamp.is_some() {
@@ -83,7 +88,7 @@ fn clear(daemon: &Daemon<'_>, place: &Place, moves: &mut Moves, plan: &mut Plan)
 }
 
 /// Of several pods on a node the oldest stays. With a surge, a new one may stand beside it until it is available.
-fn prune(daemon: &Daemon<'_>, place: &Place, running: Vec<Arc<Pod>>, moves: &mut Moves) {
+fn prune(daemon: &Daemon<'_>, place: &NodePods, running: Vec<Arc<Pod>>, moves: &mut Moves) {
     if !surges(daemon.set) {
         moves.delete.extend(running.into_iter().skip(1));
         return;

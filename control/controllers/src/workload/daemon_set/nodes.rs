@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use caravel_api::placement::{NodeRules, is_tolerated};
+use caravel_pod::placement::{NodeRules, is_tolerated};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Taint, Toleration,

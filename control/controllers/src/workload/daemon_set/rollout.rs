@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::{DaemonSet, RollingUpdateDaemonSet};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{Daemon, Moves, Place};
+use super::{Daemon, Moves, NodePods};
 use crate::workload::scaling::resolve;
 
 fn rolling(set: &DaemonSet) -> Option<&RollingUpdateDaemonSet> {
@@ -46,7 +46,10 @@ pub fn decide(daemon: &Daemon<'_>) -> Moves {
 }
 
 /// The new and the old pod of a node, of those that are not going.
-fn pair<'a>(daemon: &Daemon<'_>, place: &'a Place) -> (Option<&'a Arc<Pod>>, Option<&'a Arc<Pod>>) {
+fn pair<'a>(
+    daemon: &Daemon<'_>,
+    place: &'a NodePods,
+) -> (Option<&'a Arc<Pod>>, Option<&'a Arc<Pod>>) {
     let mut staying = place
         .pods
         .iter()
@@ -58,7 +61,7 @@ fn pair<'a>(daemon: &Daemon<'_>, place: &'a Place) -> (Option<&'a Arc<Pod>>, Opt
 /// Deletes old pods; new ones come where there is none.
 fn replace(daemon: &Daemon<'_>, max_unavailable: usize) -> Moves {
     let (mut lacking, mut broken, mut candidates) = (0, Vec::new(), Vec::new());
-    let concerned = |place: &&Place| place.fitness.wanted || !place.pods.is_empty();
+    let concerned = |place: &&NodePods| place.fitness.wanted || !place.pods.is_empty();
     for place in daemon.places.iter().filter(concerned) {
         match pair(daemon, place) {
             (None, Some(old)) if daemon.is_available(old) => candidates.push(old.clone()),

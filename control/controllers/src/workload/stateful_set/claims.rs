@@ -225,3 +225,46 @@ pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<
     }
     Ok(())
 }
+
+/// Takes the set off its claims once they are to be retained, also off those whose pod is gone or unwell. True if there were any.
+pub fn release(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
+    if deletes(stateful).deleted {
+        return Ok(false);
+    }
+    let (uid, claims, before) = (
+        Who::set(stateful).reference.uid,
+        PersistentVolumeClaim::row().prefix(None),
+        plan.actions.len(),
+    );
+    for entry in stateful
+        .cluster
+        .owned_by(&uid)
+        .filter(|entry| claims.contains(&entry.key))
+    {
+        let ordinal = entry
+            .meta
+            .name
+            .rsplit('-')
+            .next()
+            .and_then(|ordinal| ordinal.parse().ok());
+        if ordinal.is_some_and(|ordinal| {
+            names(stateful.set, ordinal)
+                .iter()
+                .any(|(_, name)| *name == entry.meta.name)
+        }) {
+            let mut claim = (*entry.decode::<PersistentVolumeClaim>()?).clone();
+            claim.metadata.owner_references = claim
+                .metadata
+                .owner_references
+                .map(|owners| {
+                    owners
+                        .into_iter()
+                        .filter(|owner| owner.uid != uid)
+                        .collect::<Vec<_>>()
+                })
+                .filter(|owners| !owners.is_empty());
+            plan.push(Action::update(&claim));
+        }
+    }
+    Ok(plan.actions.len() > before)
+}

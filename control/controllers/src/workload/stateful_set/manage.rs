@@ -15,7 +15,11 @@ const BURST: usize = 500;
 
 /// Can an update go on after this?
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
-    Ok(replicas(stateful, plan)? && condemned(stateful, plan)?)
+    Ok(
+        !claims::release(stateful, plan)?
+            && replicas(stateful, plan)?
+            && condemned(stateful, plan)?,
+    )
 }
 
 fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {

@@ -1,0 +1,116 @@
+//! Keeps a Local APIService for each group version that the servers serve themselves. One that names a Service is left alone.
+//!
+//! Follows kube-aggregator's autoregister controller.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use caravel_api::{ObjectName, time};
+use caravel_registry::aggregation::{group_version, service};
+use caravel_store::{Snapshot, Undecodable};
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec};
+
+use crate::action::{Action, Deletion, Plan, name_of};
+use crate::row::{Changed, Row, Situation, on};
+
+pub const CONTROLLER: Row = Row {
+    name: "autoregister",
+    identity: "system:apiserver",
+    workers: 1,
+    // Namespaces, because a new cluster has neither of the others.
+    wakes: &[
+        on::<APIService>(all),
+        on::<CustomResourceDefinition>(all),
+        on::<Namespace>(all),
+    ],
+    reconcile,
+};
+
+const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
+/// A metrics API that is deleted comes back only after this, so that its replacement can be created.
+const PAUSE: Duration = Duration::from_secs(30);
+
+fn all(_: &Changed<'_>) -> Vec<ObjectName> {
+    vec![ObjectName::cluster("all")]
+}
+
+fn reconcile(
+    cluster: &Snapshot,
+    _: &ObjectName,
+    situation: &Situation<'_>,
+) -> Result<Plan, Undecodable> {
+    let (catalog, answered, mut plan) = (
+        cluster.catalog(),
+        &situation.settings.answered,
+        Plan::nothing(),
+    );
+    let existing: Vec<_> = cluster.all::<APIService>(None).collect::<Result<_, _>>()?;
+    let stored = catalog.rows().map(|row| {
+        (
+            (row.group.as_str(), row.version.as_str()),
+            if row.made.is_some() { 1000 } else { 17000 },
+        )
+    });
+    let mut missing: BTreeMap<(&str, &str), i32> = stored.collect();
+    for served in answered {
+        missing.insert(*served, 100);
+    }
+    for api in &existing {
+        let is_ours = service(api).is_none()
+            && api
+                .metadata
+                .labels
+                .as_ref()
+                .is_some_and(|labels| labels.contains_key(MANAGED));
+        if missing.remove(&group_version(api)).is_none() && is_ours {
+            let revision = api
+                .metadata
+                .resource_version
+                .as_ref()
+                .and_then(|revision| revision.parse().ok());
+            plan.push(Action::Delete {
+                row: <APIService as caravel_api::Kind>::row().into(),
+                name: name_of(&**api),
+                how: Deletion {
+                    revision,
+                    ..Deletion::default()
+                },
+                note: None,
+            });
+        }
+    }
+    for ((group, version), priority) in missing {
+        let name = format!("{version}.{group}");
+        if !existing.is_empty()
+            && answered.contains(&(group, version))
+            && situation
+                .last
+                .waited
+                .get(&name)
+                .is_none_or(|waited| *waited < PAUSE)
+        {
+            plan.waits.insert(name);
+            plan.again(time::after(situation.now, 5));
+            continue;
+        }
+        plan.push(Action::create(&APIService {
+            metadata: ObjectMeta {
+                name: Some(name),
+                labels: Some([(MANAGED.into(), "true".into())].into()),
+                ..ObjectMeta::default()
+            },
+            spec: Some(APIServiceSpec {
+                group: Some(group.into()),
+                version: Some(version.into()),
+                group_priority_minimum: priority,
+                version_priority: 100,
+                ..APIServiceSpec::default()
+            }),
+            status: None,
+        }));
+    }
+    Ok(plan)
+}

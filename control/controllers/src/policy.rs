@@ -1,0 +1,4 @@
+//! Keeps the status of quotas and disruption budgets, which the API server enforces.
+
+pub mod budget;
+pub mod quota;

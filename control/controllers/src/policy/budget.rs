@@ -1,0 +1,231 @@
+//! Says how many pods of each PodDisruptionBudget may be evicted now. Follows `pkg/controller/disruption`.
+//!
+//! An eviction deletes its pod and lowers the budget in one transaction, so `status.disruptedPods` is never needed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use caravel_api::{Kind, ObjectName, Selector, time};
+use caravel_pod::status::{is_active, is_ready};
+use caravel_store::{Entry, Snapshot, Undecodable};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::policy::v1::{
+    PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde_json::Value;
+
+use crate::action::{Action, Plan, reference};
+use crate::events::EventRecord;
+use crate::row::{Changed, Row, Situation, itself, neighbours, on, on_any};
+use crate::workload::scaling::resolve;
+
+pub const CONTROLLER: Row = Row {
+    name: "disruption",
+    identity: "disruption-controller",
+    workers: 2,
+    wakes: &[
+        on::<PodDisruptionBudget>(itself),
+        on::<Pod>(neighbours::<PodDisruptionBudget>),
+        on_any(scaled),
+    ],
+    reconcile,
+};
+
+fn scaled(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if changed
+        .previous
+        .is_some_and(|old| old.meta.generation != changed.meta().generation)
+    {
+        neighbours::<PodDisruptionBudget>(changed)
+    } else {
+        Vec::new()
+    }
+}
+
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    situation: &Situation<'_>,
+) -> Result<Plan, Undecodable> {
+    let Some(budget) = cluster.get::<PodDisruptionBudget>(key)? else {
+        return Ok(Plan::nothing());
+    };
+    let (spec, old) = (
+        budget.spec.clone().unwrap_or_default(),
+        budget.status.clone().unwrap_or_default(),
+    );
+    let selector = spec
+        .selector
+        .as_ref()
+        .and_then(|selector| Selector::from_label_selector(Some(selector)).ok())
+        .unwrap_or_else(Selector::nothing);
+    let pods: Vec<_> = cluster
+        .list(&Pod::row().prefix(Some(&key.namespace)))
+        .filter(|pod| selector.matches(&pod.meta.labels))
+        .collect();
+    let mut healthy = 0;
+    for pod in &pods {
+        let pod = pod.decode::<Pod>()?;
+        healthy += i32::from(is_active(&pod) && is_ready(&pod));
+    }
+    let counts = expected(cluster, &spec, &pods);
+    let (expected, desired) = counts.clone().unwrap_or_default();
+    let allowed = if expected > 0 {
+        (healthy - desired).max(0)
+    } else {
+        0
+    };
+    let (holds, reason) = match (&counts, allowed) {
+        (Err(_), _) => ("False", "SyncFailed"),
+        (_, 0) => ("False", "InsufficientPods"),
+        _ => ("True", "SufficientPods"),
+    };
+    let since = old
+        .conditions
+        .iter()
+        .flatten()
+        .find(|known| known.status == holds)
+        .map(|known| known.last_transition_time.clone());
+    let condition = Condition {
+        type_: "DisruptionAllowed".into(),
+        status: holds.into(),
+        reason: reason.into(),
+        message: counts.clone().err().unwrap_or_default(),
+        observed_generation: budget.metadata.generation,
+        last_transition_time: since.unwrap_or_else(|| time::time(situation.now)),
+    };
+    let status = PodDisruptionBudgetStatus {
+        conditions: Some(vec![condition]),
+        current_healthy: Some(healthy),
+        desired_healthy: Some(desired),
+        disrupted_pods: None,
+        disruptions_allowed: Some(allowed),
+        expected_pods: Some(expected),
+        observed_generation: budget.metadata.generation,
+    };
+    if status == old {
+        return Ok(Plan::nothing());
+    }
+    let mut plan = Plan::of(vec![Action::update_status(&PodDisruptionBudget {
+        status: Some(status),
+        ..(*budget).clone()
+    })]);
+    let (about, by) = (reference(&*budget), CONTROLLER.identity);
+    match counts {
+        Err(why) => plan.push(Action::Emit(EventRecord::warning(
+            about,
+            by,
+            "CalculateExpectedPodCountFailed",
+            format!("Failed to calculate the number of expected pods: {why}"),
+        ))),
+        Ok(_) if pods.is_empty() => plan.push(Action::Emit(EventRecord::normal(
+            about,
+            by,
+            "NoPods",
+            "No matching pods found",
+        ))),
+        Ok((0, _)) if pods.iter().any(|pod| pod.meta.controller().is_none()) => {
+            plan.push(Action::Emit(EventRecord::warning(
+                about,
+                by,
+                "UnmanagedPods",
+                "Pods without a controller count only where minAvailable is a number",
+            )))
+        }
+        Ok(_) => {}
+    }
+    Ok(plan)
+}
+
+/// How many pods there should be, and how many of them must be healthy.
+fn expected(
+    cluster: &Snapshot,
+    spec: &PodDisruptionBudgetSpec,
+    pods: &[&Arc<Entry>],
+) -> Result<(i32, i32), String> {
+    match (&spec.min_available, &spec.max_unavailable) {
+        (Some(IntOrString::Int(least)), _) => Ok((pods.len() as i32, *least)),
+        (None, None) => Ok((0, 0)),
+        (Some(least), _) => scale(cluster, pods).map(|all| (all, resolve(Some(least), all, true))),
+        (_, most) => {
+            scale(cluster, pods).map(|all| (all, (all - resolve(most.as_ref(), all, true)).max(0)))
+        }
+    }
+}
+
+/// The replicas that the pods' controllers want. A Deployment speaks for its ReplicaSets.
+fn scale(cluster: &Snapshot, pods: &[&Arc<Entry>]) -> Result<i32, String> {
+    let mut owners = BTreeMap::new();
+    for pod in pods {
+        let Some(owner) = pod.meta.controller() else {
+            continue;
+        };
+        let owner = cluster
+            .by_uid(&owner.uid)
+            .ok_or_else(|| format!("found no controllers for pod {:?}", pod.meta.name))?;
+        let deployment = owner
+            .meta
+            .controller()
+            .filter(|above| above.kind == "Deployment")
+            .and_then(|above| cluster.by_uid(&above.uid));
+        let owner = deployment.unwrap_or(owner);
+        owners.insert(owner.key.clone(), owner);
+    }
+    owners.values().try_fold(0, |sum: i32, owner| {
+        Ok(sum.saturating_add(replicas(cluster, owner).ok_or_else(|| {
+            format!(
+                "{} does not implement the scale subresource",
+                owner.meta.name
+            )
+        })?))
+    })
+}
+
+fn replicas(cluster: &Snapshot, owner: &Entry) -> Option<i32> {
+    let catalog = cluster.catalog();
+    let row = catalog
+        .by_key(&owner.key)
+        .filter(|row| row.subresource("scale").is_some())?;
+    let value: Value = serde_json::from_slice(&owner.json).ok()?;
+    let wanted = match caravel_registry::replicas(row) {
+        Some(custom) => custom.wanted(&value).ok()?,
+        None => value["spec"]["replicas"].as_i64(),
+    };
+    wanted?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use crate::testing::{cluster, decide};
+
+    #[tokio::test]
+    async fn three_ready_pods_of_four_wanted() {
+        let pod = |name| {
+            format!(
+                "{{apiVersion: v1, kind: Pod, metadata: {{namespace: a, name: {name}, ownerReferences: [{{apiVersion: apps/v1, kind: ReplicaSet, name: r, uid: r, controller: true}}]}}, status: {{conditions: [{{type: Ready, status: 'True'}}]}}}}"
+            )
+        };
+        let set = "{apiVersion: apps/v1, kind: ReplicaSet, metadata: {namespace: a, name: r, uid: r}, spec: {replicas: 4}}";
+        for (spec, allowed) in [
+            ("minAvailable: 1", 2),
+            ("minAvailable: 30%", 1),
+            ("maxUnavailable: 1", 0),
+            ("maxUnavailable: 30%", 1),
+            ("maxUnavailable: 9", 3),
+        ] {
+            let budget = format!(
+                "{{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {{namespace: a, name: b}}, spec: {{selector: {{}}, {spec}}}}}"
+            );
+            let (store, _) = cluster(&[pod("p"), pod("q"), pod("s"), set.into(), budget]).await;
+            let plan = decide(&CONTROLLER, &store.snapshot(), "a/b", &Default::default());
+            let Action::UpdateStatus { object, .. } = &plan.actions[0] else {
+                panic!("{plan}")
+            };
+            assert_eq!(object["status"]["disruptionsAllowed"], allowed, "{spec}");
+        }
+    }
+}

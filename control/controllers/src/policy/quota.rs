@@ -1,0 +1,106 @@
+//! Counts what a namespace uses of each quota. Follows `pkg/controller/resourcequota`.
+//!
+//! Admission raises `status.used` together with each object, so a count that missed one is refused as stale.
+
+use caravel_api::{Kind, ObjectName, Quantity};
+use caravel_pod::resources::{self, ResourceList};
+use caravel_registry::policy::usage;
+use caravel_store::{Snapshot, Undecodable};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{
+    PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
+};
+
+use crate::action::{Action, Plan};
+use crate::row::{Changed, Row, Situation, itself, neighbours, on, on_any};
+
+pub const CONTROLLER: Row = Row {
+    name: "resourcequota",
+    identity: "resourcequota-controller",
+    workers: 2,
+    wakes: &[
+        on::<ResourceQuota>(itself),
+        on::<Pod>(neighbours::<ResourceQuota>),
+        on::<Service>(neighbours::<ResourceQuota>),
+        on::<PersistentVolumeClaim>(neighbours::<ResourceQuota>),
+        on_any(came_or_went),
+    ],
+    reconcile,
+};
+
+fn came_or_went(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if changed.deleted || changed.previous.is_none() {
+        neighbours::<ResourceQuota>(changed)
+    } else {
+        Vec::new()
+    }
+}
+
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    situation: &Situation<'_>,
+) -> Result<Plan, Undecodable> {
+    let Some(quota) = cluster.get::<ResourceQuota>(key)? else {
+        return Ok(Plan::nothing());
+    };
+    let (namespace, now, mut plan) = (Some(key.namespace.as_str()), situation.now, Plan::nothing());
+    let mut all = sum::<Pod>(cluster, &quota, now)?;
+    all.extend(sum::<Service>(cluster, &quota, now)?);
+    all.extend(sum::<PersistentVolumeClaim>(cluster, &quota, now)?);
+    let hard = quota.spec.as_ref().and_then(|spec| spec.hard.clone());
+    let mut used: ResourceList = hard
+        .iter()
+        .flatten()
+        .map(|(name, _)| (name.clone(), Quantity::from_value(0)))
+        .collect();
+    if usage::scopes(&quota).is_empty() {
+        for row in cluster.catalog().stored().filter(|row| {
+            row.is_namespaced()
+                && usage::of_count(row, 0)
+                    .keys()
+                    .any(|name| used.contains_key(name))
+        }) {
+            all.extend(usage::of_count(
+                row,
+                cluster.count(&row.prefix(namespace)) as i64,
+            ));
+        }
+    }
+    all.retain(|name, _| used.contains_key(name));
+    used.extend(all);
+    let old = quota.status.clone().unwrap_or_default();
+    if old.hard != hard || resources::read(old.used.as_ref()) != used {
+        plan.push(Action::update_status(&ResourceQuota {
+            status: Some(ResourceQuotaStatus {
+                hard,
+                used: Some(resources::written(&used)),
+            }),
+            ..(*quota).clone()
+        }));
+    }
+    for entry in cluster
+        .list(&Pod::row().prefix(namespace))
+        .filter(|entry| entry.meta.is_terminating())
+    {
+        if let Some(until) = usage::counts_until(&*entry.decode()?).filter(|until| *until > now) {
+            plan.again(until);
+        }
+    }
+    Ok(plan)
+}
+
+fn sum<K: Kind>(
+    cluster: &Snapshot,
+    quota: &ResourceQuota,
+    now: Timestamp,
+) -> Result<ResourceList, Undecodable> {
+    let (scopes, mut used) = (usage::scopes(quota), ResourceList::new());
+    for object in cluster.all::<K>(quota.metadata.namespace.as_deref()) {
+        let object = object?;
+        if usage::covers(&scopes, &*object) {
+            resources::add(&mut used, &usage::of_object(K::row(), &*object, now));
+        }
+    }
+    Ok(used)
+}

@@ -1,0 +1,73 @@
+//! Hands the pages that ServiceMonitors and PodMonitors select to the adapter, and reports their problems as events.
+
+use caravel_adapter::Adapter;
+use caravel_controllers::EventRecord;
+use caravel_monitors::Monitors;
+use caravel_store::Store;
+use std::collections::HashMap;
+use std::time::Duration;
+use tokio::sync::mpsc::Sender;
+use tokio::time::{Instant, sleep};
+
+use super::tasks;
+
+const PERIOD: Duration = Duration::from_secs(5);
+/// Events expire after an hour, so a problem that lasts is reported again.
+const REPEAT: Duration = Duration::from_secs(1800);
+const IDENTITY: &str = "system:apiserver";
+
+pub(super) struct Monitoring<'a> {
+    store: &'a Store,
+    adapter: &'a Adapter,
+    events: Sender<EventRecord>,
+    monitors: Monitors,
+    /// By the monitor's uid and the message.
+    reported: HashMap<(Option<String>, String), Instant>,
+}
+
+impl<'a> Monitoring<'a> {
+    pub fn new(store: &'a Store, adapter: &'a Adapter, events: Sender<EventRecord>) -> Self {
+        Self {
+            store,
+            adapter,
+            events,
+            monitors: Monitors::default(),
+            reported: HashMap::new(),
+        }
+    }
+
+    pub async fn follow(mut self) {
+        loop {
+            sleep(PERIOD).await;
+            self.refresh().await;
+        }
+    }
+
+    pub async fn refresh(&mut self) {
+        // Where a Prometheus is the source, the monitors are its own.
+        let Some(nodes) = self.adapter.nodes() else {
+            return;
+        };
+        let selected = tasks::select(std::mem::take(&mut self.monitors), self.store.snapshot());
+        let (monitors, selection) = match selected.await {
+            Ok(selected) => selected,
+            Err(error) => return tracing::error!(%error, "monitors were not matched with pods"),
+        };
+        self.monitors = monitors;
+        nodes.monitor(selection.pages);
+        let before = std::mem::take(&mut self.reported);
+        for (about, finding) in selection.findings {
+            let key = (about.uid.clone(), finding.message.clone());
+            let recent = before.get(&key).filter(|at| at.elapsed() < REPEAT);
+            let at = recent.copied().or_else(|| {
+                let record = if finding.skipped {
+                    EventRecord::warning(about, IDENTITY, "NotScraped", finding.message)
+                } else {
+                    EventRecord::normal(about, IDENTITY, "FieldIgnored", finding.message)
+                };
+                self.events.try_send(record).is_ok().then(Instant::now)
+            });
+            self.reported.extend(at.map(|at| (key, at)));
+        }
+    }
+}

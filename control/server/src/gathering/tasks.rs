@@ -1,0 +1,16 @@
+//! Matching monitors with pods takes long in a large cluster, so it runs off the threads that serve requests.
+
+use caravel_monitors::{Monitors, Selection};
+use caravel_store::Snapshot;
+use tokio::task::JoinError;
+
+pub(super) async fn select(
+    mut monitors: Monitors,
+    snapshot: Snapshot,
+) -> Result<(Monitors, Selection), JoinError> {
+    tokio::task::spawn_blocking(move || {
+        let selection = monitors.select(&snapshot);
+        (monitors, selection)
+    })
+    .await
+}
