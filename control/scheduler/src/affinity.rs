@@ -9,7 +9,7 @@ use caravel_api::selector::{Operator, Requirement, Selector};
 use k8s_openapi::api::core::v1::{PodAffinityTerm, PodSpec};
 
 /// Which pods a pod wants near or far.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PodRules {
     pub near: Vec<PodTerm>,
     pub far: Vec<PodTerm>,
@@ -18,7 +18,7 @@ pub struct PodRules {
 }
 
 /// Pods of these namespaces that this selector selects, in the same place by `topology_key`.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PodTerm {
     pub selector: Selector,
     pub topology_key: String,

@@ -7,11 +7,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use caravel_api::{ObjectName, Quantity};
+use caravel_pod::placement::is_tolerated;
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Node, Taint};
 
+use crate::groups::{Group, Groups};
 use crate::pod::{HostPort, PodView};
 use crate::resources::Amounts;
+use crate::volumes::Location;
 
 #[derive(Clone, Debug, Default)]
 pub struct NodeView {
@@ -29,6 +32,28 @@ pub struct NodeView {
     /// The same, with assumed amounts where pods ask for nothing.
     pub assumed: Amounts,
     pub ports: Vec<HostPort>,
+    /// In a trial copy: the pods taken off and the nominated pods put on. Filters correct their counts by them.
+    pub gone: Vec<Arc<PodView>>,
+    pub coming: Vec<Arc<PodView>>,
+}
+
+/// What may help an unschedulable pod.
+#[derive(Clone, Copy)]
+pub enum Change<'a> {
+    NodeAdded(&'a NodeView),
+    NodeRemoved(&'a str),
+    Node {
+        before: &'a NodeView,
+        after: &'a NodeView,
+    },
+    /// A pod came to the node, changed there or left it.
+    Pod {
+        node: &'a NodeView,
+        before: Option<&'a PodView>,
+        after: Option<&'a PodView>,
+    },
+    /// This claim changed, or else a volume or a class.
+    Storage(Option<&'a ObjectName>),
 }
 
 impl NodeView {
@@ -61,14 +86,45 @@ impl NodeView {
             && self.max_pods == other.max_pods
     }
 
-    pub fn add(&mut self, pod: Arc<PodView>) {
+    pub fn location(&self) -> Location<'_> {
+        Location {
+            name: &self.name,
+            labels: &self.labels,
+        }
+    }
+
+    /// The taints that keep the pod away.
+    pub fn untolerated(&self, pod: &PodView) -> impl Iterator<Item = &Taint> {
+        self.taints.iter().filter(|taint| {
+            matches!(&*taint.effect, "NoSchedule" | "NoExecute")
+                && !is_tolerated(taint, &pod.tolerations)
+        })
+    }
+
+    pub fn suppose_gone(&mut self, name: &ObjectName) {
+        let pod = self.take(name);
+        self.gone.extend(pod);
+    }
+
+    pub fn suppose_back(&mut self, pod: Arc<PodView>) {
+        self.gone.retain(|other| other.name != pod.name);
+        self.add(pod);
+    }
+
+    /// By how much a sum over this trial copy's pods differs from the real node's.
+    pub fn correction(&self, count: impl Fn(&PodView) -> i64) -> i64 {
+        let sum = |pods: &[Arc<PodView>]| pods.iter().map(|pod| count(pod)).sum::<i64>();
+        sum(&self.coming) - sum(&self.gone)
+    }
+
+    fn add(&mut self, pod: Arc<PodView>) {
         self.requested.add(&pod.requests);
         self.assumed.add(&pod.assumed_requests);
         self.ports.extend(pod.ports.iter().cloned());
         self.pods.insert(pod.name.clone(), pod);
     }
 
-    pub fn take(&mut self, name: &ObjectName) -> Option<Arc<PodView>> {
+    fn take(&mut self, name: &ObjectName) -> Option<Arc<PodView>> {
         let pod = self.pods.remove(name)?;
         self.requested.subtract(&pod.requests);
         self.assumed.subtract(&pod.assumed_requests);
@@ -90,9 +146,12 @@ pub struct Cluster {
     /// Pods placed by us that the store does not show yet, by uid.
     assumed: HashMap<ObjectName, String>,
     /// Pods for which others were made to go, with the nodes where they are to have the room.
-    nominated: BTreeMap<ObjectName, (String, Arc<PodView>)>,
-    /// Placed pods with rules about other pods.
-    ruled: BTreeMap<ObjectName, Arc<PodView>>,
+    nominated: HashMap<ObjectName, String>,
+    /// The same by node.
+    nominees: HashMap<String, BTreeMap<ObjectName, Arc<PodView>>>,
+    /// All placed pods, and those with rules about other pods.
+    groups: Groups,
+    ruled: Groups,
 }
 
 impl Cluster {
@@ -105,26 +164,43 @@ impl Cluster {
         self.nodes.get(name).filter(|node| node.known)
     }
 
-    /// Placed pods that have rules about other pods, with their nodes.
-    pub fn ruled(&self) -> impl Iterator<Item = (&PodView, &NodeView)> {
-        self.ruled
-            .values()
-            .filter_map(|pod| Some((&**pod, self.node(self.places.get(&pod.name)?)?)))
+    /// The nodes of the selected pods, each with a count. A node may appear several times.
+    pub fn selected(
+        &self,
+        selects: impl Fn(&Group) -> bool,
+    ) -> impl Iterator<Item = (&NodeView, i64)> {
+        let groups = self.groups.iter().filter(move |(group, _)| selects(group));
+        groups.flat_map(|(_, nodes)| self.located(nodes))
     }
 
-    /// A node appeared or changed. Says whether that matters to scheduling.
-    pub fn set_node(&mut self, node: &Node) -> bool {
+    /// Placed pods that have rules about other pods, with their nodes.
+    pub fn ruled(
+        &self,
+    ) -> impl Iterator<Item = (&Group, impl Iterator<Item = (&NodeView, i64)> + Clone)> {
+        self.ruled
+            .iter()
+            .map(|(group, nodes)| (group, self.located(nodes)))
+    }
+
+    fn located<'a>(
+        &'a self,
+        nodes: &'a IndexMap<String, i64>,
+    ) -> impl Iterator<Item = (&'a NodeView, i64)> + Clone {
+        nodes
+            .iter()
+            .filter_map(|(name, count)| Some((self.node(name)?, *count)))
+    }
+
+    /// A node appeared or changed. Returns it as it was, if the change matters to scheduling.
+    pub fn set_node(&mut self, node: &Node) -> Option<NodeView> {
         let name = node.metadata.name.clone().unwrap_or_default();
         let view = self.nodes.entry(name.clone()).or_insert_with(|| NodeView {
             name,
             ..NodeView::default()
         });
-        let before = NodeView {
-            pods: BTreeMap::new(),
-            ..view.clone()
-        };
+        let before = view.clone();
         view.describe(node);
-        !view.is_same(&before)
+        (!view.is_same(&before)).then_some(before)
     }
 
     pub fn remove_node(&mut self, name: &str) {
@@ -136,29 +212,27 @@ impl Cluster {
         }
     }
 
-    /// A pod is, or is not any more, on the node that it names. Says whether room was made.
-    pub fn set_pod(&mut self, pod: PodView) -> bool {
+    /// A pod is, or is not any more, on the node that it names.
+    pub fn set_pod(&mut self, pod: PodView) {
         match pod.node.clone() {
             Some(node) => {
                 let pod = pod.placed();
                 self.assumed.remove(&pod.name);
                 let unchanged = self.placed(&pod.name).is_some_and(|old| **old == pod);
                 if !unchanged {
-                    let smaller = self.take(&pod.name).is_some();
+                    self.take(&pod.name);
                     self.put(pod, node);
-                    return smaller;
                 }
-                false
             }
-            None if self.assumed.get(&pod.name) == Some(&pod.uid) => false,
+            None if self.assumed.get(&pod.name) == Some(&pod.uid) => {}
             None => self.remove_pod(&pod.name),
         }
     }
 
-    /// A pod is gone or finished. Says whether it had a place.
-    pub fn remove_pod(&mut self, name: &ObjectName) -> bool {
+    /// A pod is gone or finished.
+    pub fn remove_pod(&mut self, name: &ObjectName) {
         self.assumed.remove(name);
-        self.take(name).is_some()
+        self.take(name);
     }
 
     /// A pod was decided on: it takes its place at once.
@@ -181,36 +255,60 @@ impl Cluster {
 
     /// Others go from `node` so that this pod may come.
     pub fn nominate(&mut self, pod: &PodView, node: &str) {
-        self.nominated
-            .insert(pod.name.clone(), (node.to_owned(), Arc::new(pod.clone())));
+        self.forget_nomination(&pod.name);
+        self.nominated.insert(pod.name.clone(), node.to_owned());
+        let nominee = PodView {
+            node: Some(node.to_owned()),
+            ..pod.clone()
+        };
+        self.nominees
+            .entry(node.to_owned())
+            .or_default()
+            .insert(pod.name.clone(), Arc::new(nominee.placed()));
     }
 
-    /// The pod has its place, or has gone.
-    pub fn forget_nomination(&mut self, name: &ObjectName) {
-        self.nominated.remove(name);
+    /// Returns the pod as it was counted on its nominated node.
+    pub fn forget_nomination(&mut self, name: &ObjectName) -> Option<Arc<PodView>> {
+        let node = self.nominated.remove(name)?;
+        let nominees = self.nominees.get_mut(&node)?;
+        let nominee = nominees.remove(name);
+        if nominees.is_empty() {
+            self.nominees.remove(&node);
+        }
+        nominee
+    }
+
+    /// The pods nominated for a node, except those that are being bound and so count already.
+    pub fn nominees(&self, node: &str) -> impl Iterator<Item = &Arc<PodView>> {
+        let nominees = self
+            .nominees
+            .get(node)
+            .into_iter()
+            .flat_map(BTreeMap::values);
+        nominees.filter(|pod| !self.places.contains_key(&pod.name))
     }
 
     /// The node where a pod is to have room.
     pub fn nomination(&self, name: &ObjectName) -> Option<&str> {
-        self.nominated.get(name).map(|(node, _)| node.as_str())
+        self.nominated.get(name).map(String::as_str)
     }
 
     /// The node as it will be when those have come that were promised room and matter as much as `pod`.
     pub fn with_promised(&self, node: &NodeView, pod: &PodView) -> Option<NodeView> {
         let mut promised = self
-            .nominated
-            .values()
-            .filter(|(place, other)| {
-                *place == node.name && other.priority >= pod.priority && other.name != pod.name
-            })
+            .nominees(&node.name)
+            .filter(|other| other.priority >= pod.priority && other.name != pod.name)
             .peekable();
         promised.peek()?;
         let mut fuller = node.clone();
-        promised.for_each(|(_, other)| fuller.add(other.clone()));
+        for other in promised {
+            fuller.add(other.clone());
+            fuller.coming.push(other.clone());
+        }
         Some(fuller)
     }
 
-    fn placed(&self, name: &ObjectName) -> Option<&Arc<PodView>> {
+    pub fn placed(&self, name: &ObjectName) -> Option<&Arc<PodView>> {
         self.nodes.get(self.places.get(name)?)?.pods.get(name)
     }
 
@@ -218,8 +316,9 @@ impl Cluster {
         let pod = Arc::new(pod);
         self.places.insert(pod.name.clone(), node.clone());
         if !pod.pods.is_empty() {
-            self.ruled.insert(pod.name.clone(), pod.clone());
+            self.ruled.add(pod.group(), &node);
         }
+        self.groups.add(pod.group(), &node);
         let view = self.nodes.entry(node.clone()).or_insert_with(|| NodeView {
             name: node,
             ..NodeView::default()
@@ -229,12 +328,14 @@ impl Cluster {
 
     fn take(&mut self, name: &ObjectName) -> Option<Arc<PodView>> {
         let node = self.places.remove(name)?;
-        self.ruled.remove(name);
         let view = self.nodes.get_mut(&node)?;
-        let pod = view.take(name);
+        let pod = view.take(name)?;
+        let group = pod.group();
+        self.groups.remove(&group, &node);
+        self.ruled.remove(&group, &node);
         if !view.known && view.pods.is_empty() {
             self.nodes.swap_remove(&node);
         }
-        pod
+        Some(pod)
     }
 }

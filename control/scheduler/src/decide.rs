@@ -4,19 +4,64 @@
 //! where the last look ended.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use crate::cluster::{Cluster, NodeView};
-use crate::plugins::{Filter, PLUGINS, Score, Scoring, Verdict};
+use crate::plugins::{Filter, Plugin, Verdict};
 use crate::pod::PodView;
+use crate::profile::Profile;
 
 /// Below this many nodes all are looked at (upstream's `minFeasibleNodesToFind`).
 const FEW: usize = 100;
 
-/// What was decided.
+/// Stands for a plugin's name where an extender refused.
+pub const EXTENDER: &str = "Extender";
+
+/// Why one node does not fit; `helpless` as in [`Verdict`].
 #[derive(Clone, Debug, PartialEq)]
-pub struct Choice {
-    pub node: String,
+pub struct Unfit {
+    pub plugin: &'static str,
+    pub reasons: Vec<Cow<'static, str>>,
+    pub helpless: bool,
+}
+
+impl Unfit {
+    pub fn by_extender(reason: Option<String>, helpless: bool) -> Unfit {
+        let reason = reason.map_or(
+            "node(s) were not accepted by an extender".into(),
+            Cow::Owned,
+        );
+        Unfit {
+            plugin: EXTENDER,
+            reasons: vec![reason],
+            helpless,
+        }
+    }
+}
+
+/// What the extenders said of the nodes they were offered.
+#[derive(Debug, Default)]
+pub struct Opinion {
+    /// The nodes they accept.
+    pub scores: HashMap<String, i64>,
+    pub refused: HashMap<String, Unfit>,
+}
+
+impl Opinion {
+    fn judge(&self, node: &str) -> Option<Unfit> {
+        let refusal = || {
+            self.refused
+                .get(node)
+                .cloned()
+                .unwrap_or_else(|| Unfit::by_extender(None, true))
+        };
+        (!self.scores.contains_key(node)).then(refusal)
+    }
+}
+
+/// Nodes that fit; at least one.
+pub struct Found<'a> {
+    pub nodes: Vec<&'a NodeView>,
     /// Nodes looked at: the next look begins after them.
     pub looked_at: usize,
 }
@@ -28,47 +73,65 @@ pub struct Refusal {
     pub nodes: usize,
     /// Said of the pod as a whole, before any node was asked.
     pub whole: Option<Cow<'static, str>>,
-    /// Reasons by node; `helpless` as in [`Verdict`].
-    pub verdicts: BTreeMap<String, (Vec<Cow<'static, str>>, bool)>,
+    pub verdicts: BTreeMap<String, Unfit>,
     /// Nodes left out beforehand.
     pub left_out: usize,
 }
 
 /// The filters that have something to say about a pod.
-pub fn filters<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Vec<Filter<'a>> {
-    PLUGINS
-        .iter()
-        .filter_map(|plugin| plugin.filter?(pod, cluster))
-        .collect()
+pub struct Filters<'a>(Vec<(&'static Plugin, Filter<'a>)>);
+
+impl<'a> Filters<'a> {
+    pub fn new(profile: &Profile, pod: &'a PodView, cluster: &'a Cluster) -> Self {
+        let prepare = |plugin: &&'static Plugin| Some((*plugin, plugin.filter?(pod, cluster)?));
+        Filters(profile.filters.iter().filter_map(prepare).collect())
+    }
+
+    pub fn refusals(&self, node: &NodeView) -> impl Iterator<Item = (&'static Plugin, Unfit)> {
+        self.0
+            .iter()
+            .filter_map(move |(plugin, filter)| match filter(node) {
+                Verdict::Fits => None,
+                Verdict::Unfit { reasons, helpless } => Some((
+                    *plugin,
+                    Unfit {
+                        plugin: plugin.name,
+                        reasons,
+                        helpless,
+                    },
+                )),
+            })
+    }
+
+    /// The first refusal of a node.
+    pub fn judge(&self, node: &NodeView) -> Option<Unfit> {
+        self.refusals(node).next().map(|(_, unfit)| unfit)
+    }
 }
 
-/// The first refusal of a node.
-pub fn judge(filters: &[Filter<'_>], node: &NodeView) -> Verdict {
-    filters
-        .iter()
-        .map(|filter| filter(node))
-        .find(|verdict| *verdict != Verdict::Fits)
-        .unwrap_or(Verdict::Fits)
-}
-
-/// Chooses a node. `start` turns from pod to pod; `pick` chooses one of so many equals.
-pub fn decide(
+/// Finds enough nodes that fit. Begins at the pod's nominated node, or else at `start`, which turns from pod to pod.
+pub fn search<'a>(
+    profile: &Profile,
     pod: &PodView,
-    cluster: &Cluster,
+    cluster: &'a Cluster,
     start: usize,
-    pick: &mut dyn FnMut(usize) -> usize,
-) -> Result<Choice, Refusal> {
+    opinion: Option<&Opinion>,
+) -> Result<Found<'a>, Refusal> {
     let nodes: Vec<&NodeView> = cluster.nodes().collect();
     let mut refusal = Refusal {
         nodes: nodes.len(),
         ..Refusal::default()
     };
-    if let Some(why) = &pod.volumes.refusal {
+    if let Some(why) = &pod.volumes.refusal
+        && profile.filters_by("VolumeBinding")
+    {
         refusal.whole = Some(Cow::Owned(why.clone()));
         return Err(refusal);
     }
     let mut candidates = nodes;
-    if let Some(only) = pod.nodes.only() {
+    if let Some(only) = pod.nodes.only()
+        && profile.filters_by("NodeAffinity")
+    {
         if only.is_empty() {
             refusal.whole = Some(Cow::Borrowed("pod affinity terms conflict"));
             return Err(refusal);
@@ -76,73 +139,83 @@ pub fn decide(
         candidates.retain(|node| only.contains(node.name.as_str()));
         refusal.left_out = refusal.nodes - candidates.len();
     }
-    let enough = enough(candidates.len());
-    let filters = filters(pod, cluster);
-    let mut fitting: Vec<&NodeView> = Vec::new();
-    let mut looked_at = 0;
-    for place in 0..candidates.len() {
-        let node = candidates[(start + place) % candidates.len()];
-        looked_at += 1;
-        let fuller = cluster.with_promised(node, pod);
-        match judge(&filters, fuller.as_ref().unwrap_or(node)) {
-            Verdict::Fits => {
-                fitting.push(node);
-                if fitting.len() >= enough {
-                    break;
-                }
-            }
-            Verdict::Unfit { reasons, helpless } => {
-                refusal
-                    .verdicts
-                    .insert(node.name.clone(), (reasons, helpless));
-            }
+    let enough = enough(candidates.len(), profile.percentage);
+    let filters = Filters::new(profile, pod, cluster);
+    let nominated = cluster
+        .nomination(&pod.name)
+        .and_then(|name| candidates.iter().position(|node| node.name == name));
+    let (last, first) = candidates.split_at(nominated.unwrap_or(start) % candidates.len().max(1));
+    let (mut nodes, mut refused) = (Vec::new(), Vec::new());
+    for node in first.iter().chain(last) {
+        let unfit = filters
+            .judge(node)
+            .or_else(|| filters.judge(&cluster.with_promised(node, pod)?))
+            .or_else(|| opinion?.judge(&node.name));
+        match unfit {
+            None => nodes.push(*node),
+            Some(unfit) => refused.push((&node.name, unfit)),
+        }
+        if nodes.len() >= enough {
+            break;
         }
     }
-    match fitting.as_slice() {
-        [] => Err(refusal),
-        [only] => Ok(Choice {
-            node: only.name.clone(),
-            looked_at,
-        }),
-        several => Ok(Choice {
-            node: best(pod, cluster, several, pick).name.clone(),
-            looked_at,
-        }),
+    if nodes.is_empty() {
+        refusal.verdicts = refused
+            .into_iter()
+            .map(|(name, unfit)| (name.clone(), unfit))
+            .collect();
+        return Err(refusal);
     }
+    Ok(Found {
+        looked_at: nodes.len() + refused.len(),
+        nodes,
+    })
 }
 
-/// How many fitting nodes are enough (upstream's adaptive percentage).
-fn enough(nodes: usize) -> usize {
+/// How many fitting nodes are enough; a percentage of 0 is upstream's adaptive one.
+fn enough(nodes: usize, percentage: usize) -> usize {
     if nodes < FEW {
         return nodes.max(1);
     }
-    let percentage = 50usize.saturating_sub(nodes / 125).max(5);
+    let percentage = match percentage {
+        0 => 50usize.saturating_sub(nodes / 125).max(5),
+        given => given,
+    };
     (nodes * percentage / 100).max(FEW)
 }
 
-fn best<'a>(
+/// The nominated node if it fits, else the one with the highest score; `pick` chooses one of so many equals.
+pub fn best<'a>(
+    profile: &Profile,
     pod: &'a PodView,
     cluster: &'a Cluster,
     fitting: &[&'a NodeView],
+    opinion: Option<&Opinion>,
     pick: &mut dyn FnMut(usize) -> usize,
 ) -> &'a NodeView {
-    let mut totals = vec![0i64; fitting.len()];
-    for plugin in PLUGINS {
-        let Some(Scoring {
-            weight,
-            prepare,
-            normalise,
-        }) = &plugin.score
-        else {
+    let nominated = cluster.nomination(&pod.name);
+    if let Some(node) = fitting
+        .iter()
+        .find(|node| fitting.len() == 1 || nominated == Some(&node.name))
+    {
+        return node;
+    }
+    let extended = |node: &NodeView| opinion?.scores.get(&node.name).copied();
+    let mut totals: Vec<i64> = fitting
+        .iter()
+        .map(|node| extended(node).unwrap_or(0))
+        .collect();
+    for (plugin, weight) in &profile.scores {
+        let Some(scoring) = &plugin.score else {
             continue;
         };
-        let Some(score): Option<Score<'_>> = prepare(pod, cluster, fitting) else {
+        let Some(score) = (scoring.prepare)(pod, cluster, fitting) else {
             continue;
         };
         let mut scores: Vec<i64> = fitting.iter().map(|node| score(node)).collect();
-        normalise(&mut scores);
+        (scoring.normalise)(&mut scores);
         for (total, score) in totals.iter_mut().zip(scores) {
-            *total += weight * score;
+            *total = total.saturating_add(weight * score);
         }
     }
     let highest = totals.iter().copied().max().unwrap_or(0);

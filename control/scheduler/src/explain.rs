@@ -17,8 +17,8 @@ pub fn explain(refusal: &Refusal, preemption: &str) -> String {
         Some(whole) => message.push_str(&format!(" {whole}.")),
         None => {
             let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
-            for (of_node, _) in refusal.verdicts.values() {
-                for reason in of_node {
+            for unfit in refusal.verdicts.values() {
+                for reason in &unfit.reasons {
                     *reasons.entry(reason).or_default() += 1;
                 }
             }
@@ -37,7 +37,7 @@ pub fn explain(refusal: &Refusal, preemption: &str) -> String {
 }
 
 /// ` 1 this, 2 that.`, sorted as text.
-pub fn counted(reasons: &BTreeMap<&str, usize>) -> String {
+pub fn counted(reasons: &BTreeMap<impl std::fmt::Display, usize>) -> String {
     let mut parts: Vec<String> = reasons
         .iter()
         .map(|(reason, count)| format!("{count} {reason}"))

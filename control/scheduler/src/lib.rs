@@ -5,19 +5,31 @@
 //! only while this server leads. Upstream: `pkg/scheduler`, with its default plugins and weights.
 
 pub mod affinity;
+pub mod args;
+pub mod budgets;
 pub mod cluster;
+pub mod config;
 pub mod decide;
 pub mod explain;
+pub mod extender;
+pub mod groups;
+pub mod lookup;
+mod parked;
 pub mod peers;
+pub mod pending;
 pub mod plugins;
 pub mod pod;
 pub mod preemption;
+pub mod profile;
 pub mod queue;
 mod reservations;
 pub mod resources;
 mod scheduler;
+mod step;
 pub mod tasks;
 mod tell;
 pub mod volumes;
+mod world;
 
+pub use config::Config;
 pub use tasks::run;

@@ -6,33 +6,43 @@
 
 use std::collections::BTreeMap;
 
-use caravel_api::Kind;
+use caravel_api::ObjectName;
 use caravel_api::selector::Selector;
-use caravel_store::Snapshot;
-use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use serde::Deserialize;
+use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
+use k8s_openapi::api::core::v1::{Namespace, Pod, ReplicationController, Service};
 
+use crate::affinity::SpreadRule;
+use crate::lookup::Lookup;
 use crate::pod::PodView;
 
 /// Fills in what a pod's own spec does not say.
-pub fn complete(view: &mut PodView, pod: &Pod, cluster: &Snapshot) {
+pub fn complete(view: &mut PodView, pod: &Pod, cluster: &impl Lookup) {
     if view.spread.is_empty() {
         view.peers = peers(pod, cluster);
+        if let Some(rules) = &view.args.default_spread
+            && let Some(peers) = view.peers.take()
+        {
+            let for_peers = |rule: &SpreadRule| SpreadRule {
+                selector: peers.clone(),
+                ..rule.clone()
+            };
+            view.spread = rules.iter().map(for_peers).collect();
+        }
     }
     view.pods.resolve(|selector| namespaces(selector, cluster));
 }
 
 /// The namespaces that a selector selects by their labels.
-pub fn namespaces(selector: &Selector, cluster: &Snapshot) -> Vec<String> {
-    let all = cluster.list(&Namespace::row().prefix(None));
-    all.filter(|entry| selector.matches(&entry.meta.labels))
-        .map(|entry| entry.meta.name.clone())
+pub fn namespaces(selector: &Selector, cluster: &impl Lookup) -> Vec<String> {
+    let nothing = BTreeMap::new();
+    let all = cluster.all::<Namespace>(None).flatten();
+    all.filter(|one| selector.matches(one.metadata.labels.as_ref().unwrap_or(&nothing)))
+        .filter_map(|one| one.metadata.name.clone())
         .collect()
 }
 
 /// The pods that do the same work as this one; none where nothing says so.
-fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
+fn peers(pod: &Pod, cluster: &impl Lookup) -> Option<Selector> {
     let nothing = BTreeMap::new();
     let labels = pod.metadata.labels.as_ref().unwrap_or(&nothing);
     let mut together = BTreeMap::new();
@@ -60,35 +70,28 @@ fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     (!all.is_empty()).then_some(all)
 }
 
-#[derive(Deserialize)]
-struct Owner<S> {
-    spec: Option<Spec<S>>,
-}
-
-#[derive(Deserialize)]
-struct Spec<S> {
-    selector: Option<S>,
-}
-
 /// The selector of the pod's controller, if it is of a kind that keeps like pods.
-fn owners(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
+fn owners(pod: &Pod, cluster: &impl Lookup) -> Option<Selector> {
     let owner = pod
         .metadata
         .owner_references
         .iter()
         .flatten()
         .find(|owner| owner.controller == Some(true))?;
-    let selects_by_map = match owner.kind.as_str() {
-        "ReplicaSet" | "StatefulSet" => false,
-        "ReplicationController" => true,
-        _ => return None,
-    };
-    let entry = cluster.by_uid(&owner.uid)?;
-    if selects_by_map {
-        let owner: Owner<BTreeMap<String, String>> = serde_json::from_slice(&entry.json).ok()?;
-        Some(Selector::from_map(&owner.spec?.selector?))
-    } else {
-        let owner: Owner<LabelSelector> = serde_json::from_slice(&entry.json).ok()?;
-        Selector::from_label_selector(owner.spec?.selector.as_ref()).ok()
+    let name = ObjectName::new(pod.metadata.namespace.clone()?, owner.name.clone());
+    match owner.kind.as_str() {
+        "ReplicaSet" => {
+            let owner = cluster.get::<ReplicaSet>(&name).ok()??;
+            Selector::from_label_selector(Some(&owner.spec.selector)).ok()
+        }
+        "StatefulSet" => {
+            let owner = cluster.get::<StatefulSet>(&name).ok()??;
+            Selector::from_label_selector(Some(&owner.spec.selector)).ok()
+        }
+        "ReplicationController" => {
+            let owner = cluster.get::<ReplicationController>(&name).ok()??;
+            Some(Selector::from_map(owner.spec.as_ref()?.selector.as_ref()?))
+        }
+        _ => None,
     }
 }

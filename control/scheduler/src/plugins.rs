@@ -5,12 +5,14 @@
 
 use std::borrow::Cow;
 
-use crate::cluster::{Cluster, NodeView};
+use crate::cluster::{Change, Cluster, NodeView};
 use crate::pod::PodView;
 
+mod advice;
+mod allocation;
 mod balanced_allocation;
+mod hints;
 mod inter_pod_affinity;
-mod least_allocated;
 mod node_affinity;
 mod node_name;
 mod node_ports;
@@ -57,12 +59,18 @@ pub type Filter<'a> = Box<dyn Fn(&NodeView) -> Verdict + 'a>;
 pub type Score<'a> = Box<dyn Fn(&NodeView) -> i64 + 'a>;
 
 /// One concern. Preparing answers `None` when the pod gives it nothing to do.
+#[derive(Debug)]
 pub struct Plugin {
     pub name: &'static str,
     pub filter: Option<for<'a> fn(&'a PodView, &'a Cluster) -> Option<Filter<'a>>>,
     pub score: Option<Scoring>,
+    /// Can this change help a pod that the filter refused?
+    pub helps: fn(&PodView, Change<'_>) -> bool,
+    /// What a person can do about a node that the filter refused.
+    pub advice: fn(&PodView, &NodeView) -> Vec<String>,
 }
 
+#[derive(Debug)]
 pub struct Scoring {
     pub weight: i64,
     /// The last are the nodes that fit.
@@ -75,12 +83,16 @@ const fn plugin(name: &'static str) -> Plugin {
         name,
         filter: None,
         score: None,
+        helps: |_, _| false,
+        advice: |_, _| Vec::new(),
     }
 }
 
 pub static PLUGINS: &[Plugin] = &[
     Plugin {
         filter: Some(node_unschedulable::filter),
+        helps: hints::uncordoned,
+        advice: advice::uncordon,
         ..plugin("NodeUnschedulable")
     },
     Plugin {
@@ -94,6 +106,8 @@ pub static PLUGINS: &[Plugin] = &[
             prepare: taint_toleration::score,
             normalise: fewest_best,
         }),
+        helps: hints::taints,
+        advice: advice::taints,
         ..plugin("TaintToleration")
     },
     Plugin {
@@ -103,27 +117,37 @@ pub static PLUGINS: &[Plugin] = &[
             prepare: node_affinity::score,
             normalise: most_best,
         }),
+        helps: hints::labels,
+        advice: advice::labels,
         ..plugin("NodeAffinity")
     },
     Plugin {
         filter: Some(node_ports::filter),
+        helps: hints::ports,
+        advice: advice::ports,
         ..plugin("NodePorts")
     },
     Plugin {
         filter: Some(node_resources::filter),
         score: Some(Scoring {
             weight: 1,
-            prepare: least_allocated::score,
+            prepare: allocation::score,
             normalise: as_it_is,
         }),
+        helps: hints::resources,
+        advice: advice::resources,
         ..plugin("NodeResourcesFit")
     },
     Plugin {
         filter: Some(volume_restrictions::filter),
+        helps: hints::claims,
+        advice: advice::claims,
         ..plugin("VolumeRestrictions")
     },
     Plugin {
         filter: Some(volume_binding::filter),
+        helps: hints::labels,
+        advice: advice::volumes,
         ..plugin("VolumeBinding")
     },
     Plugin {
@@ -133,6 +157,8 @@ pub static PLUGINS: &[Plugin] = &[
             prepare: topology_spread::score,
             normalise: topology_spread::normalise,
         }),
+        helps: hints::spread,
+        advice: advice::spread,
         ..plugin("PodTopologySpread")
     },
     Plugin {
@@ -142,6 +168,8 @@ pub static PLUGINS: &[Plugin] = &[
             prepare: inter_pod_affinity::score,
             normalise: inter_pod_affinity::normalise,
         }),
+        helps: hints::affinity,
+        advice: advice::affinity,
         ..plugin("InterPodAffinity")
     },
     Plugin {

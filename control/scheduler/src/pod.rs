@@ -3,19 +3,24 @@
 //! Two views that are equal are the same to scheduling: a change of status or of a note wakes nobody.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use caravel_api::ObjectName;
-use caravel_api::placement::NodeRules;
 use caravel_api::selector::Selector;
 use caravel_api::storage::claims_of;
+use caravel_pod::placement::NodeRules;
+use caravel_pod::spec::{long_running, priority};
+use caravel_pod::status::is_active;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 
-use crate::affinity::{PodRules, SpreadRule};
+use crate::affinity::{PodRules, PodTerm, SpreadRule};
+use crate::args::{self, Args};
+use crate::groups::Group;
 use crate::resources::{self, Amounts};
 use crate::volumes::Volumes;
 
-/// Pods name their scheduler; this is ours.
+/// The name of the default profile.
 pub const SCHEDULER: &str = "default-scheduler";
 
 #[derive(Clone, Debug, PartialEq)]
@@ -42,6 +47,8 @@ pub struct PodView {
     pub claims: Vec<String>,
     /// What these ask of a node, looked up when one is sought.
     pub volumes: Volumes,
+    /// Its profile's settings, filled in when a node is sought.
+    pub args: Arc<Args>,
 }
 
 /// A port of the node that a container takes.
@@ -69,13 +76,7 @@ impl PodView {
         let spec = pod.spec.as_ref().unwrap_or(&empty);
         let namespace = metadata.namespace.clone().unwrap_or_default();
         let labels = metadata.labels.clone().unwrap_or_default();
-        let containers = spec.containers.iter().chain(
-            spec.init_containers
-                .iter()
-                .flatten()
-                .filter(|container| container.restart_policy.as_deref() == Some("Always")),
-        );
-        let ports = containers
+        let ports = long_running(spec)
             .flat_map(|container| container.ports.iter().flatten())
             .filter_map(|port| {
                 Some(HostPort {
@@ -88,7 +89,7 @@ impl PodView {
         PodView {
             uid: metadata.uid.clone().unwrap_or_default(),
             created: metadata.creation_timestamp.as_ref().map(|time| time.0),
-            priority: spec.priority.unwrap_or(0),
+            priority: priority(spec),
             preempts: spec.preemption_policy.as_deref() != Some("Never"),
             node: spec.node_name.clone().filter(|node| !node.is_empty()),
             terminating: metadata.deletion_timestamp.is_some(),
@@ -102,6 +103,7 @@ impl PodView {
             peers: None,
             claims: claims_of(pod).collect(),
             volumes: Volumes::default(),
+            args: args::DEFAULT.clone(),
             name: ObjectName::new(namespace, metadata.name.clone().unwrap_or_default()),
             labels,
         }
@@ -117,28 +119,109 @@ impl PodView {
             spread: Vec::new(),
             peers: None,
             volumes: Volumes::default(),
+            args: args::DEFAULT.clone(),
             ..self
         }
     }
+
+    pub fn group(&self) -> Group {
+        Group {
+            namespace: self.name.namespace.clone(),
+            labels: self.labels.clone(),
+            terminating: self.terminating,
+            rules: self.pods.clone(),
+        }
+    }
+
+    /// The requests that must fit on its node.
+    pub fn needs(&self) -> impl Iterator<Item = (&str, i64)> {
+        let extended = self
+            .requests
+            .extended
+            .keys()
+            .map(String::as_str)
+            .filter(|name| !self.args.ignores(name));
+        let names = ["cpu", "memory", "ephemeral-storage"]
+            .into_iter()
+            .chain(extended);
+        names
+            .map(|name| (name, self.requests.get(name)))
+            .filter(|(_, wanted)| *wanted > 0)
+    }
+
+    /// Does it use this claim or, if none is named, any?
+    pub fn uses(&self, claim: Option<&ObjectName>) -> bool {
+        match claim {
+            Some(claim) => {
+                self.name.namespace == claim.namespace && self.claims.contains(&claim.name)
+            }
+            None => !self.claims.is_empty(),
+        }
+    }
+
+    pub fn shares_exclusive_claim(&self, other: &PodView) -> bool {
+        other.name.namespace == self.name.namespace
+            && other.name != self.name
+            && other
+                .claims
+                .iter()
+                .any(|claim| self.volumes.alone.contains(claim))
+    }
+
+    pub fn shares_port(&self, other: &PodView) -> bool {
+        self.ports
+            .iter()
+            .any(|port| other.ports.iter().any(|taken| port.conflicts(taken)))
+    }
+
+    pub fn spreads_with(&self, rule: &SpreadRule, other: &PodView) -> bool {
+        other.name.namespace == self.name.namespace
+            && !other.terminating
+            && rule.selector.matches(&other.labels)
+    }
+
+    pub fn matches(&self, term: &PodTerm) -> bool {
+        term.selects(&self.name.namespace, &self.labels)
+    }
+
+    /// Does the other pod satisfy all of its required affinity?
+    pub fn wants(&self, other: &PodView) -> bool {
+        !self.pods.near.is_empty() && self.pods.near.iter().all(|term| other.matches(term))
+    }
+
+    /// The topology keys by which its anti-affinity keeps it from the other pod.
+    pub fn avoids<'a>(&'a self, other: &'a PodView) -> impl Iterator<Item = &'a str> {
+        let terms = self.pods.far.iter().filter(|term| other.matches(term));
+        terms.map(|term| term.topology_key.as_str())
+    }
+
+    /// The same in both directions.
+    pub fn conflicts<'a>(&'a self, other: &'a PodView) -> impl Iterator<Item = &'a str> {
+        self.avoids(other).chain(other.avoids(self))
+    }
 }
 
-/// Does the pod wait for us?
-pub fn is_ours(pod: &Pod) -> bool {
+/// Does the pod wait for its scheduler?
+pub fn needs_node(pod: &Pod) -> bool {
     let Some(spec) = &pod.spec else { return false };
-    spec.scheduler_name.as_deref().unwrap_or(SCHEDULER) == SCHEDULER
-        && spec.node_name.as_deref().is_none_or(str::is_empty)
+    spec.node_name.as_deref().is_none_or(str::is_empty)
         && spec.scheduling_gates.as_ref().is_none_or(Vec::is_empty)
-        && pod.metadata.deletion_timestamp.is_none()
-        && !is_finished(pod)
+        && is_active(pod)
 }
 
-/// A finished pod holds nothing of its node.
-pub fn is_finished(pod: &Pod) -> bool {
-    let phase = pod
-        .status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
+pub fn scheduler_of(pod: &Pod) -> &str {
+    let spec = pod.spec.as_ref();
+    spec.and_then(|spec| spec.scheduler_name.as_deref())
+        .unwrap_or(SCHEDULER)
+}
+
+pub fn nominated_node(pod: &Pod) -> Option<&str> {
+    let node = pod.status.as_ref()?.nominated_node_name.as_deref();
+    node.filter(|node| !node.is_empty())
+}
+
+pub fn uid_of(pod: &Pod) -> &str {
+    pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -177,7 +260,8 @@ mod tests {
             pod["apiVersion"] = "v1".into();
             pod["kind"] = "Pod".into();
             let read: Pod = serde_json::from_value(pod.clone()).unwrap();
-            assert_eq!(is_ours(&read), expected, "{pod}");
+            let ours = needs_node(&read) && scheduler_of(&read) == SCHEDULER;
+            assert_eq!(ours, expected, "{pod}");
         }
     }
 

@@ -1,73 +1,75 @@
 //! Would it help if pods of lower priority went? Answers in words, and with the victims.
 //!
 //! Upstream: `framework/preemption`, `defaultpreemption`: a node helps if the pod fits once all pods of lower priority are
-//! gone; of these as many as possible are put back, the most important first.
+//! gone; of these as many as possible are put back, first those that a budget protects, then the most important.
 
+use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use caravel_api::ObjectName;
-
+use crate::budgets::Budgets;
 use crate::cluster::{Cluster, NodeView};
-use crate::decide::{Refusal, filters, judge};
+use crate::decide::{Filters, Refusal};
 use crate::explain::counted;
-use crate::plugins::Verdict;
 use crate::pod::PodView;
+use crate::profile::Profile;
+
+const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
+const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 
 /// Who would have to go, and from where.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Victims {
     pub node: String,
-    pub pods: Vec<ObjectName>,
+    pub pods: Vec<Arc<PodView>>,
+    /// How many of them a budget does not allow.
+    pub violations: usize,
 }
 
-/// The node whose victims matter least, or why there is none.
-pub fn preempt(pod: &PodView, cluster: &Cluster, refusal: &Refusal) -> Result<Victims, String> {
-    if refusal.nodes == 0 {
+/// Nodes where preemption helps, or why there is none. `start` turns from pod to pod.
+pub fn candidates(
+    profile: &Profile,
+    pod: &PodView,
+    cluster: &Cluster,
+    refusal: &Refusal,
+    budgets: &Budgets,
+    start: usize,
+) -> Result<Vec<Victims>, String> {
+    if refusal.nodes == 0 || !profile.preempts {
         return Err(String::new());
     }
     if !pod.preempts {
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());
     }
-    let filters = filters(pod, cluster);
-    let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
-    let mut best: Option<(Cost, Victims)> = None;
-    let mut asked = 0;
-    for (name, (_, helpless)) in &refusal.verdicts {
-        let Some(node) = cluster.node(name).filter(|_| !helpless) else {
-            continue;
-        };
-        asked += 1;
-        match victims(pod, node, &|node| judge(&filters, node)) {
+    let crowded = refusal.verdicts.iter().filter(|(_, unfit)| !unfit.helpless);
+    let nodes: Vec<&NodeView> = crowded.filter_map(|(name, _)| cluster.node(name)).collect();
+    let (percentage, at_least) = pod.args.candidates;
+    let enough = (nodes.len() * percentage / 100).max(at_least);
+    let filters = Filters::new(profile, pod, cluster);
+    let mut reasons: BTreeMap<Cow<'static, str>, usize> = BTreeMap::new();
+    let (mut found, mut within_budget) = (Vec::new(), false);
+    let (last, first) = nodes.split_at(start % nodes.len().max(1));
+    for node in first.iter().chain(last) {
+        match victims(pod, node, cluster, &filters, budgets) {
             Ok(victims) => {
-                let cost = Cost::of(&victims);
-                let pods = victims.iter().map(|victim| victim.name.clone()).collect();
-                if best.as_ref().is_none_or(|(least, _)| cost < *least) {
-                    best = Some((
-                        cost,
-                        Victims {
-                            node: name.clone(),
-                            pods,
-                        },
-                    ));
-                }
+                within_budget |= victims.violations == 0;
+                found.push(victims);
             }
             Err(these) => these
                 .into_iter()
                 .for_each(|reason| *reasons.entry(reason).or_default() += 1),
         }
+        if within_budget && found.len() >= enough {
+            break;
+        }
     }
-    if let Some((_, victims)) = best {
-        return Ok(victims);
+    if !found.is_empty() {
+        return Ok(found);
     }
-    if refusal.nodes > asked {
-        *reasons
-            .entry("Preemption is not helpful for scheduling".to_owned())
-            .or_default() += refusal.nodes - asked;
+    if refusal.nodes > nodes.len() {
+        reasons.insert(NOT_HELPFUL.into(), refusal.nodes - nodes.len());
     }
-    let reasons: BTreeMap<&str, usize> = reasons
-        .iter()
-        .map(|(reason, count)| (reason.as_str(), *count))
-        .collect();
     Err(format!(
         "0/{} nodes are available:{}",
         refusal.nodes,
@@ -75,12 +77,14 @@ pub fn preempt(pod: &PodView, cluster: &Cluster, refusal: &Refusal) -> Result<Vi
     ))
 }
 
-/// The pods that must go from one node, most important first.
+/// The pods that must go from one node.
 fn victims(
     pod: &PodView,
     node: &NodeView,
-    judge: &dyn Fn(&NodeView) -> Verdict,
-) -> Result<Vec<std::sync::Arc<PodView>>, Vec<String>> {
+    cluster: &Cluster,
+    filters: &Filters<'_>,
+    budgets: &Budgets,
+) -> Result<Victims, Vec<Cow<'static, str>>> {
     let mut lower: Vec<_> = node
         .pods
         .values()
@@ -88,50 +92,61 @@ fn victims(
         .cloned()
         .collect();
     if lower.is_empty() {
-        return Err(vec![
-            "No preemption victims found for incoming pod".to_owned(),
-        ]);
+        return Err(vec![NO_VICTIMS.into()]);
     }
-    let mut without = node.clone();
+    let mut trial = cluster
+        .with_promised(node, pod)
+        .unwrap_or_else(|| node.clone());
     for other in &lower {
-        without.take(&other.name);
+        trial.suppose_gone(&other.name);
     }
-    if let Verdict::Unfit { reasons, .. } = judge(&without) {
-        return Err(reasons.iter().map(|reason| reason.to_string()).collect());
+    if let Some(unfit) = filters.judge(&trial) {
+        return Err(unfit.reasons);
     }
-    lower.sort_by(|a, b| b.priority.cmp(&a.priority).then(a.created.cmp(&b.created)));
-    lower.retain(|other| {
-        without.add(other.clone());
-        let fits = judge(&without) == Verdict::Fits;
-        if !fits {
-            without.take(&other.name);
+    // The least important use up what the budgets allow. A pod that is terminating anyway costs nothing.
+    lower.sort_by_key(|other| (other.terminating, Reverse(other.priority), other.created));
+    lower.reverse();
+    let mut lower: Vec<_> = budgets
+        .violations(&lower)
+        .into_iter()
+        .zip(lower)
+        .rev()
+        .collect();
+    lower.sort_by_key(|(protected, _)| !protected);
+    for (_, other) in lower {
+        trial.suppose_back(other.clone());
+        if filters.judge(&trial).is_some() {
+            trial.suppose_gone(&other.name);
         }
-        !fits
-    });
-    if lower.is_empty() {
-        Err(vec![
-            "No preemption victims found for incoming pod".to_owned(),
-        ])
-    } else {
-        Ok(lower)
     }
+    if trial.gone.is_empty() {
+        return Err(vec![NO_VICTIMS.into()]);
+    }
+    Ok(Victims {
+        node: trial.name,
+        violations: budgets
+            .violations(&trial.gone)
+            .into_iter()
+            .filter(|violates| *violates)
+            .count(),
+        pods: trial.gone,
+    })
 }
 
-/// What is compared, in this order: the highest priority of a victim, the sum of all, their number.
-#[derive(PartialEq, PartialOrd)]
-struct Cost(i32, i64, usize);
-
-impl Cost {
-    fn of(victims: &[std::sync::Arc<PodView>]) -> Cost {
-        let highest = victims
+/// Compares, in this order: violated budgets, the highest priority of a victim, the sum of all, their number, their age.
+pub fn cheapest(candidates: Vec<Victims>) -> Option<Victims> {
+    candidates.into_iter().min_by_key(|victims| {
+        let priorities = victims
+            .pods
             .iter()
-            .map(|victim| victim.priority)
-            .max()
-            .unwrap_or(i32::MIN);
-        let sum = victims
-            .iter()
-            .map(|victim| i64::from(victim.priority) + i64::from(i32::MAX) + 1)
-            .sum();
-        Cost(highest, sum, victims.len())
-    }
+            .map(|pod| i64::from(pod.priority) - i64::from(i32::MIN));
+        let oldest = victims.pods.iter().map(|pod| pod.created).min();
+        (
+            victims.violations,
+            priorities.clone().max(),
+            priorities.sum::<i64>(),
+            victims.pods.len(),
+            Reverse(oldest),
+        )
+    })
 }

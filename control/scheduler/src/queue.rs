@@ -11,8 +11,6 @@ use caravel_api::ObjectName;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-const FIRST_BACK_OFF: Duration = Duration::from_secs(1);
-const LAST_BACK_OFF: Duration = Duration::from_secs(10);
 const HOPELESS_AT_MOST: Duration = Duration::from_secs(300);
 
 /// Higher priority first, then older, then by name.
@@ -34,6 +32,8 @@ struct Waiting {
     turn: Turn,
     place: Place,
     attempts: u32,
+    /// Do extenders take part in its scheduling?
+    extended: bool,
     /// When it was last tried and failed.
     failed: Option<Instant>,
 }
@@ -41,18 +41,28 @@ struct Waiting {
 #[derive(Debug, Default)]
 pub struct Queue {
     waiting: HashMap<ObjectName, Waiting>,
-    ready: BTreeSet<Turn>,
+    back_off: BackOff,
+    /// Without and with extenders.
+    ready: [BTreeSet<Turn>; 2],
     backing_off: BTreeSet<(Instant, ObjectName)>,
     hopeless: BTreeSet<(Instant, ObjectName)>,
 }
 
 impl Queue {
+    pub fn new(back_off: BackOff) -> Queue {
+        Queue {
+            back_off,
+            ..Queue::default()
+        }
+    }
+
     /// A pod appeared, or changed in a way that may help it.
     pub fn add(
         &mut self,
         name: &ObjectName,
         priority: i32,
         created: Option<Timestamp>,
+        extended: bool,
         now: Instant,
     ) {
         let turn = (Reverse(priority), created, name.clone());
@@ -72,6 +82,7 @@ impl Queue {
                 turn,
                 place: Place::Taken,
                 attempts,
+                extended,
                 failed,
             },
         );
@@ -94,8 +105,13 @@ impl Queue {
     }
 
     /// The next pod. It is answered for by [`Queue::failed`], [`Queue::hopeless`] or [`Queue::remove`].
-    pub fn take(&mut self) -> Option<ObjectName> {
-        let (_, _, name) = self.ready.pop_first()?;
+    pub fn take(&mut self, extended_too: bool) -> Option<ObjectName> {
+        let lanes = self.ready[..=usize::from(extended_too)]
+            .iter_mut()
+            .filter(|lane| !lane.is_empty());
+        let (_, _, name) = lanes
+            .min_by(|a, b| a.first().cmp(&b.first()))?
+            .pop_first()?;
         let waiting = self.waiting.get_mut(&name)?;
         waiting.place = Place::Taken;
         waiting.attempts += 1;
@@ -123,17 +139,15 @@ impl Queue {
         self.hopeless.insert((now, name.clone()));
     }
 
-    /// Something changed that may help these of the hopeless.
-    pub fn wake(&mut self, now: Instant, helped: impl Fn(&ObjectName) -> bool) {
-        let names: Vec<ObjectName> = self
-            .hopeless
-            .iter()
-            .filter(|(_, name)| helped(name))
-            .map(|(_, name)| name.clone())
-            .collect();
-        for name in names {
-            self.leave(&name);
-            self.ready_or_back_off(&name, now);
+    /// Something changed that may help this pod, if it is hopeless.
+    pub fn wake(&mut self, name: &ObjectName, now: Instant) {
+        if self
+            .waiting
+            .get(name)
+            .is_some_and(|waiting| matches!(waiting.place, Place::Hopeless(_)))
+        {
+            self.leave(name);
+            self.ready_or_back_off(name, now);
         }
     }
 
@@ -175,7 +189,7 @@ impl Queue {
         };
         let until = waiting
             .failed
-            .map(|failed| failed + back_off(waiting.attempts));
+            .map(|failed| failed + self.back_off.after(waiting.attempts));
         match until.filter(|until| *until > now) {
             Some(until) => {
                 waiting.place = Place::BackingOff(until);
@@ -188,7 +202,7 @@ impl Queue {
     fn make_ready(&mut self, name: &ObjectName) {
         if let Some(waiting) = self.waiting.get_mut(name) {
             waiting.place = Place::Ready;
-            self.ready.insert(waiting.turn.clone());
+            self.ready[usize::from(waiting.extended)].insert(waiting.turn.clone());
         }
     }
 
@@ -198,7 +212,7 @@ impl Queue {
         };
         match &waiting.place {
             Place::Ready => {
-                self.ready.remove(&waiting.turn);
+                self.ready[usize::from(waiting.extended)].remove(&waiting.turn);
             }
             Place::BackingOff(until) => {
                 self.backing_off.remove(&(*until, name.clone()));
@@ -211,10 +225,27 @@ impl Queue {
     }
 }
 
-fn back_off(attempts: u32) -> Duration {
-    FIRST_BACK_OFF
-        .saturating_mul(2u32.saturating_pow(attempts.saturating_sub(1).min(10)))
-        .min(LAST_BACK_OFF)
+/// The wait after a failed attempt doubles from `first` to `last`.
+#[derive(Clone, Copy, Debug)]
+pub struct BackOff {
+    pub first: Duration,
+    pub last: Duration,
+}
+
+impl Default for BackOff {
+    fn default() -> BackOff {
+        BackOff {
+            first: Duration::from_secs(1),
+            last: Duration::from_secs(10),
+        }
+    }
+}
+
+impl BackOff {
+    fn after(self, attempts: u32) -> Duration {
+        let factor = 2u32.saturating_pow(attempts.saturating_sub(1));
+        self.first.saturating_mul(factor).min(self.last)
+    }
 }
 
 #[cfg(test)]
@@ -230,7 +261,7 @@ mod tests {
     }
 
     fn drain(queue: &mut Queue) -> String {
-        std::iter::from_fn(|| queue.take())
+        std::iter::from_fn(|| queue.take(true))
             .map(|name| name.name)
             .collect::<Vec<_>>()
             .join(" ")
@@ -241,7 +272,7 @@ mod tests {
         let mut queue = Queue::default();
         let now = Instant::now();
         for (pod, priority, created) in [("late", 0, 9), ("b", 0, 5), ("a", 0, 5), ("high", 7, 9)] {
-            queue.add(&name(pod), priority, second(created), now);
+            queue.add(&name(pod), priority, second(created), priority > 0, now);
         }
         assert_eq!(drain(&mut queue), "high a b late");
     }
@@ -249,7 +280,7 @@ mod tests {
     #[test]
     fn back_off_doubles_to_ten_seconds() {
         let seconds: Vec<u64> = (1..7)
-            .map(|attempts| back_off(attempts).as_secs())
+            .map(|attempts| BackOff::default().after(attempts).as_secs())
             .collect();
         assert_eq!(seconds, [1, 2, 4, 8, 10, 10]);
     }
@@ -260,7 +291,7 @@ mod tests {
         let now = Instant::now();
         let at = |seconds| now + Duration::from_secs(seconds);
         for pod in ["failed", "hopeless"] {
-            queue.add(&name(pod), 0, None, now);
+            queue.add(&name(pod), 0, None, false, now);
         }
         assert_eq!(drain(&mut queue), "failed hopeless");
         queue.failed(&name("failed"), now);
@@ -269,10 +300,10 @@ mod tests {
         assert_eq!(queue.next_due(), Some(at(1)));
         queue.flush(at(1));
         assert_eq!(drain(&mut queue), "failed");
-        queue.wake(at(2), |_| true);
+        queue.wake(&name("hopeless"), at(2));
         assert_eq!(drain(&mut queue), "hopeless", "its back-off is over");
         queue.hopeless(&name("hopeless"), at(2));
-        queue.wake(at(2), |_| true);
+        queue.wake(&name("hopeless"), at(2));
         assert_eq!(drain(&mut queue), "", "it backs off first");
         queue.flush(at(4));
         assert_eq!(drain(&mut queue), "hopeless");
@@ -287,9 +318,9 @@ mod tests {
     fn a_pod_in_hand_is_not_given_twice() {
         let mut queue = Queue::default();
         let now = Instant::now();
-        queue.add(&name("a"), 0, None, now);
+        queue.add(&name("a"), 0, None, false, now);
         assert_eq!(drain(&mut queue), "a");
-        queue.add(&name("a"), 0, None, now);
+        queue.add(&name("a"), 0, None, false, now);
         assert_eq!(drain(&mut queue), "");
         queue.remove(&name("a"));
         assert!(queue.is_empty());

@@ -4,20 +4,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use caravel_api::ObjectName;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
-/// How long volumes may take (upstream's `bindTimeoutSeconds`).
-const PATIENCE: Duration = Duration::from_secs(600);
-
 pub struct Reservation {
     pub pod: Arc<Pod>,
     pub node: String,
     /// Volumes that were promised to its claims.
-    volumes: Vec<String>,
+    pub volumes: Vec<String>,
     /// Is it written what the claims are to get?
     written: bool,
     until: Instant,
@@ -33,14 +29,14 @@ impl Reservations {
         pod: Arc<Pod>,
         node: String,
         volumes: Vec<String>,
-        now: Instant,
+        until: Instant,
     ) {
         let reservation = Reservation {
             pod,
             node,
             volumes,
             written: false,
-            until: now + PATIENCE,
+            until,
         };
         self.0.insert(name, reservation);
     }

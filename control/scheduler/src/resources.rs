@@ -1,12 +1,10 @@
-//! What pods ask for and nodes have.
-//!
-//! Upstream: `k8s.io/component-helpers/resource.PodRequests` (containers together, or the largest moment of the init
-//! containers, side cars counted from their start, plus overhead; pod-level requests win) and `scheduler/util/pod_resources.go`.
+//! What pods ask for and nodes have, as plain numbers that are quick to compare.
 
 use std::collections::BTreeMap;
 
 use caravel_api::Quantity;
-use k8s_openapi::api::core::v1::{Container, PodSpec};
+use caravel_pod::resources::{self, ResourceList};
+use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
 
 /// What a container without a request counts as when nodes are compared (never when it must fit).
@@ -25,11 +23,12 @@ pub struct Amounts {
 impl Amounts {
     /// From a resource list; `pods` is no resource of a pod and is left out, as is what cannot be read.
     pub fn read(list: Option<&BTreeMap<String, Written>>) -> Amounts {
+        Amounts::of(&resources::read(list))
+    }
+
+    fn of(list: &ResourceList) -> Amounts {
         let mut amounts = Amounts::default();
-        for (name, written) in list.into_iter().flatten() {
-            let Ok(quantity) = Quantity::try_from(written) else {
-                continue;
-            };
+        for (name, quantity) in list {
             match name.as_str() {
                 "cpu" => amounts.milli_cpu = quantity.milli(),
                 "memory" => amounts.memory = quantity.value(),
@@ -43,16 +42,21 @@ impl Amounts {
         amounts
     }
 
+    pub fn get(&self, name: &str) -> i64 {
+        match name {
+            "cpu" => self.milli_cpu,
+            "memory" => self.memory,
+            "ephemeral-storage" => self.ephemeral,
+            _ => self.extended.get(name).copied().unwrap_or(0),
+        }
+    }
+
     pub fn add(&mut self, other: &Amounts) {
         self.combine(other, i64::saturating_add);
     }
 
     pub fn subtract(&mut self, other: &Amounts) {
         self.combine(other, i64::saturating_sub);
-    }
-
-    fn raise_to(&mut self, other: &Amounts) {
-        self.combine(other, i64::max);
     }
 
     fn combine(&mut self, other: &Amounts, with: fn(i64, i64) -> i64) {
@@ -68,66 +72,16 @@ impl Amounts {
 
 /// What a pod needs at its largest moment.
 pub fn requests(spec: &PodSpec) -> Amounts {
-    sum(spec, false)
+    Amounts::of(&resources::requests(spec))
 }
 
 /// The same with an assumed amount of cpu and memory for each container that names none.
 pub fn assumed_requests(spec: &PodSpec) -> Amounts {
-    sum(spec, true)
-}
-
-fn sum(spec: &PodSpec, assume: bool) -> Amounts {
-    let of = |container: &Container| {
-        let list = container
-            .resources
-            .as_ref()
-            .and_then(|resources| resources.requests.as_ref());
-        let mut amounts = Amounts::read(list);
-        if assume {
-            let names = |name: &str| list.is_some_and(|list| list.contains_key(name));
-            if !names("cpu") {
-                amounts.milli_cpu = ASSUMED_MILLI_CPU;
-            }
-            if !names("memory") {
-                amounts.memory = ASSUMED_MEMORY;
-            }
-        }
-        amounts
-    };
-    let mut total = Amounts::default();
-    for container in &spec.containers {
-        total.add(&of(container));
-    }
-    let mut side_cars = Amounts::default();
-    let mut init = Amounts::default();
-    for container in spec.init_containers.iter().flatten() {
-        let mut moment = of(container);
-        if container.restart_policy.as_deref() == Some("Always") {
-            side_cars.add(&moment);
-            total.add(&moment);
-            moment = side_cars.clone();
-        } else {
-            moment.add(&side_cars);
-        }
-        init.raise_to(&moment);
-    }
-    total.raise_to(&init);
-    if let Some(pod) = spec
-        .resources
-        .as_ref()
-        .and_then(|resources| resources.requests.as_ref())
-    {
-        let whole = Amounts::read(Some(pod));
-        if pod.contains_key("cpu") {
-            total.milli_cpu = whole.milli_cpu;
-        }
-        if pod.contains_key("memory") {
-            total.memory = whole.memory;
-        }
-        total.extended.extend(whole.extended);
-    }
-    total.add(&Amounts::read(spec.overhead.as_ref()));
-    total
+    let assumed = [
+        ("cpu".to_owned(), Quantity::from_milli(ASSUMED_MILLI_CPU)),
+        ("memory".to_owned(), Quantity::from_bytes(ASSUMED_MEMORY)),
+    ];
+    Amounts::of(&resources::requests_assuming(spec, &assumed.into()))
 }
 
 #[cfg(test)]

@@ -5,29 +5,34 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::{ApiError, Kind, NodeName, ObjectName, Revision, Uid};
-use caravel_controllers::{Action, EventRecord, Hand, recorder};
-use caravel_store::{Epoch, EventKind, Gone, Store, Watch, WatchError, WatchItem};
+use caravel_api::Kind;
+use caravel_controllers::{Hand, recorder};
+use caravel_store::{EventKind, Gone, Store, Watch, WatchError, WatchItem};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::pod::SCHEDULER;
-use crate::scheduler::{Scheduler, Step};
-use crate::tell;
+use crate::config::Config;
+use crate::scheduler::Scheduler;
+use crate::step::Outcome;
+use crate::world::{AsScheduler, World};
 
 /// Writes under way at once. The store puts those that wait together into one flush.
 const WRITES: usize = 128;
 /// Pods looked at before changes are looked at again.
 const IN_A_ROW: usize = 32;
-const DEADLINE: Duration = Duration::from_secs(30);
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
 
 /// Schedules while this replica leads, until `cancel`.
-pub async fn run(store: Store, hand: Arc<dyn Hand>, cancel: CancellationToken) {
+pub async fn run(
+    store: Store,
+    hand: Arc<dyn Hand>,
+    config: Arc<Config>,
+    cancel: CancellationToken,
+) {
     let mut leadership = store.leadership();
     loop {
         let epoch = *leadership.borrow_and_update();
@@ -36,13 +41,14 @@ pub async fn run(store: Store, hand: Arc<dyn Hand>, cancel: CancellationToken) {
             let (events, records) = mpsc::channel(recorder::WAITING);
             reign.spawn(recorder::record(
                 store.clone(),
-                hand.clone(),
+                Arc::new(AsScheduler(hand.clone())),
                 epoch,
                 records,
             ));
             reign.spawn(schedule(World {
                 store: store.clone(),
                 hand: hand.clone(),
+                config: config.clone(),
                 epoch,
                 events,
             }));
@@ -58,20 +64,8 @@ pub async fn run(store: Store, hand: Arc<dyn Hand>, cancel: CancellationToken) {
     }
 }
 
-#[derive(Clone)]
-struct World {
-    store: Store,
-    hand: Arc<dyn Hand>,
-    epoch: Epoch,
-    events: mpsc::Sender<EventRecord>,
-}
-
-/// A write that ended.
-enum Wrote {
-    Bound(ObjectName, Result<(), ApiError>),
-    Reserved(ObjectName, Result<(), ApiError>),
-    Told,
-}
+/// A step that ended.
+type Wrote = (Arc<Pod>, Outcome);
 
 struct Watches {
     pods: Watch,
@@ -83,7 +77,7 @@ struct Watches {
 
 async fn schedule(world: World) {
     loop {
-        let mut scheduler = Scheduler::default();
+        let mut scheduler = Scheduler::new(world.config.clone());
         match begin(&world, &mut scheduler).await {
             Ok(mut watches) => {
                 if work(&world, &mut scheduler, &mut watches).await.is_err() {
@@ -197,107 +191,20 @@ fn look(world: &World, scheduler: &mut Scheduler, writes: &mut JoinSet<Wrote>) -
         if writes.len() >= WRITES {
             return false;
         }
-        match scheduler.next(&snapshot, Instant::now()) {
-            Step::Idle => return true,
-            Step::Skip => {}
-            Step::Bind { pod, node } => {
-                writes.spawn(bind(world.clone(), pod, node));
-            }
-            Step::Reserve { pod, actions } => {
-                writes.spawn(reserve(world.clone(), pod, actions));
-            }
-            Step::Tell { actions, events } => {
-                events.into_iter().for_each(|event| world.emit(event));
-                if !actions.is_empty() {
-                    writes.spawn(carry_out(world.clone(), actions));
-                }
-            }
-        }
+        let Some(step) = scheduler.next(&snapshot, Instant::now()) else {
+            return true;
+        };
+        writes.spawn(world.clone().carry_out(step));
     }
     false
 }
 
 fn ended(world: &World, scheduler: &mut Scheduler, wrote: Result<Wrote, JoinError>) {
     match wrote {
-        Ok(Wrote::Reserved(pod, result)) => {
-            scheduler.reserved(&pod, &result, &world.store.snapshot(), Instant::now());
+        Ok((pod, outcome)) => {
+            scheduler.ended(&pod, outcome, &world.store.snapshot(), Instant::now())
         }
-        Ok(Wrote::Bound(pod, result)) => {
-            if let Err(error) = &result {
-                tracing::warn!(%pod, %error, "not bound");
-            }
-            scheduler.bound(&pod, &result, Instant::now());
-        }
-        Ok(Wrote::Told) => {}
         Err(error) => tracing::error!(%error, "a write ended badly"),
-    }
-}
-
-async fn bind(world: World, pod: Arc<Pod>, node: String) -> Wrote {
-    let name = caravel_controllers::action::name_of(&*pod);
-    let uid = Uid::from(pod.metadata.uid.as_deref().unwrap_or_default());
-    let result = world
-        .apply(Action::Bind {
-            pod: name.clone(),
-            uid,
-            node: NodeName::new(node.as_str()),
-        })
-        .await;
-    match &result {
-        Ok(()) => world.emit(tell::scheduled(&pod, &node)),
-        Err(error) if error.is_not_found() || error.is_conflict() => {}
-        Err(error) => world.emit(tell::failed(&pod, &format!("binding rejected: {error}"))),
-    }
-    Wrote::Bound(name, result)
-}
-
-/// In order, all or until one is refused; then what was written is shown here too.
-async fn reserve(world: World, pod: ObjectName, actions: Vec<Action>) -> Wrote {
-    let mut newest = Revision(0);
-    for action in actions {
-        match world.write(action).await {
-            Ok(revision) => newest = newest.max(revision),
-            Err(error) => return Wrote::Reserved(pod, Err(error)),
-        }
-    }
-    let _ = world
-        .store
-        .at_least(newest, Instant::now() + DEADLINE)
-        .await;
-    Wrote::Reserved(pod, Ok(()))
-}
-
-/// In order; one that is refused does not hold up the others, since every one is decided on again anyway.
-async fn carry_out(world: World, actions: Vec<Action>) -> Wrote {
-    for action in actions {
-        let line = action.to_string();
-        if let Err(error) = world.apply(action).await {
-            tracing::debug!(action = line, %error, "refused");
-        }
-    }
-    Wrote::Told
-}
-
-impl World {
-    async fn apply(&self, action: Action) -> Result<(), ApiError> {
-        self.write(action).await.map(drop)
-    }
-
-    async fn write(&self, action: Action) -> Result<Revision, ApiError> {
-        match timeout(DEADLINE, self.hand.apply(self.epoch, SCHEDULER, action)).await {
-            Ok(result) => result.map(|applied| applied.revision),
-            Err(_) => Err(ApiError::timeout(
-                "the write took too long; it may have been committed",
-                0,
-            )),
-        }
-    }
-
-    fn emit(&self, record: EventRecord) {
-        // Events are best effort: when too many wait, this one is dropped.
-        if self.events.try_send(record).is_err() {
-            tracing::debug!("an event was dropped");
-        }
     }
 }
 

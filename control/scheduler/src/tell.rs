@@ -8,7 +8,11 @@ use caravel_controllers::action::reference;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
-use crate::pod::SCHEDULER;
+use crate::pod::{scheduler_of, uid_of};
+
+/// Reasons of the condition `PodScheduled`.
+pub const UNSCHEDULABLE: &str = "Unschedulable";
+pub const ERROR: &str = "SchedulerError";
 
 pub fn scheduled(pod: &Pod, node: &str) -> EventRecord {
     let name = |text: &Option<String>| text.clone().unwrap_or_default();
@@ -17,48 +21,48 @@ pub fn scheduled(pod: &Pod, node: &str) -> EventRecord {
         name(&pod.metadata.namespace),
         name(&pod.metadata.name)
     );
-    EventRecord::normal(reference(pod), SCHEDULER, "Scheduled", message)
+    EventRecord::normal(reference(pod), scheduler_of(pod), "Scheduled", message)
 }
 
 pub fn failed(pod: &Pod, message: &str) -> EventRecord {
-    EventRecord::warning(reference(pod), SCHEDULER, "FailedScheduling", message)
+    EventRecord::warning(
+        reference(pod),
+        scheduler_of(pod),
+        "FailedScheduling",
+        message,
+    )
 }
 
-pub fn preempted(victim: &Pod, by: &str, node: &str) -> EventRecord {
+pub fn preempted(victim: &Pod, by: &Pod, node: &str) -> EventRecord {
     EventRecord::normal(
         reference(victim),
-        SCHEDULER,
+        scheduler_of(by),
         "Preempted",
-        format!("Preempted by pod {by} on node {node}"),
+        format!("Preempted by pod {} on node {node}", uid_of(by)),
     )
 }
 
 /// The pod as one for which there is no node; `None` where it says so already.
-pub fn unschedulable(
+pub fn unscheduled(
     pod: &Pod,
+    reason: &str,
     message: &str,
     nominated: Option<&str>,
     now: Timestamp,
 ) -> Option<Pod> {
     let mut told = pod.clone();
-    set(
-        &mut told,
-        "PodScheduled",
-        "False",
-        "Unschedulable",
-        message,
-        now,
-    );
-    if let Some(node) = nominated {
-        told.status.get_or_insert_default().nominated_node_name = Some(node.to_owned());
-    }
+    set(&mut told, "PodScheduled", "False", reason, message, now);
+    told.status.get_or_insert_default().nominated_node_name = nominated.map(str::to_owned);
     (told != *pod).then_some(told)
 }
 
 /// The pod as one that has to go.
-pub fn disrupted(pod: &Pod, now: Timestamp) -> Pod {
+pub fn disrupted(pod: &Pod, by: &Pod, now: Timestamp) -> Pod {
     let mut told = pod.clone();
-    let message = "default-scheduler: preempting to accommodate a higher priority pod";
+    let message = &format!(
+        "{}: preempting to accommodate a higher priority pod",
+        scheduler_of(by)
+    );
     set(
         &mut told,
         "DisruptionTarget",
@@ -112,9 +116,9 @@ mod tests {
     fn a_condition_is_told_once() {
         let pod: Pod = serde_json::from_value(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "ns"}})).unwrap();
         let at = |second| Timestamp::from_second(second).unwrap();
-        let told = unschedulable(&pod, "why", None, at(1)).unwrap();
-        assert_eq!(unschedulable(&told, "why", None, at(2)), None);
-        let again = unschedulable(&told, "another why", None, at(2)).unwrap();
+        let told = unscheduled(&pod, UNSCHEDULABLE, "why", None, at(1)).unwrap();
+        assert_eq!(unscheduled(&told, UNSCHEDULABLE, "why", None, at(2)), None);
+        let again = unscheduled(&told, UNSCHEDULABLE, "another why", None, at(2)).unwrap();
         let condition = &again.status.as_ref().unwrap().conditions.as_ref().unwrap()[0];
         assert_eq!(
             condition.last_transition_time,

@@ -3,22 +3,21 @@
 //! Upstream: `plugins/volumebinding/binder.go`. What must be written before the pod may go to its node is worked out here; the
 //! binder does the rest.
 
-use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
-use caravel_api::placement::NodeTerm;
 use caravel_api::storage::{
     SELECTED_NODE, annotation, claim_class, claim_of, volume_class, waits_for_consumer,
 };
 use caravel_controllers::Action;
 use caravel_controllers::storage::{binding, local_path, matching};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_pod::placement::NodeTerm;
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use crate::cluster::NodeView;
-use crate::plugins::Verdict;
+use crate::lookup::Lookup;
 
 const ELSEWHERE: &str = "node(s) had volume node affinity conflict";
 const NONE_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";
@@ -38,6 +37,13 @@ pub struct Volumes {
     open: Vec<Open>,
     /// Claims that no other pod may use beside this one.
     pub alone: Vec<String>,
+}
+
+/// What volumes need to know of a node.
+#[derive(Clone, Copy)]
+pub struct Location<'a> {
+    pub name: &'a str,
+    pub labels: &'a BTreeMap<String, String>,
 }
 
 /// One of these; everywhere if there are none.
@@ -63,7 +69,7 @@ impl Volumes {
     /// Reads what the pod's claims are now. Volumes that `is_taken` were promised to other pods.
     pub fn read(
         pod: &Pod,
-        cluster: &Snapshot,
+        cluster: &impl Lookup,
         is_taken: &dyn Fn(&str) -> bool,
     ) -> Result<Volumes, Undecodable> {
         let mut found = Volumes::default();
@@ -104,7 +110,7 @@ impl Volumes {
     fn add(
         &mut self,
         claim: Arc<PersistentVolumeClaim>,
-        cluster: &Snapshot,
+        cluster: &impl Lookup,
         is_taken: &dyn Fn(&str) -> bool,
     ) -> Result<(), Undecodable> {
         if binding::is_bound(&claim) {
@@ -152,7 +158,8 @@ impl Volumes {
         !self.open.is_empty()
     }
 
-    pub fn verdict(&self, node: &NodeView) -> Verdict {
+    /// Why the node will not do; empty if it will.
+    pub fn refusals(&self, node: Location<'_>) -> Vec<&'static str> {
         let mut reasons = Vec::new();
         if !self.bound.iter().all(|place| reaches(place, node)) {
             reasons.push(ELSEWHERE);
@@ -163,17 +170,11 @@ impl Volumes {
         if self.gone {
             reasons.push(GONE);
         }
-        if reasons.is_empty() {
-            return Verdict::Fits;
-        }
-        Verdict::Unfit {
-            reasons: reasons.into_iter().map(Cow::Borrowed).collect(),
-            helpless: true,
-        }
+        reasons
     }
 
     /// A volume for every open claim on this node, or `None`.
-    fn choose(&self, node: &NodeView) -> Option<Vec<(&Open, Choice<'_>)>> {
+    fn choose(&self, node: Location<'_>) -> Option<Vec<(&Open, Choice<'_>)>> {
         let mut chosen: Vec<(&Open, Choice<'_>)> = Vec::new();
         for open in &self.open {
             if let Some(selected) = &open.selected {
@@ -203,7 +204,7 @@ impl Volumes {
     }
 
     /// What to write so that the open claims get their volumes on this node, and which volumes are promised by it.
-    pub fn reserve(&self, node: &NodeView) -> (Vec<Action>, Vec<String>) {
+    pub fn reserve(&self, node: Location<'_>) -> (Vec<Action>, Vec<String>) {
         let (mut actions, mut promised) = (Vec::new(), Vec::new());
         for (open, choice) in self.choose(node).unwrap_or_default() {
             match choice {
@@ -214,7 +215,7 @@ impl Volumes {
                 }
                 Choice::Make if open.selected.is_none() => {
                     let mut claim = (*open.claim).clone();
-                    binding::annotate(&mut claim.metadata, SELECTED_NODE, &node.name);
+                    binding::annotate(&mut claim.metadata, SELECTED_NODE, node.name);
                     actions.push(Action::update(&claim));
                 }
                 Choice::Make => {}
@@ -282,22 +283,22 @@ fn place(volume: &PersistentVolume) -> Place {
         .unwrap_or_default()
 }
 
-fn reaches(place: &Place, node: &NodeView) -> bool {
+fn reaches(place: &Place, node: Location<'_>) -> bool {
     place.is_empty()
         || place
             .iter()
-            .any(|term| term.matches(&node.name, &node.labels))
+            .any(|term| term.matches(node.name, node.labels))
 }
 
 /// Can a volume of the class be made for this node?
-fn makes(class: &StorageClass, node: &NodeView) -> bool {
+fn makes(class: &StorageClass, node: Location<'_>) -> bool {
     !class.provisioner.is_empty()
         && class.provisioner != NO_PROVISIONER
-        && local_path::allowed(class, &node.labels)
+        && local_path::allowed(class, node.labels)
 }
 
 /// How far the claims of a pod are that was promised `node`: `None` where some are still to be bound.
-pub fn settled(pod: &Pod, node: &NodeView, cluster: &Snapshot) -> Option<Result<(), String>> {
+pub fn settled(pod: &Pod, node: Location<'_>, cluster: &impl Lookup) -> Option<Result<(), String>> {
     let volumes = match Volumes::read(pod, cluster, &|_| false) {
         Ok(volumes) => volumes,
         Err(error) => return Some(Err(error.to_string())),
@@ -316,7 +317,7 @@ pub fn settled(pod: &Pod, node: &NodeView, cluster: &Snapshot) -> Option<Result<
             .volumes
             .first()
             .is_some_and(|(volume, _)| matching::is_reserved(volume, &open.claim));
-        if !reserved && open.selected.as_deref() != Some(&node.name) {
+        if !reserved && open.selected.as_deref() != Some(node.name) {
             let name = open.claim.metadata.name.as_deref().unwrap_or_default();
             return Some(Err(format!("provisioning failed for PVC {name:?}")));
         }

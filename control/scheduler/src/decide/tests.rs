@@ -4,8 +4,9 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::budgets::Budgets;
 use crate::explain::explain;
-use crate::preemption::preempt;
+use crate::preemption::{candidates, cheapest};
 
 fn merged(mut base: Value, over: &Value) -> Value {
     if let (Some(base), Some(over)) = (base.as_object_mut(), over.as_object()) {
@@ -52,20 +53,26 @@ fn cluster(nodes: &[Node], placed: &[PodView]) -> Cluster {
 }
 
 fn decided(pod: &PodView, cluster: &Cluster) -> String {
-    match decide(pod, cluster, 0, &mut |_| 0) {
-        Ok(choice) => choice.node,
-        Err(refusal) => match preempt(pod, cluster, &refusal) {
-            Ok(victims) => {
-                let names: Vec<&str> = victims.pods.iter().map(|name| name.name.as_str()).collect();
-                format!(
-                    "{} (preempts {} on {})",
-                    explain(&refusal, ""),
-                    names.join(" "),
-                    victims.node
-                )
+    let profile = Profile::default();
+    match search(&profile, pod, cluster, 0, None) {
+        Ok(found) => best(&profile, pod, cluster, &found.nodes, None, &mut |_| 0)
+            .name
+            .clone(),
+        Err(refusal) => {
+            match candidates(&profile, pod, cluster, &refusal, &Budgets::default(), 0) {
+                Ok(found) => {
+                    let victims = cheapest(found).unwrap();
+                    let names: Vec<&str> = victims.pods.iter().map(|pod| &*pod.name.name).collect();
+                    format!(
+                        "{} (preempts {} on {})",
+                        explain(&refusal, ""),
+                        names.join(" "),
+                        victims.node
+                    )
+                }
+                Err(why) => explain(&refusal, &why),
             }
-            Err(why) => explain(&refusal, &why),
-        },
+        }
     }
 }
 
@@ -297,10 +304,8 @@ fn an_assumed_pod_holds_its_place_until_it_is_seen_or_forgotten() {
     let mut cluster = cluster(&[node("a", json!({}))], &[]);
     let (first, second) = (pod("first", cpu("3")), pod("second", cpu("3")));
     cluster.assume(&first, "a");
-    assert!(
-        !cluster.set_pod(first.clone()),
-        "news of the pod without a node changes nothing"
-    );
+    // News of the pod without a node changes nothing.
+    cluster.set_pod(first.clone());
     assert!(decided(&second, &cluster).contains("Insufficient cpu"));
     cluster.forget(&first.name);
     assert_eq!(decided(&second, &cluster), "a");
@@ -338,6 +343,6 @@ fn a_part_of_many_nodes_is_enough() {
         (10000, 500),
     ];
     for (nodes, expected) in cases {
-        assert_eq!(enough(nodes), expected, "{nodes}");
+        assert_eq!(enough(nodes, 0), expected, "{nodes}");
     }
 }

@@ -2,83 +2,93 @@
 //!
 //! Upstream: `interpodaffinity/{filtering,scoring}.go`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::{Filter, MAX_SCORE, Score, Verdict};
 use crate::affinity::PodTerm;
 use crate::cluster::{Cluster, NodeView};
+use crate::groups::Group;
 use crate::pod::PodView;
 
-/// Upstream's `HardPodAffinityWeight`: a required rule of a pod that is there draws the pods it selects, this much.
-const REQUIRED_WEIGHT: i64 = 1;
+/// Sums by topology key and the value of that label.
+#[derive(Default)]
+struct Places<'a>(BTreeMap<&'a str, HashMap<&'a str, i64>>);
 
-/// How many pods that count are in each place, by the label's key and value.
-type Places<'a> = HashMap<(&'a str, &'a str), i64>;
+impl<'a> Places<'a> {
+    fn add(
+        &mut self,
+        term: &'a PodTerm,
+        weight: i64,
+        nodes: impl Iterator<Item = (&'a NodeView, i64)>,
+    ) {
+        let sums = self.0.entry(&term.topology_key).or_default();
+        for (node, pods) in nodes {
+            if let Some(value) = node.labels.get(&term.topology_key) {
+                *sums.entry(value).or_default() += weight * pods;
+            }
+        }
+    }
 
-fn place<'a>(node: &'a NodeView, key: &'a str) -> Option<(&'a str, &'a str)> {
-    node.labels.get(key).map(|value| (key, value.as_str()))
+    fn get(&self, key: &str, node: &NodeView) -> i64 {
+        let sum = node
+            .labels
+            .get(key)
+            .and_then(|value| self.0.get(key)?.get(value.as_str()));
+        sum.copied().unwrap_or(0)
+    }
+
+    /// Over all places that the node is in.
+    fn around(&self, node: &NodeView) -> i64 {
+        self.0.keys().map(|key| self.get(key, node)).sum()
+    }
 }
 
-fn selected(term: &PodTerm, pod: &PodView) -> bool {
-    term.selects(&pod.name.namespace, &pod.labels)
+fn selects(term: &PodTerm, group: &Group) -> bool {
+    term.selects(&group.namespace, &group.labels)
+}
+
+/// How many of the keys are labels of the node.
+fn present<'a>(node: &NodeView, keys: impl Iterator<Item = &'a str>) -> i64 {
+    keys.filter(|key| node.labels.contains_key(*key)).count() as i64
 }
 
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
-    let mut repelled: Places<'a> = HashMap::new();
-    for (other, node) in cluster.ruled() {
-        for term in other.pods.far.iter().filter(|term| selected(term, pod)) {
-            if let Some(place) = place(node, &term.topology_key) {
-                *repelled.entry(place).or_default() += 1;
-            }
+    let [mut wanted, mut unwanted, mut repelled] = <[Places<'a>; 3]>::default();
+    for (group, nodes) in cluster.ruled() {
+        for term in group.rules.far.iter().filter(|term| pod.matches(term)) {
+            repelled.add(term, 1, nodes.clone());
         }
     }
-    let (near, far) = (&pod.pods.near, &pod.pods.far);
-    if repelled.is_empty() && near.is_empty() && far.is_empty() {
-        return None;
+    for term in &pod.pods.far {
+        unwanted.add(term, 1, cluster.selected(|group| selects(term, group)));
     }
-    let mut wanted: Places<'a> = HashMap::new();
-    let mut unwanted: Places<'a> = HashMap::new();
-    if !near.is_empty() || !far.is_empty() {
-        for node in cluster.nodes() {
-            for other in node.pods.values() {
-                // A pod is wanted only where it satisfies every rule at once.
-                if !near.is_empty() && near.iter().all(|term| selected(term, other)) {
-                    for term in near {
-                        if let Some(place) = place(node, &term.topology_key) {
-                            *wanted.entry(place).or_default() += 1;
-                        }
-                    }
-                }
-                for term in far.iter().filter(|term| selected(term, other)) {
-                    if let Some(place) = place(node, &term.topology_key) {
-                        *unwanted.entry(place).or_default() += 1;
-                    }
-                }
-            }
+    let near = &pod.pods.near;
+    for term in near {
+        if !wanted.0.contains_key(term.topology_key.as_str()) {
+            // A pod is wanted only where it satisfies every rule at once.
+            wanted.add(
+                term,
+                1,
+                cluster.selected(|group| near.iter().all(|term| selects(term, group))),
+            );
         }
     }
-    // The first of a group that wants to be near each other may go anywhere.
-    let first = wanted.is_empty() && near.iter().all(|term| selected(term, pod));
+    let anywhere: i64 = wanted.0.values().flat_map(HashMap::values).sum();
+    let wants_itself = pod.wants(pod);
     Some(Box::new(move |node| {
-        let in_place = |term: &'a PodTerm, places: &Places<'a>| {
-            node.labels.get(&term.topology_key).is_some_and(|value| {
-                places.contains_key(&(term.topology_key.as_str(), value.as_str()))
-            })
-        };
-        let has_key = |term: &PodTerm| node.labels.contains_key(&term.topology_key);
-        let near_enough = near
-            .iter()
-            .all(|term| has_key(term) && (first || in_place(term, &wanted)));
-        if !near_enough {
+        // Nominated pods may never come, so they satisfy no affinity.
+        let gone = node.gone.iter().filter(|other| pod.wants(other)).count() as i64;
+        // The first of a group that wants to be near each other may go anywhere.
+        let first = wants_itself && anywhere == gone * wanted.0.len() as i64;
+        let satisfied =
+            |key: &&str| node.labels.contains_key(*key) && (first || wanted.get(key, node) > gone);
+        if !wanted.0.keys().all(satisfied) {
             return Verdict::never("node(s) didn't match pod affinity rules");
         }
-        if far.iter().any(|term| in_place(term, &unwanted)) {
+        if unwanted.around(node) + node.correction(|other| present(node, pod.avoids(other))) > 0 {
             return Verdict::crowded("node(s) didn't match pod anti-affinity rules");
         }
-        if repelled
-            .keys()
-            .any(|(key, value)| node.labels.get(*key).is_some_and(|mine| mine == value))
-        {
+        if repelled.around(node) + node.correction(|other| present(node, other.avoids(pod))) > 0 {
             return Verdict::crowded("node(s) didn't satisfy existing pods anti-affinity rules");
         }
         Verdict::Fits
@@ -86,49 +96,39 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
 }
 
 pub fn score<'a>(pod: &'a PodView, cluster: &'a Cluster, _: &[&'a NodeView]) -> Option<Score<'a>> {
-    let mut places: Places<'a> = HashMap::new();
-    let mut weigh = |node: &'a NodeView, key: &'a str, weight: i64| {
-        if let Some(place) = place(node, key) {
-            *places.entry(place).or_default() += weight;
-        }
-    };
-    if !pod.pods.preferred.is_empty() {
-        for node in cluster.nodes() {
-            for other in node.pods.values() {
-                for (weight, term) in pod
-                    .pods
-                    .preferred
-                    .iter()
-                    .filter(|(_, term)| selected(term, other))
-                {
-                    weigh(node, &term.topology_key, *weight);
-                }
-            }
-        }
-    }
-    for (other, node) in cluster.ruled() {
-        for (weight, term) in other
-            .pods
-            .preferred
-            .iter()
-            .filter(|(_, term)| selected(term, pod))
-        {
-            weigh(node, &term.topology_key, *weight);
-        }
-        for term in other.pods.near.iter().filter(|term| selected(term, pod)) {
-            weigh(node, &term.topology_key, REQUIRED_WEIGHT);
-        }
-    }
-    if places.is_empty() {
+    if pod.args.ignore_existing_preferences && pod.pods.preferred.is_empty() {
         return None;
     }
-    Some(Box::new(move |node| {
-        places
+    let mut places = Places::default();
+    for (weight, term) in &pod.pods.preferred {
+        places.add(
+            term,
+            *weight,
+            cluster.selected(|group| selects(term, group)),
+        );
+    }
+    for (group, nodes) in cluster.ruled() {
+        let preferred = group
+            .rules
+            .preferred
             .iter()
-            .filter(|((key, value), _)| node.labels.get(*key).is_some_and(|mine| mine == value))
-            .map(|(_, weight)| weight)
-            .sum()
-    }))
+            .map(|(weight, term)| (*weight, term));
+        let required = group
+            .rules
+            .near
+            .iter()
+            .map(|term| (pod.args.hard_affinity_weight, term));
+        for (weight, term) in preferred
+            .chain(required)
+            .filter(|(_, term)| pod.matches(term))
+        {
+            places.add(term, weight, nodes.clone());
+        }
+    }
+    if places.0.is_empty() {
+        return None;
+    }
+    Some(Box::new(move |node| places.around(node)))
 }
 
 /// The lowest becomes 0, the highest 100.

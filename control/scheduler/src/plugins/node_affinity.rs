@@ -5,11 +5,14 @@ use crate::cluster::{Cluster, NodeView};
 use crate::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
-    if pod.nodes.are_free() {
+    let added = &pod.args.added_affinity;
+    if pod.nodes.are_free() && added.are_free() {
         return None;
     }
     Some(Box::new(|node| {
-        if pod.nodes.allow(&node.name, &node.labels) {
+        if !added.allow(&node.name, &node.labels) {
+            Verdict::never("node(s) didn't match scheduler-enforced node affinity")
+        } else if pod.nodes.allow(&node.name, &node.labels) {
             Verdict::Fits
         } else {
             Verdict::never("node(s) didn't match Pod's node affinity/selector")
@@ -18,13 +21,15 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
 }
 
 pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option<Score<'a>> {
-    if pod.nodes.preferred.is_empty() {
+    let added = &pod.args.added_affinity.preferred;
+    if pod.nodes.preferred.is_empty() && added.is_empty() {
         return None;
     }
     Some(Box::new(|node| {
         pod.nodes
             .preferred
             .iter()
+            .chain(added.iter())
             .filter(|(_, term)| term.matches(&node.name, &node.labels))
             .map(|(weight, _)| weight)
             .sum()

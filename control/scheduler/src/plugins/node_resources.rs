@@ -7,25 +7,19 @@ use crate::cluster::Cluster;
 use crate::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
-    Some(Box::new(|node| {
+    let needs: Vec<_> = pod.needs().collect();
+    Some(Box::new(move |node| {
         let mut lack = Lack::default();
         if node.pods.len() as i64 + 1 > node.max_pods {
             lack.reasons.push(Cow::Borrowed("Too many pods"));
         }
-        let (wanted, used, has) = (&pod.requests, &node.requested, &node.allocatable);
-        lack.check("cpu", wanted.milli_cpu, used.milli_cpu, has.milli_cpu);
-        lack.check("memory", wanted.memory, used.memory, has.memory);
-        lack.check(
-            "ephemeral-storage",
-            wanted.ephemeral,
-            used.ephemeral,
-            has.ephemeral,
-        );
-        for (name, wanted) in &wanted.extended {
-            let of = |amounts: &std::collections::BTreeMap<String, i64>| {
-                amounts.get(name).copied().unwrap_or(0)
-            };
-            lack.check(name, *wanted, of(&used.extended), of(&has.extended));
+        for (name, wanted) in &needs {
+            lack.check(
+                name,
+                *wanted,
+                node.requested.get(name),
+                node.allocatable.get(name),
+            );
         }
         lack.verdict()
     }))
@@ -40,7 +34,7 @@ struct Lack {
 
 impl Lack {
     fn check(&mut self, name: &str, wanted: i64, used: i64, has: i64) {
-        if wanted > 0 && wanted > has - used {
+        if wanted > has - used {
             self.reasons.push(match name {
                 "cpu" => Cow::Borrowed("Insufficient cpu"),
                 "memory" => Cow::Borrowed("Insufficient memory"),

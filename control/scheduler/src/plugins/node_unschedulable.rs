@@ -1,6 +1,6 @@
 //! A pod does not go to a node that was cordoned, unless it tolerates the taint that cordoning sets.
 
-use caravel_api::placement::is_tolerated;
+use caravel_pod::placement::is_tolerated;
 use k8s_openapi::api::core::v1::Taint;
 
 use super::{Filter, Verdict};

@@ -1,7 +1,7 @@
 //! A pod goes only to nodes whose NoSchedule and NoExecute taints it tolerates, and rather to those with few
 //! PreferNoSchedule taints that it does not.
 
-use caravel_api::placement::is_tolerated;
+use caravel_pod::placement::is_tolerated;
 use k8s_openapi::api::core::v1::Taint;
 
 use super::{Filter, Score, Verdict};
@@ -9,17 +9,9 @@ use crate::cluster::{Cluster, NodeView};
 use crate::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
-    Some(Box::new(|node| {
-        let repels = |taint: &&Taint| taint.effect == "NoSchedule" || taint.effect == "NoExecute";
-        match node
-            .taints
-            .iter()
-            .filter(repels)
-            .find(|taint| !is_tolerated(taint, &pod.tolerations))
-        {
-            None => Verdict::Fits,
-            Some(_) => Verdict::never("node(s) had untolerated taint(s)"),
-        }
+    Some(Box::new(|node| match node.untolerated(pod).next() {
+        None => Verdict::Fits,
+        Some(_) => Verdict::never("node(s) had untolerated taint(s)"),
     }))
 }
 

@@ -5,8 +5,6 @@
 
 use std::collections::{HashMap, HashSet};
 
-use caravel_api::placement::is_tolerated;
-
 use super::{Filter, MAX_SCORE, Score, Verdict};
 use crate::affinity::SpreadRule;
 use crate::cluster::{Cluster, NodeView};
@@ -17,33 +15,30 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 /// The score of a node that is not judged.
 const NONE: i64 = -1;
 
-/// Pods on a node that count for a rule.
-fn count(rule: &SpreadRule, namespace: &str, node: &NodeView) -> i64 {
-    node.pods
-        .values()
-        .filter(|other| {
-            other.name.namespace == namespace
-                && !other.terminating
-                && rule.selector.matches(&other.labels)
-        })
-        .count() as i64
+/// Where the pods are that count for a rule.
+fn peers<'a>(
+    rule: &SpreadRule,
+    pod: &PodView,
+    cluster: &'a Cluster,
+) -> impl Iterator<Item = (&'a NodeView, i64)> {
+    cluster.selected(|group| {
+        group.namespace == pod.name.namespace
+            && !group.terminating
+            && rule.selector.matches(&group.labels)
+    })
 }
 
 /// Does a rule count this node at all?
 fn counts(rule: &SpreadRule, pod: &PodView, node: &NodeView) -> bool {
-    let repels = |effect: &str| effect == "NoSchedule" || effect == "NoExecute";
     (!rule.honor_affinity || pod.nodes.allow(&node.name, &node.labels))
-        && (!rule.honor_taints
-            || node
-                .taints
-                .iter()
-                .all(|taint| !repels(&taint.effect) || is_tolerated(taint, &pod.tolerations)))
+        && (!rule.honor_taints || node.untolerated(pod).next().is_none())
 }
 
 struct Domains<'a> {
     rule: &'a SpreadRule,
     pods: HashMap<&'a str, i64>,
-    fewest: i64,
+    /// The two lowest counts.
+    fewest: [i64; 2],
     mine: i64,
 }
 
@@ -54,24 +49,32 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     }
     let mut domains = Vec::new();
     for rule in &rules {
-        let mut pods: HashMap<&str, i64> = HashMap::new();
-        for node in cluster.nodes() {
-            let complete = rules.iter().all(|rule| node.labels.contains_key(&rule.key));
-            if let Some(place) = node
-                .labels
+        let place = |node: &'a NodeView| {
+            let complete =
+                rules.len() == 1 || rules.iter().all(|rule| node.labels.contains_key(&rule.key));
+            node.labels
                 .get(&rule.key)
                 .filter(|_| complete && counts(rule, pod, node))
-            {
-                *pods.entry(place).or_default() += count(rule, &pod.name.namespace, node);
+        };
+        let mut pods: HashMap<&str, i64> = HashMap::new();
+        for (node, count) in cluster
+            .nodes()
+            .map(|node| (node, 0))
+            .chain(peers(rule, pod, cluster))
+        {
+            if let Some(place) = place(node) {
+                *pods.entry(place).or_default() += count;
             }
         }
         let enough = rule
             .min_domains
             .is_none_or(|least| pods.len() as i64 >= least);
         let fewest = if enough {
-            pods.values().copied().min().unwrap_or(0)
+            pods.values().fold([i64::MAX; 2], |[a, b], count| {
+                [a.min(*count), b.min(a.max(*count))]
+            })
         } else {
-            0
+            [0; 2]
         };
         domains.push(Domains {
             rule,
@@ -88,7 +91,10 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
                 );
             };
             let there = domain.pods.get(place.as_str()).copied().unwrap_or(0);
-            if there + domain.mine - domain.fewest > domain.rule.max_skew {
+            let elsewhere = domain.fewest[usize::from(there == domain.fewest[0])];
+            let there =
+                there + node.correction(|other| pod.spreads_with(domain.rule, other).into());
+            if there + domain.mine - elsewhere.min(there) > domain.rule.max_skew {
                 return Verdict::crowded("node(s) didn't match pod topology spread constraints");
             }
         }
@@ -120,30 +126,22 @@ pub fn score<'a>(
     };
     let mut prepared: Vec<(SpreadRule, f64, HashMap<&'a str, i64>)> = Vec::new();
     for rule in &rules {
-        let places: HashSet<&'a str> = fitting
-            .iter()
-            .filter(|node| judged(&rules, node))
-            .filter_map(|node| node.labels.get(&rule.key))
-            .map(String::as_str)
-            .collect();
+        let judged_nodes = fitting.iter().filter(|node| judged(&rules, node));
         let size = if rule.key == HOSTNAME {
-            fitting.iter().filter(|node| judged(&rules, node)).count()
+            judged_nodes.count()
         } else {
-            places.len()
+            judged_nodes
+                .filter_map(|node| node.labels.get(&rule.key))
+                .collect::<HashSet<_>>()
+                .len()
         };
         let mut pods: HashMap<&'a str, i64> = HashMap::new();
-        if rule.key != HOSTNAME && !places.is_empty() {
-            for node in cluster
-                .nodes()
-                .filter(|node| judged(&rules, node) && counts(rule, pod, node))
+        for (node, count) in peers(rule, pod, cluster) {
+            if let Some(place) = node.labels.get(&rule.key)
+                && judged(&rules, node)
+                && counts(rule, pod, node)
             {
-                if let Some(place) = node
-                    .labels
-                    .get(&rule.key)
-                    .filter(|place| places.contains(place.as_str()))
-                {
-                    *pods.entry(place).or_default() += count(rule, &pod.name.namespace, node);
-                }
+                *pods.entry(place).or_default() += count;
             }
         }
         prepared.push((rule.clone(), (size as f64 + 2.0).ln(), pods));
@@ -157,11 +155,7 @@ pub fn score<'a>(
             let Some(place) = node.labels.get(&rule.key) else {
                 continue;
             };
-            let there = if rule.key == HOSTNAME {
-                count(rule, &pod.name.namespace, node)
-            } else {
-                pods.get(place.as_str()).copied().unwrap_or(0)
-            };
+            let there = pods.get(place.as_str()).copied().unwrap_or(0);
             score += there as f64 * weight + (rule.max_skew - 1) as f64;
         }
         score.round() as i64

@@ -8,17 +8,17 @@ const IN_USE: &str =
     "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode";
 
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
-    let alone = &pod.volumes.alone;
-    if alone.is_empty() {
+    if pod.volumes.alone.is_empty() {
         return None;
     }
-    let in_use = cluster
-        .nodes()
-        .flat_map(|node| node.pods.values())
-        .any(|other| {
-            other.name.namespace == pod.name.namespace
-                && other.name != pod.name
-                && other.claims.iter().any(|claim| alone.contains(claim))
-        });
-    in_use.then(|| -> Filter<'a> { Box::new(|_| Verdict::crowded(IN_USE)) })
+    let uses = |other: &PodView| i64::from(pod.shares_exclusive_claim(other));
+    let placed = cluster.nodes().flat_map(|node| node.pods.values());
+    let users: i64 = placed.map(|other| uses(other)).sum();
+    Some(Box::new(move |node| {
+        if users + node.correction(uses) > 0 {
+            Verdict::crowded(IN_USE)
+        } else {
+            Verdict::Fits
+        }
+    }))
 }

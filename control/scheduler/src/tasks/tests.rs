@@ -18,7 +18,12 @@ impl Lab {
         let store = Store::memory().await.unwrap();
         let hand = Arc::new(FakeHand::new(store.clone()));
         let cancel = CancellationToken::new();
-        let running = tokio::spawn(run(store.clone(), hand.clone(), cancel.clone()));
+        let running = tokio::spawn(run(
+            store.clone(),
+            hand.clone(),
+            Arc::default(),
+            cancel.clone(),
+        ));
         Lab {
             store,
             hand,

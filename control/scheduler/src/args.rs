@@ -1,0 +1,60 @@
+//! The plugins' settings in one profile, with upstream's defaults.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use caravel_pod::placement::NodeRules;
+
+use crate::affinity::SpreadRule;
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Args {
+    /// Extended resources that need not fit: by name, and by the part before the slash.
+    pub ignored_resources: Vec<String>,
+    pub ignored_groups: Vec<String>,
+    pub strategy: Strategy,
+    /// The resources that the strategy scores, with their weights.
+    pub scored: Vec<(String, i64)>,
+    /// Applies to every pod, beside its own node affinity.
+    pub added_affinity: NodeRules,
+    /// How strongly a placed pod's required affinity attracts the pods it selects.
+    pub hard_affinity_weight: i64,
+    pub ignore_existing_preferences: bool,
+    /// For pods without spread constraints; `None` for the system's.
+    pub default_spread: Option<Vec<SpreadRule>>,
+    pub volume_timeout: Duration,
+    /// Preemption compares the larger of this percentage and this number of nodes.
+    pub candidates: (usize, usize),
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Strategy {
+    LeastAllocated,
+    MostAllocated,
+    /// Points of (utilization, score), both from 0 to 100, by rising utilization.
+    Shape(Vec<(i64, i64)>),
+}
+
+pub static DEFAULT: LazyLock<Arc<Args>> = LazyLock::new(|| {
+    Arc::new(Args {
+        ignored_resources: Vec::new(),
+        ignored_groups: Vec::new(),
+        strategy: Strategy::LeastAllocated,
+        scored: vec![("cpu".to_owned(), 1), ("memory".to_owned(), 1)],
+        added_affinity: NodeRules::default(),
+        hard_affinity_weight: 1,
+        ignore_existing_preferences: false,
+        default_spread: None,
+        volume_timeout: Duration::from_secs(600),
+        candidates: (10, 100),
+    })
+});
+
+impl Args {
+    pub fn ignores(&self, resource: &str) -> bool {
+        resource.split_once('/').is_some_and(|(group, _)| {
+            self.ignored_resources.iter().any(|name| name == resource)
+                || self.ignored_groups.iter().any(|name| name == group)
+        })
+    }
+}

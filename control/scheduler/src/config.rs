@@ -1,0 +1,194 @@
+//! Upstream's `KubeSchedulerConfiguration` file. Every field is either enforced or refused by name.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use k8s_openapi::api::core::v1::Pod;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use crate::extender::Extender;
+use crate::pod::{SCHEDULER, scheduler_of};
+use crate::profile::Profile;
+use crate::queue::BackOff;
+
+mod check;
+mod extenders;
+mod plugin_args;
+mod plugin_sets;
+use check::{unique, within};
+
+const VERSION: &str = "kubescheduler.config.k8s.io/v1";
+const KIND: &str = "KubeSchedulerConfiguration";
+const MAX_FILE: u64 = 1 << 20;
+const MAX_BACK_OFF: i64 = 86_400;
+
+#[derive(Clone, Debug)]
+pub struct Config {
+    pub profiles: Vec<Arc<Profile>>,
+    pub extenders: Vec<Extender>,
+    pub back_off: BackOff,
+}
+
+impl Default for Config {
+    fn default() -> Config {
+        Config {
+            profiles: vec![Arc::default()],
+            extenders: Vec::new(),
+            back_off: BackOff::default(),
+        }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct File {
+    api_version: String,
+    kind: String,
+    profiles: Vec<ProfileSpec>,
+    extenders: Vec<extenders::ExtenderSpec>,
+    percentage_of_nodes_to_score: i64,
+    pod_initial_backoff_seconds: Option<i64>,
+    pod_max_backoff_seconds: Option<i64>,
+    client_connection: Option<IgnoredAny>,
+    leader_election: Option<IgnoredAny>,
+    parallelism: Option<IgnoredAny>,
+    enable_profiling: Option<IgnoredAny>,
+    enable_contention_profiling: Option<IgnoredAny>,
+    delay_cache_until_active: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct ProfileSpec {
+    scheduler_name: Option<String>,
+    percentage_of_nodes_to_score: Option<i64>,
+    plugins: BTreeMap<String, plugin_sets::PluginSet>,
+    plugin_config: Vec<plugin_args::PluginConfig>,
+}
+
+impl Config {
+    /// The file's configuration, or the default without a file.
+    pub fn load(path: Option<&Path>) -> Result<Config> {
+        let Some(path) = path else {
+            return Ok(Config::default());
+        };
+        let read = || {
+            let mut text = String::new();
+            let length = std::fs::File::open(path)?
+                .take(MAX_FILE + 1)
+                .read_to_string(&mut text)?;
+            ensure!(length as u64 <= MAX_FILE, "longer than {MAX_FILE} bytes");
+            Config::parse(&text)
+        };
+        read().with_context(|| format!("scheduler-config {}", path.display()))
+    }
+
+    pub fn parse(text: &str) -> Result<Config> {
+        let mut file: File = serde_yaml_ng::from_str(text.trim_start_matches('\u{feff}'))?;
+        ensure!(
+            file.kind == KIND,
+            "kind: must be {KIND}, not {:?}",
+            file.kind
+        );
+        ensure!(
+            file.api_version == VERSION,
+            "apiVersion: must be {VERSION}, not {:?}",
+            file.api_version
+        );
+        for (name, value) in [
+            ("clientConnection", file.client_connection),
+            ("leaderElection", file.leader_election),
+            ("parallelism", file.parallelism),
+            ("enableProfiling", file.enable_profiling),
+            (
+                "enableContentionProfiling",
+                file.enable_contention_profiling,
+            ),
+            ("delayCacheUntilActive", file.delay_cache_until_active),
+        ] {
+            ensure!(
+                value.is_none(),
+                "{name}: not supported, since the scheduler runs inside the leading server; remove it"
+            );
+        }
+        within(
+            "percentageOfNodesToScore",
+            file.percentage_of_nodes_to_score,
+            0..=100,
+        )?;
+        let first = within(
+            "podInitialBackoffSeconds",
+            file.pod_initial_backoff_seconds.unwrap_or(1),
+            1..=MAX_BACK_OFF,
+        )?;
+        let last = within(
+            "podMaxBackoffSeconds",
+            file.pod_max_backoff_seconds.unwrap_or(10),
+            first..=MAX_BACK_OFF,
+        )?;
+        if file.profiles.is_empty() {
+            file.profiles.push(ProfileSpec::default());
+        }
+        if let [only] = file.profiles.as_mut_slice() {
+            only.scheduler_name.get_or_insert(SCHEDULER.to_owned());
+        }
+        let mut profiles = Vec::new();
+        for (index, spec) in file.profiles.iter().enumerate() {
+            profiles.push(Arc::new(
+                spec.read(&file)
+                    .with_context(|| format!("profiles[{index}]"))?,
+            ));
+        }
+        unique(
+            "profiles: schedulerName",
+            profiles.iter().map(|profile| &profile.name),
+        )?;
+        Ok(Config {
+            profiles,
+            extenders: extenders::read(&file.extenders)?,
+            back_off: BackOff {
+                first: Duration::from_secs(first as u64),
+                last: Duration::from_secs(last as u64),
+            },
+        })
+    }
+
+    /// `None` for a pod of another scheduler.
+    pub fn profile(&self, pod: &Pod) -> Option<&Arc<Profile>> {
+        self.profiles
+            .iter()
+            .find(|profile| profile.name == scheduler_of(pod))
+    }
+
+    pub fn extenders_of<'a>(&'a self, pod: &'a Pod) -> impl Iterator<Item = &'a Extender> {
+        self.extenders
+            .iter()
+            .filter(|extender| extender.manages(pod))
+    }
+}
+
+impl ProfileSpec {
+    fn read(&self, file: &File) -> Result<Profile> {
+        let name = self.scheduler_name.clone().filter(|name| !name.is_empty());
+        let percentage = self
+            .percentage_of_nodes_to_score
+            .unwrap_or(file.percentage_of_nodes_to_score);
+        let mut args = plugin_args::read(&self.plugin_config)?;
+        args.ignored_resources
+            .extend(extenders::ignored_resources(&file.extenders));
+        Ok(Profile {
+            name: name.context("schedulerName: required")?,
+            percentage: within("percentageOfNodesToScore", percentage, 0..=100)? as usize,
+            args: Arc::new(args),
+            ..plugin_sets::read(&self.plugins)?
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

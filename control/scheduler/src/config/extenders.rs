@@ -1,0 +1,177 @@
+//! The file's `extenders`, each with its HTTP client.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use k8s_openapi::ByteString;
+use reqwest::{Certificate, Client, Identity, Url, redirect};
+use serde::Deserialize;
+
+use super::check::{unique, within};
+use crate::extender::Extender;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct ExtenderSpec {
+    url_prefix: String,
+    filter_verb: String,
+    prioritize_verb: String,
+    preempt_verb: String,
+    bind_verb: String,
+    weight: i64,
+    #[serde(rename = "enableHTTPS")]
+    enable_https: bool,
+    tls_config: Tls,
+    http_timeout: Option<String>,
+    node_cache_capable: bool,
+    managed_resources: Vec<Managed>,
+    ignorable: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct Managed {
+    name: String,
+    ignored_by_scheduler: bool,
+}
+
+#[derive(Default, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct Tls {
+    insecure: bool,
+    ca_file: Option<PathBuf>,
+    cert_file: Option<PathBuf>,
+    key_file: Option<PathBuf>,
+    ca_data: Option<ByteString>,
+    cert_data: Option<ByteString>,
+    key_data: Option<ByteString>,
+}
+
+pub fn read(specs: &[ExtenderSpec]) -> Result<Vec<Extender>> {
+    let binders = specs.iter().filter(|spec| !spec.bind_verb.is_empty());
+    ensure!(
+        binders.count() <= 1,
+        "extenders: only one may have a bindVerb"
+    );
+    let managed = specs.iter().flat_map(|spec| &spec.managed_resources);
+    unique(
+        "extenders: managedResources",
+        managed.map(|resource| &resource.name),
+    )?;
+    let mut extenders = Vec::new();
+    for (index, spec) in specs.iter().enumerate() {
+        extenders.push(spec.read().with_context(|| format!("extenders[{index}]"))?);
+    }
+    // Upstream calls the ignorable ones last.
+    extenders.sort_by_key(|extender| extender.ignorable);
+    Ok(extenders)
+}
+
+pub fn ignored_resources(specs: &[ExtenderSpec]) -> impl Iterator<Item = String> {
+    let managed = specs.iter().flat_map(|spec| &spec.managed_resources);
+    managed
+        .filter(|resource| resource.ignored_by_scheduler)
+        .map(|resource| resource.name.clone())
+}
+
+impl ExtenderSpec {
+    fn read(&self) -> Result<Extender> {
+        let url = Url::parse(&self.url_prefix).context("urlPrefix")?;
+        let https = url.scheme() == "https";
+        ensure!(
+            https || url.scheme() == "http",
+            "urlPrefix: must begin with http:// or https://"
+        );
+        ensure!(
+            url.username().is_empty() && url.password().is_none(),
+            "urlPrefix: must not hold credentials, since events show it"
+        );
+        ensure!(
+            https || (!self.enable_https && self.tls_config == Tls::default()),
+            "urlPrefix: enableHTTPS and tlsConfig need https://"
+        );
+        for Managed { name, .. } in &self.managed_resources {
+            ensure!(
+                name.contains('/'),
+                "managedResources: {name:?} is not an extended resource such as example.com/gpu"
+            );
+        }
+        let least = i64::from(!self.prioritize_verb.is_empty());
+        Ok(Extender {
+            weight: within("weight", self.weight, least..=i64::from(i32::MAX))?,
+            client: self
+                .tls_config
+                .client(https, self.timeout()?)
+                .context("tlsConfig")?,
+            url: self.url_prefix.trim_end_matches('/').to_owned(),
+            filter_verb: self.filter_verb.clone(),
+            prioritize_verb: self.prioritize_verb.clone(),
+            preempt_verb: self.preempt_verb.clone(),
+            bind_verb: self.bind_verb.clone(),
+            has_cache: self.node_cache_capable,
+            ignorable: self.ignorable,
+            resources: self
+                .managed_resources
+                .iter()
+                .map(|resource| resource.name.clone())
+                .collect(),
+        })
+    }
+
+    fn timeout(&self) -> Result<Duration> {
+        let Some(text) = &self.http_timeout else {
+            return Ok(TIMEOUT);
+        };
+        let parsed = text.parse::<jiff::SignedDuration>().ok();
+        match parsed.and_then(|parsed| Duration::try_from(parsed).ok()) {
+            Some(Duration::ZERO) => Ok(TIMEOUT),
+            Some(timeout) if timeout <= MAX_TIMEOUT => Ok(timeout),
+            _ => bail!("httpTimeout: expected a time such as 30s, at most 1h, not {text:?}"),
+        }
+    }
+}
+
+impl Tls {
+    fn client(&self, https: bool, timeout: Duration) -> Result<Client> {
+        // The program has installed one already; a test may not have.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let mut builder = Client::builder()
+            .no_proxy()
+            .redirect(redirect::Policy::none())
+            .timeout(timeout)
+            .tls_danger_accept_invalid_certs(self.insecure);
+        if let Some(ca) = pem(&self.ca_data, &self.ca_file)? {
+            ensure!(!self.insecure, "insecure: not allowed with a CA");
+            let roots = Certificate::from_pem_bundle(&ca)?;
+            ensure!(!roots.is_empty(), "the CA holds no PEM certificate");
+            builder = builder.tls_certs_only(roots);
+        } else if !https {
+            // Plain HTTP must work on a machine without system certificates.
+            builder = builder.tls_certs_only([]);
+        }
+        match (
+            pem(&self.cert_data, &self.cert_file)?,
+            pem(&self.key_data, &self.key_file)?,
+        ) {
+            (Some(cert), Some(key)) => {
+                builder = builder.identity(Identity::from_pem(&[cert, key].join(&b'\n'))?)
+            }
+            (None, None) => {}
+            _ => bail!("a client certificate and its key must be given together"),
+        }
+        Ok(builder.build()?)
+    }
+}
+
+fn pem(data: &Option<ByteString>, file: &Option<PathBuf>) -> Result<Option<Vec<u8>>> {
+    match (data, file) {
+        (None, Some(file)) => std::fs::read(file)
+            .map(Some)
+            .with_context(|| format!("read {}", file.display())),
+        _ => Ok(data.as_ref().map(|data| data.0.clone())),
+    }
+}

@@ -1,0 +1,236 @@
+//! A profile's `pluginConfig`, read field by field into [`Args`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use caravel_pod::placement::NodeRules;
+use k8s_openapi::api::core::v1::{Affinity, NodeAffinity, PodSpec, TopologySpreadConstraint};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::check::{strictly, unique, within};
+use crate::affinity::SpreadRule;
+use crate::args::{self, Args, Strategy};
+use crate::plugins::PLUGINS;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PluginConfig {
+    name: String,
+    #[serde(default)]
+    args: BTreeMap<String, Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct ScoringStrategy {
+    r#type: String,
+    #[serde(default)]
+    resources: Vec<Resource>,
+    requested_to_capacity_ratio: Option<Ratio>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Resource {
+    name: String,
+    #[serde(default)]
+    weight: i64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Ratio {
+    shape: Vec<Point>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Point {
+    utilization: i64,
+    score: i64,
+}
+
+pub fn read(configs: &[PluginConfig]) -> Result<Args> {
+    unique("pluginConfig", configs.iter().map(|config| &config.name))?;
+    let mut args = Args::clone(&args::DEFAULT);
+    for config in configs {
+        let name = &config.name;
+        let known = name == "DefaultPreemption" || PLUGINS.iter().any(|plugin| plugin.name == name);
+        ensure!(known, "pluginConfig: plugin {name:?} is not supported");
+        for (field, value) in &config.args {
+            set(&mut args, config, field, value)
+                .with_context(|| format!("pluginConfig of {name}"))?;
+        }
+    }
+    ensure!(
+        args.candidates != (0, 0),
+        "minCandidateNodesPercentage and minCandidateNodesAbsolute cannot both be 0"
+    );
+    Ok(args)
+}
+
+fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Result<()> {
+    let number = |range| within(field, strictly(field, value)?, range);
+    match (config.name.as_str(), field) {
+        (_, "apiVersion") => ensure!(
+            value == "kubescheduler.config.k8s.io/v1",
+            "apiVersion: {value} is not supported"
+        ),
+        (name, "kind") => ensure!(*value == format!("{name}Args"), "kind: must be {name}Args"),
+        ("DefaultPreemption", "minCandidateNodesPercentage") => {
+            args.candidates.0 = number(0..=100)? as usize
+        }
+        ("DefaultPreemption", "minCandidateNodesAbsolute") => {
+            args.candidates.1 = strictly(field, value)?
+        }
+        ("InterPodAffinity", "hardPodAffinityWeight") => {
+            args.hard_affinity_weight = number(0..=100)?
+        }
+        ("InterPodAffinity", "ignorePreferredTermsOfExistingPods") => {
+            args.ignore_existing_preferences = strictly(field, value)?
+        }
+        ("NodeAffinity", "addedAffinity") => {
+            args.added_affinity = affinity(strictly(field, value)?).context("addedAffinity")?
+        }
+        ("NodeResourcesFit", "ignoredResources") => {
+            args.ignored_resources = strictly(field, value)?
+        }
+        ("NodeResourcesFit", "ignoredResourceGroups") => {
+            args.ignored_groups = strictly(field, value)?
+        }
+        ("NodeResourcesFit", "scoringStrategy") => {
+            strategy(args, value).context("scoringStrategy")?
+        }
+        ("PodTopologySpread", "defaultingType") if value == "List" => {
+            args.default_spread.get_or_insert_default();
+        }
+        ("PodTopologySpread", "defaultingType") => {
+            ensure!(value == "System", "defaultingType: must be System or List")
+        }
+        ("PodTopologySpread", "defaultConstraints") => {
+            let rules = spread(strictly(field, value)?).context("defaultConstraints")?;
+            let listed = config
+                .args
+                .get("defaultingType")
+                .is_some_and(|how| how == "List");
+            ensure!(
+                listed || rules.is_empty(),
+                "defaultConstraints: needs defaultingType List"
+            );
+            args.default_spread = listed.then_some(rules);
+        }
+        ("VolumeBinding", "bindTimeoutSeconds") => {
+            args.volume_timeout = Duration::from_secs(number(1..=86_400)? as u64)
+        }
+        _ => bail!("{field}: unknown or unsupported field"),
+    }
+    Ok(())
+}
+
+fn strategy(args: &mut Args, value: &Value) -> Result<()> {
+    let spec = ScoringStrategy::deserialize(value)?;
+    if !spec.resources.is_empty() {
+        args.scored.clear();
+    }
+    for Resource { name, weight } in spec.resources {
+        args.scored
+            .push((name, within("weight", weight, 0..=100)?.max(1)));
+    }
+    args.strategy = match (spec.r#type.as_str(), spec.requested_to_capacity_ratio) {
+        ("LeastAllocated", None) => Strategy::LeastAllocated,
+        ("MostAllocated", None) => Strategy::MostAllocated,
+        ("RequestedToCapacityRatio", Some(Ratio { shape })) => {
+            let rising = shape.is_sorted_by(|a, b| a.utilization < b.utilization);
+            ensure!(
+                rising && !shape.is_empty(),
+                "shape: needs points of rising utilization"
+            );
+            let point = |point: &Point| {
+                Ok((
+                    within("utilization", point.utilization, 0..=100)?,
+                    within("score", point.score, 0..=10)? * 10,
+                ))
+            };
+            Strategy::Shape(shape.iter().map(point).collect::<Result<_>>()?)
+        }
+        _ => bail!(
+            "type: must be LeastAllocated, MostAllocated or, with requestedToCapacityRatio, RequestedToCapacityRatio"
+        ),
+    };
+    Ok(())
+}
+
+fn affinity(added: NodeAffinity) -> Result<NodeRules> {
+    let required = added
+        .required_during_scheduling_ignored_during_execution
+        .iter();
+    let mut terms: Vec<_> = required
+        .flat_map(|required| &required.node_selector_terms)
+        .collect();
+    for preferred in added
+        .preferred_during_scheduling_ignored_during_execution
+        .iter()
+        .flatten()
+    {
+        within("weight", preferred.weight.into(), 1..=100)?;
+        terms.push(&preferred.preference);
+    }
+    for rule in terms
+        .iter()
+        .flat_map(|term| term.match_expressions.iter().chain(&term.match_fields))
+        .flatten()
+    {
+        let values = rule.values.as_deref().unwrap_or_default();
+        let valid = match (rule.operator.as_str(), values) {
+            ("In" | "NotIn", [_, ..]) | ("Exists" | "DoesNotExist", []) => true,
+            ("Gt" | "Lt", [number]) => number.parse::<i64>().is_ok(),
+            _ => false,
+        };
+        ensure!(
+            valid,
+            "operator {:?} with values {values:?} is not valid",
+            rule.operator
+        );
+    }
+    let affinity = Some(Affinity {
+        node_affinity: Some(added),
+        ..Affinity::default()
+    });
+    Ok(NodeRules::read(&PodSpec {
+        affinity,
+        ..PodSpec::default()
+    }))
+}
+
+fn spread(constraints: Vec<TopologySpreadConstraint>) -> Result<Vec<SpreadRule>> {
+    for rule in &constraints {
+        ensure!(rule.max_skew > 0, "maxSkew: must be at least 1");
+        ensure!(!rule.topology_key.is_empty(), "topologyKey: required");
+        ensure!(
+            matches!(
+                &*rule.when_unsatisfiable,
+                "DoNotSchedule" | "ScheduleAnyway"
+            ),
+            "whenUnsatisfiable: must be DoNotSchedule or ScheduleAnyway"
+        );
+        ensure!(
+            rule.label_selector.is_none() && rule.match_label_keys.is_none(),
+            "labelSelector, matchLabelKeys: not allowed; a pod's services and owner select its peers"
+        );
+        let mut policies = rule
+            .node_affinity_policy
+            .iter()
+            .chain(&rule.node_taints_policy);
+        ensure!(
+            policies.all(|policy| policy == "Honor" || policy == "Ignore"),
+            "nodeAffinityPolicy, nodeTaintsPolicy: must be Honor or Ignore"
+        );
+    }
+    let spec = PodSpec {
+        topology_spread_constraints: Some(constraints),
+        ..PodSpec::default()
+    };
+    Ok(SpreadRule::read_all(&spec, &BTreeMap::new()))
+}

@@ -1,0 +1,207 @@
+//! HTTP extenders: services that filter and score nodes, review victims and bind pods.
+//!
+//! Upstream: `pkg/scheduler/extender.go`, with the messages of `k8s.io/kube-scheduler/extender/v1`.
+
+use std::collections::{BTreeMap, HashMap};
+
+use caravel_api::ObjectName;
+use caravel_pod::spec::containers;
+use caravel_store::Snapshot;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use serde_json::{Map, Value, json};
+
+use crate::decide::{Opinion, Unfit};
+
+mod wire;
+use wire::{field, items, members, text};
+
+/// Extenders score from 0 to 10, plugins from 0 to 100.
+const SCALE: i64 = 10;
+
+/// An empty verb is not called.
+#[derive(Clone, Debug)]
+pub struct Extender {
+    pub client: reqwest::Client,
+    pub url: String,
+    pub filter_verb: String,
+    pub prioritize_verb: String,
+    pub preempt_verb: String,
+    pub bind_verb: String,
+    pub weight: i64,
+    /// It is sent names instead of whole objects.
+    pub has_cache: bool,
+    pub ignorable: bool,
+    /// It is asked only about pods that use one of these; about all if there is none.
+    pub resources: Vec<String>,
+}
+
+/// By node: the victims' uids, and how many of them violate a budget.
+pub type Proposal = BTreeMap<String, (Vec<String>, usize)>;
+
+/// Has each extender filter what the one before it left, then adds up their scores.
+pub async fn rank(
+    extenders: &[Extender],
+    pod: &Pod,
+    mut nodes: Vec<String>,
+    objects: &Snapshot,
+) -> Result<Opinion, String> {
+    let interested = || extenders.iter().filter(|extender| extender.manages(pod));
+    let mut refused = HashMap::new();
+    for extender in interested() {
+        if extender.filter_verb.is_empty() || nodes.is_empty() {
+            continue;
+        }
+        let answer = extender
+            .call(
+                &extender.filter_verb,
+                extender.arguments(pod, &nodes, objects),
+            )
+            .await;
+        if let Some(answer) = extender.unless_ignorable(answer)? {
+            refused.extend(refusals(&answer, &nodes));
+            nodes.retain(|node| !refused.contains_key(node));
+        }
+    }
+    let mut scores: HashMap<String, i64> = nodes.iter().map(|node| (node.clone(), 0)).collect();
+    for extender in interested() {
+        if extender.prioritize_verb.is_empty() || nodes.len() < 2 {
+            continue;
+        }
+        let answer = extender
+            .call(
+                &extender.prioritize_verb,
+                extender.arguments(pod, &nodes, objects),
+            )
+            .await;
+        let answer =
+            answer.inspect_err(|error| tracing::warn!(error, "an extender's scores are left out"));
+        for host in answer.iter().flat_map(items) {
+            if let Some(total) = scores.get_mut(text(host, "Host")) {
+                let score = field(host, "Score").as_i64().unwrap_or(0);
+                *total = total.saturating_add(score.saturating_mul(extender.weight * SCALE));
+            }
+        }
+    }
+    Ok(Opinion { scores, refused })
+}
+
+/// The offered nodes that a filter's answer does not keep.
+fn refusals(answer: &Value, offered: &[String]) -> Vec<(String, Unfit)> {
+    let names = items(field(answer, "NodeNames")).filter_map(Value::as_str);
+    let objects =
+        items(field(field(answer, "Nodes"), "items")).map(|node| text(&node["metadata"], "name"));
+    let kept: std::collections::HashSet<&str> = names.chain(objects).collect();
+    let refusal = |node: &String| {
+        let unresolvable = field(answer, "FailedAndUnresolvableNodes")[node].as_str();
+        let reason = unresolvable.or(field(answer, "FailedNodes")[node].as_str());
+        (
+            node.clone(),
+            Unfit::by_extender(reason.map(wire::shortened), unresolvable.is_some()),
+        )
+    };
+    offered
+        .iter()
+        .filter(|node| !kept.contains(node.as_str()))
+        .map(refusal)
+        .collect()
+}
+
+/// Lets each extender drop nodes from a preemption and change their victims.
+pub async fn review(
+    extenders: &[Extender],
+    pod: &Pod,
+    mut proposal: Proposal,
+    objects: &Snapshot,
+) -> Result<Proposal, String> {
+    for extender in extenders {
+        if extender.preempt_verb.is_empty() || !extender.manages(pod) || proposal.is_empty() {
+            continue;
+        }
+        let victim = |uid: &String| match extender.has_cache {
+            true => Some(json!({"UID": uid})),
+            false => serde_json::from_slice(&objects.by_uid(uid)?.json).ok(),
+        };
+        let nodes: Map<_, _> = proposal
+            .iter()
+            .map(|(node, (uids, violations))| {
+                let pods: Vec<Value> = uids.iter().filter_map(victim).collect();
+                (
+                    node.clone(),
+                    json!({"Pods": pods, "NumPDBViolations": violations}),
+                )
+            })
+            .collect();
+        let key = if extender.has_cache {
+            "NodeNameToMetaVictims"
+        } else {
+            "NodeNameToVictims"
+        };
+        let answer = extender
+            .call(&extender.preempt_verb, json!({"Pod": pod, key: nodes}))
+            .await;
+        let Some(answer) = extender.unless_ignorable(answer)? else {
+            continue;
+        };
+        proposal = members(field(&answer, "NodeNameToMetaVictims"))
+            .filter_map(|(node, victims)| {
+                let uids = items(field(victims, "Pods")).map(|pod| text(pod, "UID").to_owned());
+                let proposed = proposal.get(node)?.1;
+                let violations = field(victims, "NumPDBViolations")
+                    .as_u64()
+                    .map_or(proposed, |count| count as usize);
+                Some((node.clone(), (uids.collect(), violations)))
+            })
+            .collect();
+    }
+    Ok(proposal)
+}
+
+impl Extender {
+    pub fn manages(&self, pod: &Pod) -> bool {
+        let resources = pod
+            .spec
+            .iter()
+            .flat_map(containers)
+            .flat_map(|container| &container.resources);
+        let mut used = resources
+            .flat_map(|used| used.requests.iter().chain(&used.limits))
+            .flatten();
+        self.resources.is_empty() || used.any(|(name, _)| self.resources.contains(name))
+    }
+
+    pub fn ranks(&self) -> bool {
+        !self.filter_verb.is_empty() || !self.prioritize_verb.is_empty()
+    }
+
+    /// `None` if the call failed and the extender is ignorable.
+    pub async fn bind(&self, pod: &Pod, node: &str) -> Result<Option<()>, String> {
+        let meta = &pod.metadata;
+        let arguments = json!({"PodName": meta.name, "PodNamespace": meta.namespace, "PodUID": meta.uid, "Node": node});
+        self.unless_ignorable(self.call(&self.bind_verb, arguments).await.map(drop))
+    }
+
+    fn arguments(&self, pod: &Pod, nodes: &[String], objects: &Snapshot) -> Value {
+        if self.has_cache {
+            return json!({"Pod": pod, "Nodes": null, "NodeNames": nodes});
+        }
+        let whole = |name: &String| objects.get::<Node>(&ObjectName::cluster(name)).ok()?;
+        let nodes: Vec<_> = nodes.iter().filter_map(whole).collect();
+        json!({"Pod": pod, "Nodes": {"metadata": {}, "items": nodes}, "NodeNames": null})
+    }
+
+    async fn call(&self, verb: &str, arguments: Value) -> Result<Value, String> {
+        let url = format!("{}/{verb}", self.url);
+        let answer = wire::post(&self.client, &url, arguments).await;
+        answer.map_err(|why| format!("failed {verb} with extender at URL {url}, {why}"))
+    }
+
+    fn unless_ignorable<T>(&self, result: Result<T, String>) -> Result<Option<T>, String> {
+        match result {
+            Err(error) if self.ignorable => {
+                tracing::warn!(error, "an ignorable extender is skipped");
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! One call to an extender. Answers are read as Go reads them: names in any case, `null` for anything empty.
+
+use std::error::Error;
+
+use serde_json::Value;
+
+/// An answer may repeat every node that was sent.
+const MAX_ANSWER: usize = 64 << 20;
+/// Characters of an extender's own text that reach conditions and events.
+const MAX_TEXT: usize = 256;
+
+pub async fn post(client: &reqwest::Client, url: &str, arguments: Value) -> Result<Value, String> {
+    let request = client.post(url).header("content-type", "application/json");
+    let mut response = request
+        .body(arguments.to_string())
+        .send()
+        .await
+        .map_err(causes)?;
+    if response.status() != 200 {
+        return Err(format!("code {}", response.status().as_u16()));
+    }
+    let mut bytes = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(causes)? {
+        bytes.extend_from_slice(&chunk);
+        if bytes.len() > MAX_ANSWER {
+            return Err(format!("the answer is longer than {MAX_ANSWER} bytes"));
+        }
+    }
+    let answer = serde_json::from_slice(&bytes)
+        .map_err(|error| format!("the answer is not JSON: {error}"))?;
+    match text(&answer, "Error") {
+        "" => Ok(answer),
+        error => Err(shortened(error)),
+    }
+}
+
+fn causes(error: reqwest::Error) -> String {
+    let error: &dyn Error = &error.without_url();
+    let chain = std::iter::successors(Some(error), |error| (*error).source());
+    chain
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": ")
+}
+
+pub fn shortened(text: &str) -> String {
+    text.chars().take(MAX_TEXT).collect()
+}
+
+pub fn members(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}
+
+pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+pub fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
+    let found = members(object).find(|(key, _)| key.eq_ignore_ascii_case(name));
+    found.map_or(&Value::Null, |(_, value)| value)
+}
+
+pub fn text<'a>(object: &'a Value, name: &str) -> &'a str {
+    field(object, name).as_str().unwrap_or_default()
+}

@@ -1,0 +1,158 @@
+//! Why a pod is pending: every filter's verdict on every node, and what would help. Pure.
+
+use caravel_controllers::action::name_of;
+use caravel_pod::status::{condition, is_terminal, phase};
+use caravel_store::Undecodable;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use serde::Serialize;
+
+use crate::cluster::{Cluster, NodeView};
+use crate::config::Config;
+use crate::decide::Filters;
+use crate::lookup::Lookup;
+use crate::peers;
+use crate::pod::{self, PodView};
+use crate::volumes::Volumes;
+
+#[derive(Debug, Serialize)]
+pub struct Report {
+    pub pod: String,
+    /// About the pod as a whole.
+    pub notes: Vec<String>,
+    pub nodes: Vec<NodeReport>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct NodeReport {
+    pub name: String,
+    /// Empty if the pod fits.
+    pub refusals: Vec<Finding>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Finding {
+    pub plugin: &'static str,
+    pub reason: String,
+    pub advice: Vec<String>,
+}
+
+pub fn explain(pod: &Pod, config: &Config, objects: &impl Lookup) -> Result<Report, Undecodable> {
+    let mut report = Report {
+        pod: name_of(pod).to_string(),
+        notes: Vec::new(),
+        nodes: Vec::new(),
+    };
+    let profile = config.profile(pod).cloned().unwrap_or_default();
+    let mut view = profile.view(pod, objects);
+    if view.node.is_some() || view.terminating || is_terminal(pod) {
+        let state = if view.terminating {
+            "being deleted"
+        } else {
+            phase(pod)
+        };
+        let place = view
+            .node
+            .map(|node| format!(" on node {node}"))
+            .unwrap_or_default();
+        report.notes.push(format!(
+            "it does not wait for the scheduler: it is {state}{place}; see kubectl describe pod"
+        ));
+        return Ok(report);
+    }
+    report.notes = notes(pod, config);
+    view.volumes = Volumes::read(pod, objects, &|_| false)?;
+    if let Some(why) = &view.volumes.refusal
+        && profile.filters_by("VolumeBinding")
+    {
+        report.notes.push(format!(
+            "no node can take it until its claims are usable: {why}; see kubectl describe pvc"
+        ));
+    }
+    let cluster = cluster(objects)?;
+    let filters = Filters::new(&profile, &view, &cluster);
+    for node in cluster.nodes() {
+        let fuller = cluster.with_promised(node, &view);
+        report.nodes.push(node_report(
+            &view,
+            fuller.as_ref().unwrap_or(node),
+            &filters,
+        ));
+    }
+    if report.nodes.is_empty() {
+        report
+            .notes
+            .push("the cluster has no nodes: join one".to_owned());
+    }
+    report.nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(report)
+}
+
+fn notes(pod: &Pod, config: &Config) -> Vec<String> {
+    let mut notes = Vec::new();
+    for gate in pod
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.scheduling_gates)
+        .flatten()
+    {
+        notes.push(format!(
+            "scheduling gate {} holds it: remove it from spec.schedulingGates",
+            gate.name
+        ));
+    }
+    if config.profile(pod).is_none() {
+        let name = pod::scheduler_of(pod);
+        notes.push(format!("it waits for scheduler {name:?}: check that it runs, or pass --scheduler-config if it is a profile; the default plugins are used below"));
+    }
+    if let Some(message) = condition(pod, "PodScheduled").and_then(|said| said.message.as_ref()) {
+        notes.push(format!("its status says: {message}"));
+    }
+    if let Some(node) = pod::nominated_node(pod) {
+        notes.push(format!(
+            "it is nominated for node {node}, and waits for preempted pods to terminate"
+        ));
+    }
+    for extender in config.extenders_of(pod) {
+        notes.push(format!(
+            "extender {} was not asked, and may refuse more nodes",
+            extender.url
+        ));
+    }
+    notes
+}
+
+fn cluster(objects: &impl Lookup) -> Result<Cluster, Undecodable> {
+    let mut cluster = Cluster::default();
+    for node in objects.all::<Node>(None) {
+        cluster.set_node(&*node?);
+    }
+    for pod in objects.all::<Pod>(None) {
+        let pod = pod?;
+        let mut view = PodView::read(&pod);
+        view.pods
+            .resolve(|selector| peers::namespaces(selector, objects));
+        match pod::nominated_node(&pod) {
+            Some(node) if pod::needs_node(&pod) => cluster.nominate(&view, node),
+            _ if is_terminal(&pod) => {}
+            _ => cluster.set_pod(view),
+        }
+    }
+    Ok(cluster)
+}
+
+fn node_report(pod: &PodView, node: &NodeView, filters: &Filters<'_>) -> NodeReport {
+    let mut said = std::collections::HashSet::new();
+    let refusals = filters.refusals(node).map(|(plugin, unfit)| {
+        let mut advice = (plugin.advice)(pod, node);
+        advice.retain(|line| said.insert(line.clone()));
+        Finding {
+            plugin: plugin.name,
+            reason: unfit.reasons.join(", "),
+            advice,
+        }
+    });
+    NodeReport {
+        name: node.name.clone(),
+        refusals: refusals.collect(),
+    }
+}

@@ -1,0 +1,165 @@
+//! For each filter: what a person can do about a node that it refuses.
+
+use std::collections::BTreeSet;
+
+use caravel_api::Quantity;
+
+use crate::cluster::NodeView;
+use crate::pod::PodView;
+
+pub fn uncordon(_: &PodView, node: &NodeView) -> Vec<String> {
+    vec![format!("kubectl uncordon {}", node.name)]
+}
+
+/// Taints that report a node's condition are not to be tolerated: the pod would be bound and never run.
+pub fn taints(pod: &PodView, node: &NodeView) -> Vec<String> {
+    let name = &node.name;
+    let advice = node.untolerated(pod).map(|taint| {
+        match taint.key.strip_prefix("node.kubernetes.io/") {
+            Some("unschedulable") => format!("kubectl uncordon {name}"),
+            Some(state @ ("not-ready" | "unreachable" | "out-of-service")) => {
+                format!("the node is {state}: repair or replace it (kubectl describe node {name})")
+            }
+            Some(state) => format!("the node reports {state}: fix that on the machine"),
+            None => {
+                let (key, effect) = (&taint.key, &taint.effect);
+                let value = taint
+                    .value
+                    .as_ref()
+                    .map(|value| format!("={value}"))
+                    .unwrap_or_default();
+                format!(
+                    "tolerate {key}{value}:{effect}, or: kubectl taint node {name} {key}:{effect}-"
+                )
+            }
+        }
+    });
+    advice.collect()
+}
+
+pub fn labels(pod: &PodView, node: &NodeView) -> Vec<String> {
+    let unmet = |rules: &caravel_pod::placement::NodeRules| rules.unmet(&node.name, &node.labels);
+    let own = unmet(&pod.nodes)
+        .into_iter()
+        .map(|rule| format!("the pod requires {rule}: label the node, or change the pod"));
+    let added = unmet(&pod.args.added_affinity).into_iter().map(|rule| {
+        format!("the profile requires {rule}: label the node, or change schedulerName")
+    });
+    own.chain(added).collect()
+}
+
+pub fn ports(pod: &PodView, node: &NodeView) -> Vec<String> {
+    let holders = node.pods.values().filter(|other| pod.shares_port(other));
+    holders
+        .map(|other| format!("use another hostPort, or move pod {}", other.name))
+        .collect()
+}
+
+pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
+    let mut advice = Vec::new();
+    if node.pods.len() as i64 >= node.max_pods {
+        advice.push(format!(
+            "the node takes {} pods: move one away",
+            node.max_pods
+        ));
+    }
+    for (name, wanted) in pod.needs() {
+        let has = node.allocatable.get(name);
+        let free = has.saturating_sub(node.requested.get(name));
+        if wanted <= free {
+            continue;
+        }
+        let show = |amount| match name {
+            "cpu" => Quantity::from_milli(amount).canonical(),
+            "memory" | "ephemeral-storage" => Quantity::from_bytes(amount).canonical(),
+            _ => Quantity::from_value(amount).canonical(),
+        };
+        let or = if wanted > has {
+            "use a larger node".to_owned()
+        } else {
+            format!("free {}", show(wanted.saturating_sub(free)))
+        };
+        let (wanted, free, has) = (show(wanted), show(free.max(0)), show(has));
+        advice.push(format!(
+            "{name}: {wanted} requested, {free} of {has} free; request less, or {or}"
+        ));
+    }
+    if !advice.is_empty() {
+        advice.extend(
+            node.coming
+                .iter()
+                .map(|other| format!("room here is reserved for nominated pod {}", other.name)),
+        );
+    }
+    advice
+}
+
+pub fn claims(pod: &PodView, _: &NodeView) -> Vec<String> {
+    vec![format!(
+        "delete the other pod that uses {}",
+        pod.volumes.alone.join(" or ")
+    )]
+}
+
+pub fn volumes(pod: &PodView, _: &NodeView) -> Vec<String> {
+    let (namespace, claims) = (&pod.name.namespace, pod.claims.join(" "));
+    vec![format!(
+        "provide volumes that this node can reach (kubectl -n {namespace} describe pvc {claims})"
+    )]
+}
+
+pub fn spread(pod: &PodView, node: &NodeView) -> Vec<String> {
+    let keys = pod
+        .spread
+        .iter()
+        .filter(|rule| rule.hard)
+        .map(|rule| rule.key.as_str());
+    let (present, missing): (Vec<_>, Vec<_>) = keys.partition(|key| node.labels.contains_key(*key));
+    vec![if missing.is_empty() {
+        format!(
+            "make room in another {}, raise maxSkew, or use ScheduleAnyway",
+            present.join(" or ")
+        )
+    } else {
+        format!("label the node with {}", missing.join(" and "))
+    }]
+}
+
+pub fn affinity(pod: &PodView, node: &NodeView) -> Vec<String> {
+    let here = node.pods.values().filter(|other| {
+        pod.conflicts(other)
+            .any(|key| node.labels.contains_key(key))
+    });
+    let here: BTreeSet<_> = here
+        .map(|other| {
+            format!(
+                "move pod {}, or make the anti-affinity preferred",
+                other.name
+            )
+        })
+        .collect();
+    if !here.is_empty() {
+        return here.into_iter().collect();
+    }
+    if let Some(term) = pod
+        .pods
+        .near
+        .iter()
+        .find(|term| !node.labels.contains_key(&term.topology_key))
+    {
+        return vec![format!("label the node with {}", term.topology_key)];
+    }
+    let near = pod.pods.near.iter().map(|term| ("a", term));
+    let far = pod.pods.far.iter().map(|term| ("no", term));
+    let mut advice: Vec<_> = near.chain(far).map(|(how_many, term)| {
+        let (selector, key) = (&term.selector, &term.topology_key);
+        format!("have {how_many} pod with {selector} in this node's {key}, or make the rule preferred")
+    }).collect();
+    if advice.is_empty() {
+        advice.push(
+            "change the pod's labels, or move the nearby pod whose anti-affinity selects them"
+                .to_owned(),
+        );
+    }
+    advice
+}

@@ -1,0 +1,39 @@
+//! Scores a node by how full it would be: the emptier the better, unless the profile has another strategy.
+//!
+//! Upstream: `noderesources/resource_allocation.go`; pods that ask for nothing count as asking for a little.
+
+use super::{MAX_SCORE, Score};
+use crate::args::Strategy;
+use crate::cluster::{Cluster, NodeView};
+use crate::pod::PodView;
+
+pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option<Score<'a>> {
+    Some(Box::new(|node| {
+        let (mut sum, mut weights) = (0, 0);
+        for (name, weight) in &pod.args.scored {
+            let (wanted, has) = (pod.assumed_requests.get(name), node.allocatable.get(name));
+            // An extended resource counts only for pods that use it.
+            if has <= 0 || (wanted == 0 && name.contains('/')) {
+                continue;
+            }
+            let used = node.assumed.get(name).saturating_add(wanted).clamp(0, has);
+            let percent = |amount: i64| amount.saturating_mul(MAX_SCORE) / has;
+            let score = match &pod.args.strategy {
+                Strategy::LeastAllocated => percent(has - used),
+                Strategy::MostAllocated => percent(used),
+                Strategy::Shape(points) => interpolate(points, percent(used)),
+            };
+            sum += weight * score;
+            weights += weight;
+        }
+        sum / weights.max(1)
+    }))
+}
+
+fn interpolate(points: &[(i64, i64)], x: i64) -> i64 {
+    let (below, above) = points.split_at(points.partition_point(|point| point.0 < x));
+    match (below.last(), above.first()) {
+        (Some((x0, y0)), Some((x1, y1))) => y0 + (y1 - y0) * (x - x0) / (x1 - x0),
+        (below, above) => below.or(above).map_or(0, |point| point.1),
+    }
+}

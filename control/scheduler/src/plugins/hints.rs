@@ -1,0 +1,84 @@
+//! For each filter: can this change help a pod that it refused? A wrong yes costs one attempt, a wrong no five minutes.
+
+use crate::cluster::Change;
+use crate::pod::PodView;
+
+pub fn uncordoned(_: &PodView, change: Change<'_>) -> bool {
+    matches!(change, Change::Node { before, after } if before.unschedulable && !after.unschedulable)
+}
+
+pub fn taints(pod: &PodView, change: Change<'_>) -> bool {
+    matches!(change, Change::Node { before, after }
+        if before.taints != after.taints && after.untolerated(pod).next().is_none())
+}
+
+pub fn labels(pod: &PodView, change: Change<'_>) -> bool {
+    matches!(change, Change::Node { before, after }
+        if before.labels != after.labels && pod.nodes.allow(&after.name, &after.labels))
+}
+
+pub fn ports(pod: &PodView, change: Change<'_>) -> bool {
+    matches!(change, Change::Pod { before: Some(gone), after: None, .. } if pod.shares_port(gone))
+}
+
+pub fn claims(pod: &PodView, change: Change<'_>) -> bool {
+    match change {
+        Change::Pod {
+            before: Some(gone),
+            after: None,
+            ..
+        } => pod.shares_exclusive_claim(gone),
+        Change::NodeRemoved(_) => true,
+        _ => false,
+    }
+}
+
+pub fn resources(pod: &PodView, change: Change<'_>) -> bool {
+    let node = match change {
+        Change::Node { before, after }
+            if before.allocatable != after.allocatable || before.max_pods < after.max_pods =>
+        {
+            after
+        }
+        Change::Pod {
+            node,
+            before: Some(before),
+            after,
+        } if after.is_none_or(|after| after.requests != before.requests) => node,
+        _ => return false,
+    };
+    pod.needs()
+        .all(|(name, wanted)| wanted <= node.allocatable.get(name))
+}
+
+pub fn spread(pod: &PodView, change: Change<'_>) -> bool {
+    let mut rules = pod.spread.iter().filter(|rule| rule.hard);
+    match change {
+        Change::Node { before, after } => {
+            before.labels != after.labels
+                || (before.taints != after.taints && rules.any(|rule| rule.honor_taints))
+        }
+        Change::Pod { before, after, .. } => rules.any(|rule| {
+            let counts = |other| pod.spreads_with(rule, other);
+            before.is_some_and(counts) != after.is_some_and(counts)
+        }),
+        Change::NodeAdded(_) | Change::NodeRemoved(_) => true,
+        Change::Storage(_) => false,
+    }
+}
+
+pub fn affinity(pod: &PodView, change: Change<'_>) -> bool {
+    match change {
+        Change::Node { before, after } => before.labels != after.labels,
+        Change::Pod { before, after, .. } => {
+            let wanted = |other| pod.wants(other);
+            let conflicts =
+                |other: Option<&PodView>| other.map_or(0, |other| pod.conflicts(other).count());
+            // When the last wanted pod leaves, this one may be the first of its group.
+            before.is_some_and(wanted) != after.is_some_and(wanted)
+                || conflicts(after) < conflicts(before)
+        }
+        Change::NodeAdded(_) | Change::NodeRemoved(_) => true,
+        Change::Storage(_) => false,
+    }
+}

@@ -1,0 +1,54 @@
+//! A profile: the plugins, weights and settings for the pods of one `schedulerName`.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::args::{self, Args};
+use crate::lookup::Lookup;
+use crate::peers;
+use crate::plugins::{PLUGINS, Plugin};
+use crate::pod::{PodView, SCHEDULER};
+
+#[derive(Clone, Debug)]
+pub struct Profile {
+    pub name: String,
+    pub filters: Vec<&'static Plugin>,
+    /// With their weights.
+    pub scores: Vec<(&'static Plugin, i64)>,
+    pub preempts: bool,
+    /// The search ends when this percentage of nodes fits; 0 adapts it to the cluster's size.
+    pub percentage: usize,
+    pub args: Arc<Args>,
+}
+
+impl Default for Profile {
+    fn default() -> Profile {
+        let weighted = |plugin: &'static Plugin| Some((plugin, plugin.score.as_ref()?.weight));
+        Profile {
+            name: SCHEDULER.to_owned(),
+            filters: PLUGINS
+                .iter()
+                .filter(|plugin| plugin.filter.is_some())
+                .collect(),
+            scores: PLUGINS.iter().filter_map(weighted).collect(),
+            preempts: true,
+            percentage: 0,
+            args: args::DEFAULT.clone(),
+        }
+    }
+}
+
+impl Profile {
+    pub fn filters_by(&self, plugin: &str) -> bool {
+        self.filters.iter().any(|filter| filter.name == plugin)
+    }
+
+    /// The pod with all that a search for its node needs, except its volumes.
+    pub fn view(&self, pod: &Pod, objects: &impl Lookup) -> PodView {
+        let mut view = PodView::read(pod);
+        view.args = self.args.clone();
+        peers::complete(&mut view, pod, objects);
+        view
+    }
+}

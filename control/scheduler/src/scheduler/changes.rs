@@ -1,0 +1,180 @@
+//! Takes in the store's changes, and wakes the pods that they can help.
+
+use std::sync::Arc;
+
+use caravel_api::{Kind, ObjectName};
+use caravel_pod::status::is_terminal;
+use caravel_store::{Entry, Snapshot};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use tokio::time::Instant;
+
+use super::Scheduler;
+use crate::cluster::{Change, Cluster};
+use crate::peers;
+use crate::pod::{self, PodView};
+
+impl Scheduler {
+    /// A claim, a volume or a class changed.
+    pub fn storage_changed(&mut self, entry: &Arc<Entry>, snapshot: &Snapshot, now: Instant) {
+        let claims = PersistentVolumeClaim::row().prefix(None);
+        let claim = claims.contains(&entry.key).then(|| entry.key.object());
+        self.wake(Change::Storage(claim.as_ref()), now);
+        for name in self.reservations.waiting() {
+            if self
+                .waiting
+                .get(&name)
+                .is_some_and(|view| view.uses(claim.as_ref()))
+            {
+                self.look_at_volumes(&name, snapshot, now);
+            }
+        }
+    }
+
+    pub fn node_changed(&mut self, entry: &Arc<Entry>, deleted: bool, now: Instant) {
+        let name = &entry.meta.name;
+        if deleted {
+            self.cluster.remove_node(name);
+            for pod in self.reservations.waiting() {
+                if self
+                    .reservations
+                    .get(&pod)
+                    .is_some_and(|held| held.node == *name)
+                {
+                    self.give_up(&pod, &format!("node {name:?} not found"), now);
+                }
+            }
+            return self.wake(Change::NodeRemoved(name), now);
+        }
+        let node = match entry.decode::<Node>() {
+            Ok(node) => node,
+            Err(error) => return tracing::error!(%error, "a node cannot be read"),
+        };
+        if let Some(before) = &self.cluster.set_node(&node)
+            && let Some(after) = &self.cluster.node(name).cloned()
+        {
+            let change = if before.known {
+                Change::Node { before, after }
+            } else {
+                Change::NodeAdded(after)
+            };
+            self.wake(change, now);
+        }
+    }
+
+    pub fn pod_changed(
+        &mut self,
+        entry: &Arc<Entry>,
+        deleted: bool,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
+        let pod = match entry.decode::<Pod>() {
+            Ok(pod) => pod,
+            Err(error) => return tracing::error!(%error, "a pod cannot be read"),
+        };
+        let name = entry.key.object();
+        if deleted || is_terminal(&pod) {
+            self.place(&name, now, |cluster| cluster.remove_pod(&name));
+            return self.waits_no_more(&name, now);
+        }
+        let mut view = PodView::read(&pod);
+        view.pods
+            .resolve(|selector| peers::namespaces(selector, snapshot));
+        if view.node.is_some() {
+            self.place(&name, now, |cluster| cluster.set_pod(view));
+            return self.waits_no_more(&name, now);
+        }
+        if !pod::needs_node(&pod) || self.config.profile(&pod).is_none() {
+            return self.waits_no_more(&name, now);
+        }
+        match (self.waiting.get(&name), pod::nominated_node(&pod)) {
+            (Some(old), _) if *old == view => return,
+            // An earlier leader's nomination. From here on the status follows this scheduler's memory.
+            (None, Some(node)) => self.cluster.nominate(&view, node),
+            _ => {}
+        }
+        let extended = self.config.extenders_of(&pod).next().is_some();
+        self.queue
+            .add(&name, view.priority, view.created, extended, now);
+        self.waiting.insert(name, view);
+    }
+
+    fn waits_no_more(&mut self, name: &ObjectName, now: Instant) {
+        if self.waiting.remove(name).is_some() {
+            self.queue.remove(name);
+            self.parked.remove(name);
+            self.release(name, now);
+            self.drop_nomination(name, now);
+        }
+    }
+
+    /// Frees the room and the volumes held for a pod that is not bound.
+    pub(super) fn release(&mut self, name: &ObjectName, now: Instant) {
+        if self
+            .reservations
+            .end(name)
+            .is_some_and(|held| !held.volumes.is_empty())
+        {
+            self.wake(Change::Storage(None), now);
+        }
+        self.place(name, now, |cluster| cluster.forget(name));
+    }
+
+    pub(super) fn drop_nomination(&mut self, name: &ObjectName, now: Instant) {
+        let Some(nominee) = self.cluster.forget_nomination(name) else {
+            return;
+        };
+        if self
+            .cluster
+            .placed(name)
+            .is_none_or(|placed| placed.node != nominee.node)
+        {
+            self.wake_for_pod(Some(&nominee), None, now);
+        }
+    }
+
+    /// Changes one pod's place in the cluster.
+    pub(super) fn place(
+        &mut self,
+        name: &ObjectName,
+        now: Instant,
+        change: impl FnOnce(&mut Cluster),
+    ) {
+        let before = self.cluster.placed(name).cloned();
+        change(&mut self.cluster);
+        let after = self.cluster.placed(name).cloned();
+        match (before.as_deref(), after.as_deref()) {
+            (Some(before), Some(after)) if std::ptr::eq(before, after) => {}
+            (Some(before), Some(after)) if before.node != after.node => {
+                self.wake_for_pod(Some(before), None, now);
+                self.wake_for_pod(None, Some(after), now);
+            }
+            (before, after) => self.wake_for_pod(before, after, now),
+        }
+    }
+
+    fn wake_for_pod(&mut self, before: Option<&PodView>, after: Option<&PodView>, now: Instant) {
+        let Some(node) = before
+            .or(after)
+            .and_then(|pod| self.cluster.node(pod.node.as_ref()?))
+        else {
+            return;
+        };
+        for name in self.parked.helped(
+            Change::Pod {
+                node,
+                before,
+                after,
+            },
+            &self.cluster,
+        ) {
+            self.queue.wake(&name, now);
+        }
+    }
+
+    fn wake(&mut self, change: Change<'_>, now: Instant) {
+        for name in self.parked.helped(change, &self.cluster) {
+            self.queue.wake(&name, now);
+        }
+    }
+}

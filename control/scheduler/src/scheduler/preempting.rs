@@ -1,0 +1,170 @@
+//! PostFilter: a pod that fits nowhere preempts others, or is parked until a change can help it.
+
+use std::sync::Arc;
+
+use caravel_controllers::action::name_of;
+use caravel_store::Snapshot;
+use k8s_openapi::api::core::v1::Pod;
+use tokio::time::Instant;
+
+use super::Scheduler;
+use crate::budgets::Budgets;
+use crate::decide::{EXTENDER, Refusal};
+use crate::explain::explain;
+use crate::extender::Proposal;
+use crate::pod::{self, PodView};
+use crate::preemption::{Victims, candidates, cheapest};
+use crate::profile::Profile;
+use crate::step::Work;
+use crate::tell::UNSCHEDULABLE;
+
+impl Scheduler {
+    pub(super) fn refused(
+        &mut self,
+        pod: &Arc<Pod>,
+        profile: &Profile,
+        view: PodView,
+        refusal: &Refusal,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
+        let found = if self.waits_for_victims(&view, refusal) {
+            Err("not eligible due to a terminating pod on the nominated node.".to_owned())
+        } else {
+            let mut budgets = Budgets::read(snapshot);
+            self.evicting
+                .values()
+                .flatten()
+                .for_each(|victim| budgets.spend(victim));
+            let start = rand::random_range(0..=refusal.nodes);
+            candidates(profile, &view, &self.cluster, refusal, &budgets, start)
+                .inspect_err(|_| self.drop_nomination(&view.name, now))
+        };
+        let reviewed = self
+            .config
+            .extenders_of(pod)
+            .any(|extender| !extender.preempt_verb.is_empty());
+        match found {
+            Ok(found) if reviewed => {
+                let proposal = found.into_iter().map(|victims| {
+                    let uids = victims.pods.iter().map(|pod| pod.uid.clone()).collect();
+                    (victims.node, (uids, victims.violations))
+                });
+                self.ask(pod, Work::Review(proposal.collect(), explain(refusal, "")));
+            }
+            Ok(found) => self.preempt(pod, found, explain(refusal, ""), snapshot, now),
+            Err(why) => {
+                self.tell(pod, UNSCHEDULABLE, &explain(refusal, &why));
+                // No event says when an extender would answer otherwise.
+                if refusal
+                    .verdicts
+                    .values()
+                    .any(|unfit| unfit.plugin == EXTENDER)
+                {
+                    return self.retry(&view.name, now);
+                }
+                self.queue.hopeless(&view.name, now);
+                self.parked.add(view, refusal);
+            }
+        }
+    }
+
+    /// Goes on with what the extenders left. A node is dropped if a victim is not on it, or not of lower priority.
+    pub(super) fn reviewed(
+        &mut self,
+        pod: &Arc<Pod>,
+        proposal: Proposal,
+        message: String,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
+        let priority = pod.spec.as_ref().map_or(0, caravel_pod::spec::priority);
+        let found = proposal
+            .into_iter()
+            .filter_map(|(node, (uids, violations))| {
+                let placed = self.cluster.node(&node)?.pods.values();
+                let pods: Vec<_> = placed
+                    .filter(|other| other.priority < priority && uids.contains(&other.uid))
+                    .cloned()
+                    .collect();
+                (!pods.is_empty() && pods.len() == uids.len()).then_some(Victims {
+                    node,
+                    pods,
+                    violations,
+                })
+            });
+        self.preempt(pod, found.collect(), message, snapshot, now);
+    }
+
+    /// The pod stays out of the queue until the deletions are written, so that it cannot choose victims twice.
+    fn preempt(
+        &mut self,
+        pod: &Arc<Pod>,
+        found: Vec<Victims>,
+        message: String,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
+        let name = name_of(&**pod);
+        self.drop_nomination(&name, now);
+        let (Some(view), Some(Victims { node, mut pods, .. })) =
+            (self.waiting.get(&name).cloned(), cheapest(found))
+        else {
+            self.tell(
+                pod,
+                UNSCHEDULABLE,
+                &format!("{message} preemption: the extenders accepted no victims."),
+            );
+            return self.retry(&name, now);
+        };
+        let outranked = self
+            .cluster
+            .nominees(&node)
+            .filter(|other| other.priority < view.priority);
+        for other in outranked.cloned().collect::<Vec<_>>() {
+            self.drop_nomination(&other.name, now);
+            self.queue.wake(&other.name, now);
+        }
+        self.cluster.nominate(&view, &node);
+        pods.retain(|victim| {
+            !victim.terminating
+                && !self
+                    .evicting
+                    .values()
+                    .flatten()
+                    .any(|other| other.uid == victim.uid)
+        });
+        let stored = |victim: &Arc<PodView>| {
+            snapshot
+                .get::<Pod>(&victim.name)
+                .ok()?
+                .filter(|pod| pod::uid_of(pod) == victim.uid)
+        };
+        let victims = pods.iter().filter_map(stored).collect();
+        self.evicting.insert(view.uid, pods);
+        self.ask(
+            pod,
+            Work::Preempt {
+                node,
+                message,
+                victims,
+            },
+        );
+    }
+
+    /// Are pods still terminating on the nominated node, and can that node still take this one?
+    fn waits_for_victims(&self, view: &PodView, refusal: &Refusal) -> bool {
+        let node = self.cluster.nomination(&view.name);
+        let node = node.filter(|node| {
+            refusal
+                .verdicts
+                .get(*node)
+                .is_some_and(|unfit| !unfit.helpless)
+        });
+        let mut placed = node
+            .and_then(|node| self.cluster.node(node))
+            .into_iter()
+            .flat_map(|node| node.pods.values());
+        placed.any(|other| other.terminating && other.priority < view.priority)
+    }
+}

@@ -1,0 +1,360 @@
+//! Objects in, steps out, on a clock of the test's own. No step is carried out.
+
+use std::time::Duration;
+
+use caravel_api::Kind;
+use caravel_controllers::fake::FakeHand;
+use caravel_store::Store;
+use k8s_openapi::api::core::v1::Node;
+use serde_json::{Value, json};
+
+use super::*;
+
+struct Rig {
+    store: Store,
+    scheduler: Scheduler,
+    now: Instant,
+}
+
+impl Rig {
+    async fn new(config: &str) -> Rig {
+        let text = format!(
+            "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n{config}"
+        );
+        Rig {
+            store: Store::memory().await.unwrap(),
+            scheduler: Scheduler::new(Config::parse(&text).unwrap().into()),
+            now: Instant::now(),
+        }
+    }
+
+    /// Plays lines of `node|pod NAME CPU YAML`, `budget NAME ALLOWED`, `delete POD` and `= EXPECTED STEPS`.
+    async fn play(&mut self, script: &str) {
+        for (index, line) in script.lines().enumerate() {
+            let mut words = line.trim().splitn(4, ' ');
+            let [verb, name, amount, more] =
+                std::array::from_fn(|_| words.next().unwrap_or_default());
+            if verb == "=" {
+                assert_eq!(
+                    self.steps(),
+                    line.trim()[1..].trim(),
+                    "line {} of\n{script}",
+                    index + 1
+                );
+                continue;
+            }
+            if verb != "delete" {
+                FakeHand::new(self.store.clone())
+                    .put(&object(verb, name, amount, more))
+                    .await
+                    .unwrap();
+            }
+            let snapshot = self.store.snapshot();
+            match verb {
+                "budget" => {}
+                "node" => self.scheduler.node_changed(
+                    &snapshot.entry(&Node::row().key("", name)).unwrap(),
+                    false,
+                    self.now,
+                ),
+                _ => self.scheduler.pod_changed(
+                    &snapshot.entry(&Pod::row().key("ns", name)).unwrap(),
+                    verb == "delete",
+                    &snapshot,
+                    self.now,
+                ),
+            }
+        }
+    }
+
+    /// What the scheduler does once every back-off is over.
+    fn steps(&mut self) -> String {
+        self.now += Duration::from_secs(10);
+        self.scheduler.flush(self.now);
+        let name = |pod: &Arc<Pod>| name_of(&**pod).name;
+        let steps = std::iter::from_fn(|| self.scheduler.next(&self.store.snapshot(), self.now));
+        let lines = steps.map(|Step { pod, work }| match work {
+            Work::Bind(node) => format!("{} on {node}", name(&pod)),
+            Work::Preempt { victims, .. } => format!(
+                "{} evicts {}",
+                name(&pod),
+                victims.iter().map(name).collect::<Vec<_>>().join(" ")
+            ),
+            Work::Rank(_) => format!("{} asks", name(&pod)),
+            _ => format!("{} waits", name(&pod)),
+        });
+        lines.collect::<Vec<_>>().join(", ")
+    }
+
+    fn pod(&self, name: &str) -> Arc<Pod> {
+        self.store
+            .snapshot()
+            .get(&ObjectName::new("ns", name))
+            .unwrap()
+            .unwrap()
+    }
+
+    fn end(&mut self, name: &str, outcome: Outcome) {
+        self.scheduler
+            .ended(&self.pod(name), outcome, &self.store.snapshot(), self.now);
+    }
+}
+
+/// A pod's label `app` is its name without digits.
+fn object(kind: &str, name: &str, amount: &str, more: &str) -> Value {
+    let mut object = match kind {
+        "node" => {
+            json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {"host": name}},
+            "status": {"allocatable": {"cpu": amount, "pods": "9"}}})
+        }
+        "pod" => json!({"apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": name, "namespace": "ns", "uid": name, "labels": {"app": name.trim_end_matches(char::is_numeric)}},
+            "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": amount}}}]}}),
+        _ => {
+            json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": name, "namespace": "ns"},
+            "spec": {"selector": {"matchLabels": {"app": name}}}, "status": {"disruptionsAllowed": amount.parse::<i32>().unwrap()}})
+        }
+    };
+    let more = more
+        .replace("REQUIRED", "requiredDuringSchedulingIgnoredDuringExecution")
+        .replace(
+            "DB",
+            "topologyKey: host, labelSelector: {matchLabels: {app: db}}",
+        );
+    for (key, value) in
+        serde_yaml_ng::from_str::<HashMap<String, Value>>(&format!("{{{more}}}")).unwrap()
+    {
+        let part = match key.as_str() {
+            "labels" | "deletionTimestamp" => "metadata",
+            "nominatedNodeName" => "status",
+            _ => "spec",
+        };
+        object[part][key] = value;
+    }
+    object
+}
+
+/// Each paragraph is played on a new scheduler.
+async fn play(config: &str, scripts: &str) {
+    for script in scripts.trim().split("\n\n") {
+        Rig::new(config).await.play(script).await;
+    }
+}
+
+#[tokio::test]
+async fn only_a_change_that_can_help_wakes_a_pod() {
+    let scripts = "
+        node a 2
+        pod x 2 nodeName: a
+        pod huge 5
+        pod p 1
+        pod ssd 0 nodeSelector: {disk: ssd}
+        = huge waits, p waits, ssd waits
+        node a 2 labels: {disk: hdd}
+        pod x 2 nodeName: a, labels: {new: label}
+        =
+        delete x
+        = p on a
+        node a 2 labels: {disk: ssd}
+        = ssd on a
+        node a 6
+        = huge on a
+
+        node a 1 unschedulable: true, taints: [{key: k, effect: NoSchedule}]
+        pod p 1
+        = p waits
+        node a 1 taints: [{key: k, effect: NoSchedule}]
+        = p waits
+        node a 2 taints: [{key: other, effect: NoSchedule}]
+        =
+        node a 2
+        = p on a
+
+        node a 1
+        pod near 0 affinity: {podAffinity: {REQUIRED: [{DB}]}}
+        = near waits
+        pod x 0
+        = x on a
+        pod db 0
+        = db on a, near on a
+        pod far 0 affinity: {podAntiAffinity: {REQUIRED: [{DB}]}}
+        = far waits
+        delete x
+        =
+        delete db
+        = far on a
+
+        node a 1
+        node b 0
+        pod db1 0 nodeName: a
+        pod db2 1 topologySpreadConstraints: [{maxSkew: 1, whenUnsatisfiable: DoNotSchedule, DB}]
+        = db2 waits
+        pod x 0 nodeName: b
+        =
+        pod db3 0 nodeName: b
+        = db2 on a
+
+        node a 1
+        pod foreign 1 schedulerName: other
+        pod gated 1 schedulingGates: [{name: g}]
+        =
+        pod gated 1
+        = gated on a";
+    play("", scripts).await;
+}
+
+#[tokio::test]
+async fn budgets_are_violated_only_when_nothing_else_helps() {
+    let scripts = "
+        node a 2
+        budget db 0
+        pod db 1 nodeName: a
+        pod x 1 nodeName: a, priority: 5
+        pod p1 1 priority: 9
+        pod p2 1 priority: 9
+        = p1 evicts x, p2 evicts db
+
+        node a 1
+        node b 1
+        node c 1
+        budget db 1
+        pod db1 1 nodeName: a
+        pod db2 1 nodeName: b, priority: 1
+        pod x 1 nodeName: c, priority: 5
+        pod never 1 priority: 9, preemptionPolicy: Never
+        pod p1 1 priority: 9
+        pod p2 1 priority: 9
+        = never waits, p1 evicts db1, p2 evicts x";
+    play("", scripts).await;
+}
+
+#[tokio::test]
+async fn preemption_sees_affinity_and_spreading() {
+    let scripts = "
+        node a 1
+        pod db 0 nodeName: a
+        pod x 0 nodeName: a
+        pod p 0 priority: 9, affinity: {podAntiAffinity: {REQUIRED: [{DB}]}}
+        = p evicts db
+
+        node a 1
+        pod x 0 nodeName: a, affinity: {podAntiAffinity: {REQUIRED: [{DB}]}}
+        pod db 0 priority: 9
+        = db evicts x
+
+        node a 1
+        pod db 1 nodeName: a
+        pod p 1 priority: 9, affinity: {podAffinity: {REQUIRED: [{DB}]}}
+        = p waits
+
+        node a 1
+        node b 0
+        pod db1 0 nodeName: a
+        pod db2 1 priority: 9, topologySpreadConstraints: [{maxSkew: 1, whenUnsatisfiable: DoNotSchedule, DB}]
+        = db2 evicts db1";
+    play("", scripts).await;
+}
+
+#[tokio::test]
+async fn a_stored_nomination_keeps_its_room_and_takes_no_more_victims() {
+    let start = "
+        node a 2
+        node b 2
+        pod victim 1 nodeName: a, priority: 1, deletionTimestamp: '2026-01-01T00:00:00Z'
+        pod x 2 nodeName: b
+        pod p 2 priority: 9, nominatedNodeName: a
+        pod small 1
+        = p waits, small waits";
+    for end in [
+        "delete victim\n= p on a, small waits",
+        "delete p\n= small on a",
+        "node a 2 unschedulable: true\n= p evicts x, small waits",
+    ] {
+        play("", &format!("{start}\n{end}")).await;
+    }
+}
+
+#[tokio::test]
+async fn each_profile_has_its_own_settings() {
+    let config = "profiles:
+- schedulerName: default-scheduler
+- schedulerName: pack
+  pluginConfig: [{name: NodeResourcesFit, args: {scoringStrategy: {type: MostAllocated}}}]
+- schedulerName: shape
+  pluginConfig:
+  - name: NodeResourcesFit
+    args:
+      scoringStrategy:
+        type: RequestedToCapacityRatio
+        requestedToCapacityRatio: {shape: [{utilization: 0, score: 0}, {utilization: 100, score: 10}]}
+- schedulerName: pin
+  pluginConfig:
+  - name: NodeAffinity
+    args:
+      addedAffinity:
+        requiredDuringSchedulingIgnoredDuringExecution:
+          nodeSelectorTerms: [{matchExpressions: [{key: host, operator: In, values: [b]}]}]";
+    let script = "
+        node a 9
+        node b 9
+        pod x 4 nodeName: b
+        pod p1 1
+        pod p2 1 schedulerName: pack
+        pod p3 1 schedulerName: shape
+        pod p4 1 schedulerName: pin
+        = p1 on a, p2 on b, p3 on b, p4 on b";
+    play(config, script).await;
+}
+
+#[tokio::test]
+async fn a_failed_bind_frees_its_room() {
+    let mut rig = Rig::new("").await;
+    rig.play("node a 1\npod p2 1\n= p2 on a\npod p1 1\n= p1 waits")
+        .await;
+    rig.end(
+        "p2",
+        Outcome::Bound(Err(caravel_api::ApiError::internal("no"))),
+    );
+    rig.play("= p1 on a, p2 waits").await;
+}
+
+#[tokio::test]
+async fn a_slow_extender_delays_only_its_own_pods() {
+    let mut rig = Rig::new("extenders: [{urlPrefix: 'http://a.invalid', filterVerb: f, managedResources: [{name: a/gpu, ignoredByScheduler: true}]}]").await;
+    let gpu = "containers: [{name: c, resources: {requests: {cpu: '1', a/gpu: '1'}}}]";
+    rig.play(&format!(
+        "node a 1\npod g1 1 {gpu}\npod g2 1 {gpu}\npod p 1\n= g1 asks, p on a"
+    ))
+    .await;
+    let opinion = Opinion {
+        scores: [("a".to_owned(), 0)].into(),
+        ..Opinion::default()
+    };
+    rig.end("g1", Outcome::Ranked(Ok(opinion)));
+    rig.play("= g1 waits, g2 waits\ndelete p\n= g1 asks").await;
+}
+
+#[tokio::test]
+async fn advice_for_each_node() {
+    let mut rig = Rig::new("").await;
+    let script = "node a 2 taints: [{key: node.kubernetes.io/unreachable, effect: NoSchedule}, {key: node.kubernetes.io/unreachable, effect: NoExecute}]
+        node b 2 taints: [{key: k, value: v, effect: NoSchedule}]
+        pod x 1500m nodeName: b
+        pod p 1 nodeSelector: {host: a}";
+    rig.play(script).await;
+    let report =
+        crate::pending::explain(&rig.pod("p"), &Config::default(), &rig.store.snapshot()).unwrap();
+    let advice: Vec<_> = report
+        .nodes
+        .iter()
+        .flat_map(|node| &node.refusals)
+        .flat_map(|refusal| &refusal.advice)
+        .collect();
+    let expected = [
+        "the node is unreachable: repair or replace it (kubectl describe node a)",
+        "tolerate k=v:NoSchedule, or: kubectl taint node b k:NoSchedule-",
+        "the pod requires host=a: label the node, or change the pod",
+        "cpu: 1 requested, 500m of 2 free; request less, or free 500m",
+    ];
+    assert_eq!(advice, expected);
+}

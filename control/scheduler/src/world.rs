@@ -1,0 +1,196 @@
+//! Carries out the scheduler's steps: writes through the API, and calls to extenders.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use caravel_api::{ApiError, Kind, NodeName, Revision, time};
+use caravel_controllers::action::name_of;
+use caravel_controllers::{Action, Applied, Deletion, EventRecord, Hand};
+use caravel_store::{Epoch, Store};
+use k8s_openapi::api::core::v1::Pod;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::config::Config;
+use crate::pod::{SCHEDULER, needs_node, uid_of};
+use crate::step::{Outcome, Step, Work};
+use crate::{extender, tell};
+
+const DEADLINE: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(50);
+
+/// Events name their profile, but every profile writes as the scheduler.
+pub struct AsScheduler(pub Arc<dyn Hand>);
+
+#[async_trait]
+impl Hand for AsScheduler {
+    async fn apply(&self, epoch: Epoch, _: &str, action: Action) -> Result<Applied, ApiError> {
+        self.0.apply(epoch, SCHEDULER, action).await
+    }
+}
+
+#[derive(Clone)]
+pub struct World {
+    pub store: Store,
+    pub hand: Arc<dyn Hand>,
+    pub config: Arc<Config>,
+    pub epoch: Epoch,
+    pub events: mpsc::Sender<EventRecord>,
+}
+
+impl World {
+    pub async fn carry_out(self, Step { pod, work }: Step) -> (Arc<Pod>, Outcome) {
+        let extenders = &self.config.extenders;
+        let outcome = match work {
+            Work::Bind(node) => {
+                let result = self.bind(&pod, &node).await;
+                match &result {
+                    Ok(()) => self.emit(tell::scheduled(&pod, &node)),
+                    Err(error) if error.is_not_found() || error.is_conflict() => {}
+                    Err(error) => {
+                        tracing::warn!(pod = %name_of(&*pod), %error, "not bound");
+                        self.emit(tell::failed(&pod, &format!("binding rejected: {error}")));
+                    }
+                }
+                Outcome::Bound(result)
+            }
+            Work::Reserve(actions) => Outcome::Reserved(self.write_all(actions).await),
+            Work::Tell(event, status) => {
+                self.emit(*event);
+                Outcome::Told(self.write_all(status).await)
+            }
+            Work::Preempt {
+                node,
+                message,
+                victims,
+            } => {
+                self.emit(tell::failed(&pod, &message));
+                if let Err(error) = self.preempt(&pod, &node, &message, &victims).await
+                    && !error.is_conflict()
+                    && !error.is_not_found()
+                {
+                    self.emit(tell::failed(&pod, &format!("preemption: {error}")));
+                }
+                Outcome::Preempted
+            }
+            Work::Rank(nodes) => Outcome::Ranked(
+                extender::rank(extenders, &pod, nodes, &self.store.snapshot()).await,
+            ),
+            Work::Review(proposal, message) => Outcome::Reviewed(
+                extender::review(extenders, &pod, proposal, &self.store.snapshot()).await,
+                message,
+            ),
+        };
+        (pod, outcome)
+    }
+
+    async fn bind(&self, pod: &Pod, node: &str) -> Result<(), ApiError> {
+        let binder = self
+            .config
+            .extenders_of(pod)
+            .find(|extender| !extender.bind_verb.is_empty());
+        if let Some(binder) = binder
+            && binder
+                .bind(pod, node)
+                .await
+                .map_err(ApiError::internal)?
+                .is_some()
+        {
+            return self.until_bound(pod).await;
+        }
+        let action = Action::Bind {
+            pod: name_of(pod),
+            uid: uid_of(pod).into(),
+            node: NodeName::new(node),
+        };
+        self.write(action).await.map(drop)
+    }
+
+    /// An extender that reports success without binding must not hold the pod's room forever.
+    async fn until_bound(&self, pod: &Pod) -> Result<(), ApiError> {
+        let stored = || {
+            self.store
+                .snapshot()
+                .by_uid(uid_of(pod))?
+                .decode::<Pod>()
+                .ok()
+        };
+        let deadline = Instant::now() + DEADLINE;
+        while stored().is_some_and(|pod| needs_node(&pod)) {
+            if Instant::now() >= deadline {
+                return Err(ApiError::timeout(
+                    "the extender reported success but did not bind the pod",
+                    0,
+                ));
+            }
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    async fn preempt(
+        &self,
+        pod: &Pod,
+        node: &str,
+        message: &str,
+        victims: &[Arc<Pod>],
+    ) -> Result<(), ApiError> {
+        let nominated =
+            tell::unscheduled(pod, tell::UNSCHEDULABLE, message, Some(node), time::now());
+        if let Some(action) = nominated.map(|pod| Action::update_status(&pod)) {
+            self.write(action).await?;
+        }
+        for victim in victims {
+            // Its status may have changed since the decision.
+            let stored = self.store.snapshot().by_uid(uid_of(victim));
+            let Some(victim) = stored.and_then(|entry| entry.decode::<Pod>().ok()) else {
+                continue;
+            };
+            let mark = Action::update_status(&tell::disrupted(&victim, pod, time::now()));
+            let how = Deletion {
+                uid: uid_of(&victim).into(),
+                ..Deletion::default()
+            };
+            let delete = Action::Delete {
+                row: Pod::row().into(),
+                name: name_of(&*victim),
+                how,
+                note: None,
+            };
+            match self.write_all(vec![mark, delete]).await {
+                Ok(()) => self.emit(tell::preempted(&victim, pod, node)),
+                Err(error) if error.is_not_found() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes in order until one is refused, then waits until this replica shows the writes.
+    async fn write_all(&self, actions: Vec<Action>) -> Result<(), ApiError> {
+        let mut newest = Revision(0);
+        for action in actions {
+            newest = newest.max(self.write(action).await?);
+        }
+        let _ = self.store.at_least(newest, Instant::now() + DEADLINE).await;
+        Ok(())
+    }
+
+    async fn write(&self, action: Action) -> Result<Revision, ApiError> {
+        match timeout(DEADLINE, self.hand.apply(self.epoch, SCHEDULER, action)).await {
+            Ok(result) => result.map(|applied| applied.revision),
+            Err(_) => Err(ApiError::timeout(
+                "the write took too long; it may have been committed",
+                0,
+            )),
+        }
+    }
+
+    fn emit(&self, record: EventRecord) {
+        // Events are best effort: when too many wait, this one is dropped.
+        if self.events.try_send(record).is_err() {
+            tracing::debug!("an event was dropped");
+        }
+    }
+}
