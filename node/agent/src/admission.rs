@@ -3,14 +3,15 @@
 //! Who binds may be wrong (a pod that names its node itself, two schedulers), so the node counts for itself. A refused
 //! pod has failed for good. Reasons and messages follow pkg/kubelet/lifecycle/predicate.go.
 
-mod placement;
+pub(crate) mod confinement;
 mod requests;
 pub(crate) mod sysctls;
 
 use std::collections::BTreeMap;
 
 use caravel_api::Quantity;
-use k8s_openapi::api::core::v1::{Container, Node, Pod};
+use caravel_pod::placement::{NodeRules, is_tolerated};
+use k8s_openapi::api::core::v1::{Node, Pod};
 
 pub(crate) use requests::Requests;
 pub use sysctls::Sysctls;
@@ -53,7 +54,9 @@ pub(crate) fn admit(
         });
     }
     fits(pod, node, others)?;
-    if !placement::allowed(&spec, node) {
+    let name = node.metadata.name.as_deref().unwrap_or_default();
+    let labels = node.metadata.labels.clone().unwrap_or_default();
+    if !NodeRules::read(&spec).allow(name, &labels) {
         return Err(Refusal::predicate(
             "NodeAffinity",
             "node(s) didn't match Pod's node affinity/selector",
@@ -69,7 +72,10 @@ pub(crate) fn admit(
             "node(s) didn't have free ports for the requested pod ports",
         ));
     }
-    if !placement::tolerated(&spec, node) {
+    // Taints that only keep new pods away are the scheduler's matter.
+    let tolerations = spec.tolerations.as_deref().unwrap_or_default();
+    let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
+    if taints.any(|taint| taint.effect == "NoExecute" && !is_tolerated(taint, tolerations)) {
         return Err(Refusal::predicate(
             "TaintToleration",
             "node(s) had taints that the pod didn't tolerate",
@@ -139,12 +145,7 @@ impl HostPort {
 }
 
 fn host_ports(pod: &Pod) -> Vec<HostPort> {
-    let spec = pod.spec.as_ref();
-    let sidecar = |c: &&Container| c.restart_policy.as_deref() == Some("Always");
-    let containers = spec.into_iter().flat_map(|s| {
-        let sidecars = s.init_containers.iter().flatten().filter(sidecar);
-        s.containers.iter().chain(sidecars)
-    });
+    let containers = pod.spec.iter().flat_map(caravel_pod::spec::long_running);
     containers
         .flat_map(|c| c.ports.iter().flatten())
         .filter_map(|port| {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_runtime::Container;
+use caravel_runtime::{Container, Sandbox};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -38,7 +38,7 @@ pub(crate) struct Bound {
     refused: BTreeSet<String>,
     /// What the runtime had when this daemon began, by pod UID, until an actor takes it.
     containers: BTreeMap<String, Vec<Container>>,
-    sandboxes: BTreeMap<String, BTreeMap<String, String>>,
+    sandboxes: BTreeMap<String, Sandbox>,
 }
 
 impl Bound {
@@ -59,7 +59,7 @@ impl Bound {
             .sandboxes()
             .await?
             .into_iter()
-            .map(|s| (s.spec.pod_uid.clone(), s.spec.labels))
+            .map(|s| (s.spec.pod_uid.clone(), s))
             .collect();
         Ok(Self {
             world,
@@ -178,7 +178,9 @@ impl Bound {
         let known = self.nodes.get(&ObjectRef::new(name));
         let node = known.as_deref().unwrap_or(&self.registered);
         let sysctls = &self.world.config.sysctls;
-        let mut refusal = admission::admit(pod, node, &others, sysctls).err()?;
+        let mut refusal = admission::confinement::admit(pod, self.world.machine.has_selinux)
+            .and_then(|()| admission::admit(pod, node, &others, sysctls))
+            .err()?;
         if refusal.depends_on_node() {
             // Somebody may just have changed the Node, and this watch not have told it yet.
             let nodes = kube::Api::<Node>::all(self.world.api.client());
@@ -209,7 +211,7 @@ impl Bound {
         }
         let taken = Taken {
             found: self.containers.remove(&uid).unwrap_or_default(),
-            sandboxed: self.sandboxes.remove(&uid).is_some(),
+            sandbox: self.sandboxes.remove(&uid),
             refused,
         };
         let actor = Actor::new(self.world.clone(), &handed, taken);
@@ -244,12 +246,16 @@ impl Bound {
             .cloned()
             .collect();
         for uid in orphans {
-            let labels = self.sandboxes.get(&uid).or_else(|| {
-                self.containers
-                    .get(&uid)
-                    .and_then(|c| c.first())
-                    .map(Container::labels)
-            });
+            let labels = self
+                .sandboxes
+                .get(&uid)
+                .map(|sandbox| &sandbox.spec.labels)
+                .or_else(|| {
+                    self.containers
+                        .get(&uid)
+                        .and_then(|c| c.first())
+                        .map(Container::labels)
+                });
             let text = |name: &str| labels.and_then(|l| l.get(name)).cloned();
             let metadata = ObjectMeta {
                 name: text(label::POD),

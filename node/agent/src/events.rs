@@ -4,12 +4,14 @@
 //! that is there (upstream: client-go/tools/record/events_cache.go).
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use caravel_api::time;
 use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::api::{Api, code};
 
@@ -18,6 +20,9 @@ const QUEUE: usize = 1024;
 const REMEMBERED: usize = 4096;
 /// One event tells at most this much.
 const MESSAGE: usize = 1024;
+/// Events about one object: so many in a row, then one in each period.
+const BURST: u32 = 25;
+const PERIOD: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -118,9 +123,24 @@ fn reference(pod: &Pod) -> ObjectReference {
 #[derive(Default)]
 pub(crate) struct Recorder {
     known: HashMap<(String, String, String, String), (String, i32)>,
+    /// By the uid of an object: when it has its whole burst again.
+    refilled: HashMap<String, Instant>,
 }
 
 impl Recorder {
+    fn allows(&mut self, uid: &str, now: Instant) -> bool {
+        if self.refilled.len() >= REMEMBERED {
+            self.refilled.clear();
+        }
+        let refilled = self.refilled.entry(uid.to_owned()).or_insert(now);
+        let next = now.max(*refilled) + PERIOD;
+        let allowed = next <= now + PERIOD * BURST;
+        if allowed {
+            *refilled = next;
+        }
+        allowed
+    }
+
     pub async fn record(&mut self, api: &Api, host: &str, told: Told) {
         let Told {
             about,
@@ -135,6 +155,13 @@ impl Recorder {
             reason.clone(),
             message.clone(),
         );
+        if !self.allows(&key.0, Instant::now()) {
+            // Counted all the same: the next one that is written tells the true number.
+            self.known
+                .entry(key)
+                .and_modify(|(_, count)| *count = count.saturating_add(1));
+            return;
+        }
         let events = api.namespaced::<Event>(&namespace);
         let now = time::time(time::now());
         if let Some((name, count)) = self.known.get(&key).cloned() {
@@ -196,5 +223,24 @@ impl Recorder {
             // The namespace is going: nobody will read it.
             Err(error) => tracing::debug!(%error, reason, "event not recorded"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_and_then_one_in_each_period() {
+        let (mut recorder, now) = (Recorder::default(), Instant::now());
+        let mut written = |uid, at| (0..100).filter(|_| recorder.allows(uid, at)).count();
+        assert_eq!(
+            [
+                written("a", now),
+                written("a", now + PERIOD),
+                written("b", now)
+            ],
+            [25, 1, 25]
+        );
     }
 }

@@ -6,11 +6,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::TcpStream;
+use url::{Position, Url};
 
 use crate::world::World;
 
@@ -19,6 +21,7 @@ pub(crate) const OUTPUT: usize = 10 * 1024;
 /// A hook ends with its container's grace period; this is for what has none.
 const HOOK: Duration = Duration::from_secs(3600);
 const CONNECT: Duration = Duration::from_secs(30);
+const REDIRECTS: usize = 10;
 
 /// Runs a lifecycle hook.
 pub(crate) async fn run(
@@ -52,12 +55,8 @@ pub(crate) async fn run(
         return Ok(());
     }
     if let Some(get) = &hook.http_get {
-        let (code, _) = http_get(container, ip, get, CONNECT).await?;
-        return if (200..400).contains(&code) {
-            Ok(())
-        } else {
-            Err(format!("HTTP hook failed with statuscode: {code}"))
-        };
+        // A hook has done its work once it is answered, whatever the status.
+        return http_get(container, ip, get, HOOK).await.map(drop);
     }
     if let Some(tcp) = &hook.tcp_socket {
         return connect(container, tcp.host.as_deref(), ip, &tcp.port, CONNECT)
@@ -67,79 +66,85 @@ pub(crate) async fn run(
     Err("invalid handler: it names no action".into())
 }
 
-/// Asks and returns the status code with the beginning of the body.
+/// The status of the last page. Redirects are followed as long as they stay on the same host.
 pub(crate) async fn http_get(
     container: &Container,
     ip: Option<IpAddr>,
     get: &HTTPGetAction,
     timeout: Duration,
-) -> Result<(u16, String), String> {
-    let path = get.path.as_deref().filter(|p| !p.is_empty()).unwrap_or("/");
-    let path = if path.starts_with('/') {
-        path.to_owned()
-    } else {
-        format!("/{path}")
-    };
-    let https = get
-        .scheme
-        .as_deref()
-        .is_some_and(|s| s.eq_ignore_ascii_case("https"));
-    let port = port(container, &get.port)?;
-    let host = get
-        .host
-        .clone()
-        .filter(|h| !h.is_empty())
-        .or_else(|| ip.map(|ip| ip.to_string()))
-        .ok_or("the pod has no address yet")?;
-    let authority = if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    };
-    let url = format!(
-        "{}://{authority}{path}",
-        if https { "https" } else { "http" }
-    );
-    let failed = |error: String| format!("Get \"{url}\": {error}");
-    let mut request = http::Request::get(&path)
-        .header(http::header::USER_AGENT, "kube-probe/1.37")
-        .header(http::header::ACCEPT, "*/*");
-    let mut has_host = false;
-    for header in get.http_headers.iter().flatten() {
-        has_host |= header.name.eq_ignore_ascii_case("host");
-        request = request.header(&header.name, &header.value);
-    }
-    if !has_host {
-        request = request.header(http::header::HOST, &authority);
-    }
-    let request = request
-        .body(Empty::<Bytes>::new())
-        .map_err(|e| failed(e.to_string()))?;
+) -> Result<u16, String> {
+    let path = get.path.as_deref().unwrap_or_default();
+    let path = path.strip_prefix('/').unwrap_or(path);
+    let scheme = get.scheme.as_deref().unwrap_or("http");
+    let address = address(container, get.host.as_deref(), ip, &get.port)?;
+    let first =
+        Url::parse(&format!("{scheme}://{address}/{path}")).map_err(|error| error.to_string())?;
     let exchange = async {
-        let stream = TcpStream::connect(&authority)
-            .await
-            .map_err(|e| failed(format!("dial tcp {authority}: connect: {}", plain(&e))))?;
-        if https {
-            let name = rustls::pki_types::ServerName::try_from(host.clone())
-                .map_err(|e| failed(e.to_string()))?;
-            let stream = crate::trusting::connector()
-                .connect(name, stream)
-                .await
-                .map_err(|e| failed(e.to_string()))?;
-            answer(TokioIo::new(stream), request).await.map_err(failed)
-        } else {
-            answer(TokioIo::new(stream), request).await.map_err(failed)
+        let mut url = first.clone();
+        for _ in 0..REDIRECTS {
+            let (code, location) = ask(&url, get).await?;
+            match location.and_then(|location| url.join(&location).ok()) {
+                Some(next) if next.host() == first.host() => url = next,
+                _ => return Ok(code),
+            }
         }
+        Err(format!("stopped after {REDIRECTS} redirects"))
     };
-    match tokio::time::timeout(timeout, exchange).await {
-        Ok(result) => result,
-        Err(_) => Err(failed(
-            "context deadline exceeded (Client.Timeout exceeded while awaiting headers)".into(),
-        )),
-    }
+    let late = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
+    let result = tokio::time::timeout(timeout, exchange)
+        .await
+        .unwrap_or_else(|_| Err(late.into()));
+    result.map_err(|error| format!("Get \"{first}\": {error}"))
 }
 
-async fn answer<S>(stream: S, request: http::Request<Empty<Bytes>>) -> Result<(u16, String), String>
+/// The pod's own headers replace ours of the same name.
+fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
+    let mut headers = HeaderMap::new();
+    for own in get.http_headers.iter().flatten() {
+        headers.append(
+            HeaderName::try_from(&own.name)?,
+            HeaderValue::try_from(&own.value)?,
+        );
+    }
+    for (name, value) in [
+        (header::USER_AGENT, "kube-probe/1.37"),
+        (header::ACCEPT, "*/*"),
+        (header::HOST, url.authority()),
+    ] {
+        if headers.entry(&name).or_insert(value.try_into()?).is_empty() {
+            headers.remove(name);
+        }
+    }
+    Ok(headers)
+}
+
+/// The status, and where a redirect leads.
+async fn ask(url: &Url, get: &HTTPGetAction) -> Result<(u16, Option<String>), String> {
+    let mut request = http::Request::get(&url[Position::BeforePath..Position::AfterQuery])
+        .body(Empty::new())
+        .map_err(|e| e.to_string())?;
+    *request.headers_mut() = headers(url, get).map_err(|e| e.to_string())?;
+    let host = url.host_str().unwrap_or_default();
+    let address = format!("{host}:{}", url.port_or_known_default().unwrap_or(80));
+    let stream = TcpStream::connect(&address)
+        .await
+        .map_err(|e| format!("dial tcp {address}: connect: {}", plain(&e)))?;
+    if url.scheme() != "https" {
+        return answer(TokioIo::new(stream), request).await;
+    }
+    let name = rustls::pki_types::ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
+        .map_err(|e| e.to_string())?;
+    let stream = crate::trusting::connector()
+        .connect(name, stream)
+        .await
+        .map_err(|e| e.to_string())?;
+    answer(TokioIo::new(stream), request).await
+}
+
+async fn answer<S>(
+    stream: S,
+    request: http::Request<Empty<Bytes>>,
+) -> Result<(u16, Option<String>), String>
 where
     S: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
@@ -152,12 +157,15 @@ where
             .await
             .map_err(|e| e.to_string())?;
         let code = response.status().as_u16();
-        let body = Limited::new(response.into_body(), OUTPUT)
-            .collect()
-            .await
-            .map(|b| b.to_bytes())
-            .unwrap_or_default();
-        Ok((code, String::from_utf8_lossy(&body).into_owned()))
+        let location = response
+            .headers()
+            .get(header::LOCATION)
+            .filter(|_| response.status().is_redirection())
+            .and_then(|to| to.to_str().ok())
+            .map(str::to_owned);
+        // Read, so that the server does not see a broken connection.
+        let _ = Limited::new(response.into_body(), OUTPUT).collect().await;
+        Ok((code, location))
     };
     tokio::pin!(exchange);
     // The connection is driven here and ends with this function: no task is left behind.
@@ -178,17 +186,7 @@ pub(crate) async fn connect(
     to: &IntOrString,
     timeout: Duration,
 ) -> Result<TcpStream, String> {
-    let port = port(container, to)?;
-    let host = host
-        .filter(|h| !h.is_empty())
-        .map(str::to_owned)
-        .or_else(|| ip.map(|ip| ip.to_string()))
-        .ok_or("the pod has no address yet")?;
-    let address = if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    };
+    let address = address(container, host, ip, to)?;
     match tokio::time::timeout(timeout, TcpStream::connect(&address)).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(format!("dial tcp {address}: connect: {}", plain(&error))),
@@ -223,4 +221,24 @@ pub(crate) fn plain(error: &std::io::Error) -> String {
         std::io::ErrorKind::NetworkUnreachable => "network is unreachable".into(),
         _ => error.to_string(),
     }
+}
+
+fn address(
+    container: &Container,
+    host: Option<&str>,
+    ip: Option<IpAddr>,
+    to: &IntOrString,
+) -> Result<String, String> {
+    let port = port(container, to)?;
+    let host = host
+        .filter(|h| !h.is_empty())
+        .map(str::to_owned)
+        .or_else(|| ip.map(|ip| ip.to_string()))
+        .ok_or("the pod has no address yet")?;
+    let address = if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    };
+    Ok(address)
 }

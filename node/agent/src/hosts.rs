@@ -26,6 +26,9 @@ pub(crate) fn hostname(pod: &Pod, around: &Surroundings<'_>) -> String {
     if spec.and_then(|s| s.host_network) == Some(true) {
         return around.host_name.to_owned();
     }
+    if let Some(name) = spec.and_then(|s| s.hostname_override.clone()) {
+        return name;
+    }
     let name = spec
         .and_then(|s| s.hostname.clone())
         .filter(|h| !h.is_empty())
@@ -47,7 +50,8 @@ pub(crate) fn hostname(pod: &Pod, around: &Surroundings<'_>) -> String {
 fn domain(pod: &Pod, around: &Surroundings<'_>) -> Option<String> {
     let subdomain = pod
         .spec
-        .as_ref()?
+        .as_ref()
+        .filter(|spec| spec.hostname_override.is_none())?
         .subdomain
         .as_deref()
         .filter(|s| !s.is_empty())?;
@@ -204,6 +208,11 @@ impl std::fmt::Display for Resolver {
         }
         Ok(())
     }
+}
+
+/// Whether the file names only systemd-resolved's stub, which a pod's own loopback does not have.
+pub(crate) fn is_stub(resolv: &str) -> bool {
+    Resolver::parse(resolv).servers == ["127.0.0.53"]
 }
 
 #[cfg(test)]

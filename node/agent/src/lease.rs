@@ -23,16 +23,27 @@ const AGAIN: Duration = Duration::from_millis(200);
 const MOST: Duration = Duration::from_secs(7);
 
 pub(crate) async fn keep(world: Arc<World>) {
-    let mut failures = 0;
+    let (mut failures, mut period) = (0, world.config.lease_renew);
     loop {
         failures = match renew(&world).await {
-            Ok(()) => 0,
+            Ok(lease) => {
+                // The servers shorten the Lease where they wait less long.
+                let seconds = lease
+                    .spec
+                    .and_then(|spec| spec.lease_duration_seconds)
+                    .unwrap_or(DURATION);
+                period = world
+                    .config
+                    .lease_renew
+                    .min(Duration::from_secs(seconds.max(1).unsigned_abs().into()) / 4);
+                0
+            }
             Err(error) => {
                 tracing::warn!(%error, "lease not renewed");
                 failures + 1
             }
         };
-        let pause = pause(world.config.lease_renew, failures);
+        let pause = pause(period, failures);
         tokio::select! {
             () = world.shutdown.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
@@ -51,7 +62,7 @@ fn pause(period: Duration, failures: u32) -> Duration {
     }
 }
 
-async fn renew(world: &World) -> kube::Result<()> {
+async fn renew(world: &World) -> kube::Result<Lease> {
     let leases = world.api.namespaced::<Lease>(NAMESPACE);
     let name = &world.config.name;
     let now = time::micro_time(time::now_micro());
@@ -65,7 +76,7 @@ async fn renew(world: &World) -> kube::Result<()> {
             // Of the Node as it is now: with one that was deleted its Lease goes, too.
             let nodes = kube::Api::<Node>::all(world.api.client());
             let Some(node) = world.api.request(nodes.get_opt(name)).await? else {
-                return Ok(());
+                return Ok(Lease::default());
             };
             let owner = OwnerReference {
                 api_version: "v1".into(),
@@ -92,9 +103,8 @@ async fn renew(world: &World) -> kube::Result<()> {
                 .api
                 .request(leases.create(&PostParams::default(), &lease))
                 .await
-                .map(drop)
         }
-        other => other.map(drop),
+        other => other,
     }
 }
 

@@ -34,6 +34,7 @@ pub mod rotation;
 mod run;
 mod scraping;
 mod server;
+mod service_health;
 mod spec;
 mod tasks;
 mod trusting;

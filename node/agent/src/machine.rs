@@ -15,6 +15,7 @@ pub(crate) struct Machine {
     pub boot_id: String,
     pub kernel: String,
     pub os_image: String,
+    pub has_selinux: bool,
     /// Bytes of the file system that holds pods.
     pub storage: i64,
 }
@@ -37,6 +38,7 @@ impl Machine {
                 * 1000,
             memory: meminfo("MemTotal:").unwrap_or_default(),
             hostname: of(uname.as_ref().map(|u| u.nodename())),
+            has_selinux: !text("/sys/fs/selinux/enforce").is_empty(),
             machine_id: text("/etc/machine-id"),
             system_uuid: text("/sys/class/dmi/id/product_uuid"),
             boot_id: text("/proc/sys/kernel/random/boot_id"),

@@ -14,12 +14,14 @@ use caravel_network::{NetworkConfig, PodNetwork, ServiceProxy, ServiceSet};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::runtime::reflector::{self, Lookup, Store, store::Writer};
 use kube::runtime::watcher;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::Api;
+use crate::service_health::HealthPorts;
 use crate::tasks::blocking;
 use crate::world::World;
 
@@ -34,6 +36,7 @@ pub(crate) struct Cluster {
     pub services: Store<Service>,
     pub slices: Store<EndpointSlice>,
     pub nodes: Store<Node>,
+    pub ranges: Store<ServiceCIDR>,
     pub changed: Arc<Notify>,
 }
 
@@ -112,6 +115,7 @@ pub(crate) async fn keep(
 ) {
     let mut proxy = ServiceProxy::new(Nft);
     let mut peers: Vec<PeerNode> = Vec::new();
+    let mut health = HealthPorts::default();
     let mut check = tokio::time::interval(CHECK);
     loop {
         if opened.borrow().is_none() {
@@ -132,11 +136,14 @@ pub(crate) async fn keep(
                 services: cluster.services.state(),
                 slices: cluster.slices.state(),
                 host_ports: host_ports(&world),
+                ranges: service_ranges(&cluster.ranges),
+                zone: zone(&cluster.nodes, &world.config.name),
                 node: world.config.name.clone(),
                 cluster_cidr: world.config.cluster_cidr,
                 dns_ip: world.config.cluster_dns,
                 api: world.config.api_for_pods,
             };
+            health.serve(set.health_checks()).await;
             let (back, result) = blocking(move || {
                 let result = proxy.sync(compile(&set));
                 (proxy, result)
@@ -151,6 +158,10 @@ pub(crate) async fn keep(
             () = world.shutdown.cancelled() => return,
             () = cluster.changed.notified() => tokio::time::sleep(REST).await,
             _ = check.tick() => {
+                let pods = world.config.cluster_cidr;
+                if let Err(error) = blocking(move || caravel_network::forward::allow(pods)).await {
+                    tracing::error!(%error, "the FORWARD policy of iptables drops pods' packets");
+                }
                 let (back, result) = blocking(move || { let result = proxy.check(); (proxy, result) }).await;
                 proxy = back;
                 if let Err(error) = result {
@@ -230,14 +241,7 @@ fn host_ports(world: &World) -> Vec<HostPort> {
 }
 
 fn of_pod(pod: &Pod, pod_ip: Ipv4Addr) -> Vec<HostPort> {
-    let containers = pod.spec.iter().flat_map(|s| {
-        s.containers.iter().chain(
-            s.init_containers
-                .iter()
-                .flatten()
-                .filter(|c| c.restart_policy.as_deref() == Some("Always")),
-        )
-    });
+    let containers = pod.spec.iter().flat_map(caravel_pod::spec::long_running);
     let ports = containers.flat_map(|c| c.ports.iter().flatten());
     ports
         .filter_map(|port| {
@@ -254,4 +258,22 @@ fn of_pod(pod: &Pod, pod_ip: Ipv4Addr) -> Vec<HostPort> {
             })
         })
         .collect()
+}
+
+fn service_ranges(ranges: &Store<ServiceCIDR>) -> BTreeSet<ipnet::Ipv4Net> {
+    let all = ranges.state();
+    let written = all
+        .iter()
+        .flat_map(|range| &range.spec)
+        .flat_map(|spec| spec.cidrs.iter().flatten());
+    written.filter_map(|cidr| cidr.parse().ok()).collect()
+}
+
+fn zone(nodes: &Store<Node>, own: &str) -> Option<String> {
+    let node = nodes.get(&reflector::ObjectRef::new(own))?;
+    node.metadata
+        .labels
+        .as_ref()?
+        .get("topology.kubernetes.io/zone")
+        .cloned()
 }

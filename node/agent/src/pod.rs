@@ -5,6 +5,7 @@
 
 pub(crate) mod actor;
 pub(crate) mod backoff;
+mod logs;
 pub(crate) mod observed;
 pub(crate) mod order;
 mod patch;
@@ -14,6 +15,7 @@ mod start;
 pub(crate) mod status;
 mod steps;
 mod stop;
+mod storage;
 
 #[cfg(test)]
 mod tests;

@@ -34,12 +34,18 @@ pub struct ContainerView {
 
 /// Every pod of this node. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Pods(Arc<RwLock<BTreeMap<String, Arc<PodView>>>>);
+pub struct Pods {
+    views: Arc<RwLock<BTreeMap<String, Arc<PodView>>>>,
+    probes: Arc<RwLock<BTreeMap<String, BTreeMap<ProbeResult, u64>>>>,
+}
+
+/// Container, type of probe, and whether it succeeded.
+pub(crate) type ProbeResult = (String, &'static str, bool);
 
 impl Pods {
     /// By namespace and name; of two with the same name (one is ending) the one that is not ending.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<PodView>> {
-        let pods = self.0.read();
+        let pods = self.views.read();
         let mut found = pods.values().filter(|view| {
             view.pod.metadata.namespace.as_deref() == Some(namespace)
                 && view.pod.metadata.name.as_deref() == Some(name)
@@ -52,18 +58,34 @@ impl Pods {
     }
 
     pub fn list(&self) -> Vec<Arc<PodView>> {
-        self.0.read().values().cloned().collect()
+        self.views.read().values().cloned().collect()
     }
 
     pub(crate) fn by_uid(&self, uid: &str) -> Option<Arc<PodView>> {
-        self.0.read().get(uid).cloned()
+        self.views.read().get(uid).cloned()
     }
 
     pub(crate) fn put(&self, view: PodView) {
-        self.0.write().insert(view.uid.clone(), Arc::new(view));
+        self.views.write().insert(view.uid.clone(), Arc::new(view));
     }
 
     pub(crate) fn remove(&self, uid: &str) {
-        self.0.write().remove(uid);
+        self.views.write().remove(uid);
+        self.probes.write().remove(uid);
+    }
+
+    pub(crate) fn count_probe(&self, pod: &Pod, result: ProbeResult) {
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        *self
+            .probes
+            .write()
+            .entry(uid)
+            .or_default()
+            .entry(result)
+            .or_default() += 1;
+    }
+
+    pub(crate) fn probes(&self, uid: &str) -> BTreeMap<ProbeResult, u64> {
+        self.probes.read().get(uid).cloned().unwrap_or_default()
     }
 }

@@ -5,6 +5,9 @@
 use std::collections::BTreeMap;
 
 use caravel_api::Quantity;
+use caravel_pod::qos::class;
+use caravel_pod::resources::{ceiling, requests};
+use caravel_pod::spec::{CRITICAL, priority};
 use caravel_runtime::{Qos, Resources};
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
@@ -14,37 +17,6 @@ const MAX_SHARES: i64 = 262_144;
 const PERIOD: i64 = 100_000;
 /// The kernel takes no quota below a millisecond.
 const MIN_QUOTA: i64 = 1_000;
-
-pub(crate) fn class(spec: &PodSpec) -> &'static str {
-    let mut any = false;
-    let mut guaranteed = true;
-    for container in spec
-        .containers
-        .iter()
-        .chain(spec.init_containers.iter().flatten())
-    {
-        let (requests, limits) = amounts(container);
-        for name in ["cpu", "memory"] {
-            let of = |list: Option<&BTreeMap<String, Text>>| {
-                list.and_then(|l| l.get(name))
-                    .and_then(|q| Quantity::parse(&q.0).ok())
-                    .filter(|q| !q.is_zero())
-            };
-            let (request, limit) = (of(requests), of(limits));
-            any |= request.is_some() || limit.is_some();
-            guaranteed &= match (request, limit) {
-                (Some(request), Some(limit)) => request.nanos() == limit.nanos(),
-                (None, Some(_)) => true,
-                _ => false,
-            };
-        }
-    }
-    match (any, guaranteed) {
-        (false, _) => "BestEffort",
-        (true, true) => "Guaranteed",
-        (true, false) => "Burstable",
-    }
-}
 
 pub(crate) fn qos(spec: &PodSpec) -> Qos {
     match class(spec) {
@@ -78,13 +50,13 @@ fn cpu_request(container: &Container) -> i64 {
 }
 
 fn shares(milli: i64) -> u64 {
-    (milli * 1024 / 1000)
+    (milli.saturating_mul(1024) / 1000)
         .clamp(MIN_SHARES, MAX_SHARES)
         .unsigned_abs()
 }
 
 fn quota(milli: i64) -> i64 {
-    (milli * PERIOD / 1000).max(MIN_QUOTA)
+    (milli.saturating_mul(PERIOD) / 1000).max(MIN_QUOTA)
 }
 
 /// What one container may use.
@@ -116,47 +88,24 @@ pub(crate) fn container(container: &Container) -> Resources {
     }
 }
 
-/// What the pod as a whole may use: limits only where every container has one.
+/// What the pod as a whole may use.
 pub(crate) fn pod(spec: &PodSpec) -> Resources {
-    let all = || {
-        spec.containers.iter().chain(
-            spec.init_containers
-                .iter()
-                .flatten()
-                .filter(|c| c.restart_policy.as_deref() == Some("Always")),
-        )
-    };
-    let init = || {
-        spec.init_containers
-            .iter()
-            .flatten()
-            .filter(|c| c.restart_policy.as_deref() != Some("Always"))
-    };
-    let limit = |name: &str, value: fn(&Quantity) -> i64| -> Option<i64> {
-        let sum = all()
-            .map(|c| {
-                amount(amounts(c).1, name)
-                    .map(|q| value(&q))
-                    .filter(|v| *v > 0)
-            })
-            .sum::<Option<i64>>()?;
-        let most = init()
-            .map(|c| {
-                amount(amounts(c).1, name)
-                    .map(|q| value(&q))
-                    .filter(|v| *v > 0)
-            })
-            .collect::<Option<Vec<i64>>>()?;
-        Some(most.into_iter().fold(sum, i64::max))
-    };
-    let requested: i64 = all().map(cpu_request).sum();
-    let requested = init().map(cpu_request).fold(requested, i64::max);
-    let cpu = limit("cpu", Quantity::milli);
+    let cpu = ceiling(spec, "cpu").map(|cpu| cpu.milli());
+    let requested = requests(spec).get("cpu").map(Quantity::milli);
     Resources {
-        cpu_shares: Some(shares(requested)),
+        cpu_shares: Some(shares(requested.or(cpu).unwrap_or(0))),
         cpu_quota: cpu.map(quota),
         cpu_period: cpu.map(|_| PERIOD.unsigned_abs()),
-        memory_limit: limit("memory", Quantity::value),
+        memory_limit: ceiling(spec, "memory").map(|memory| memory.value()),
+        ..Resources::default()
+    }
+}
+
+/// What all pods together may use: the node's allocatable resources.
+pub(crate) fn node(cpu_milli: i64, memory: i64) -> Resources {
+    Resources {
+        cpu_shares: Some(shares(cpu_milli)),
+        memory_limit: Some(memory),
         ..Resources::default()
     }
 }
@@ -164,7 +113,7 @@ pub(crate) fn pod(spec: &PodSpec) -> Resources {
 /// How readily the kernel kills the container when the machine is out of memory.
 pub(crate) fn oom_score(spec: &PodSpec, container: &Container, machine_memory: i64) -> i32 {
     match qos(spec) {
-        _ if spec.priority.is_some_and(|p| p >= 2_000_000_000) => -997,
+        _ if priority(spec) >= CRITICAL => -997,
         Qos::Guaranteed => -997,
         Qos::BestEffort => 1000,
         Qos::Burstable => {

@@ -37,6 +37,15 @@ pub async fn run(config: NodeConfig, shutdown: CancellationToken) -> anyhow::Res
     })
     .await
     .context("open the container runtime")?;
+    let machine = Machine::read(&config.kubelet_dir);
+    let allocatable = crate::qos::node(
+        machine.cpu_milli - config.reserved_cpu_milli,
+        machine.memory - config.reserved_memory,
+    );
+    // Pods that already use more must not keep the node from starting.
+    if let Err(error) = runtime.limit_all_pods(&allocatable) {
+        tracing::warn!(%error, "pods are not limited to the node's allocatable resources");
+    }
     run_with(config, runtime, shutdown).await
 }
 
@@ -110,6 +119,14 @@ pub async fn run_with(
         None,
         shutdown.clone(),
     ));
+    let (ranges, ranges_writer) = network::store();
+    tasks.start(network::follow(
+        api.clone(),
+        ranges_writer,
+        changed.clone(),
+        None,
+        shutdown.clone(),
+    ));
     let recording = (world.clone(), shutdown.clone());
     tasks.start(async move {
         let (world, shutdown) = recording;
@@ -127,6 +144,7 @@ pub async fn run_with(
     let cluster = Cluster {
         services,
         slices,
+        ranges,
         nodes: nodes.clone(),
         changed,
     };

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_scrape::exposition::{self, BadPage, Format};
-use caravel_scrape::wire::{Answer, Ask};
-use caravel_scrape::{Recorded, Target, Windows};
+use caravel_scrape::wire::{Answer, Ask, Monitored};
+use caravel_scrape::{Recorded, Target, Windows, relabel};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -31,7 +31,7 @@ const AT_ONCE: usize = 8;
 const LOOK: Duration = Duration::from_secs(1);
 /// After a server last asked.
 const WANTED: Duration = Duration::from_secs(120);
-/// Series of one pod.
+/// Series of one page.
 const MOST_SERIES: usize = 10_000;
 
 /// What the pods told, and when a server last wanted to know.
@@ -39,6 +39,8 @@ pub(crate) struct Scraped {
     began: Instant,
     windows: Mutex<Windows>,
     asked: Mutex<Option<Instant>>,
+    /// The pages that monitors select, as the server last sent them.
+    monitored: Mutex<Vec<Arc<Monitored>>>,
 }
 
 impl Scraped {
@@ -47,11 +49,13 @@ impl Scraped {
             began: Instant::now(),
             windows: Mutex::new(Windows::new(node)),
             asked: Mutex::new(None),
+            monitored: Mutex::default(),
         }
     }
 
     pub fn answer(&self, ask: &Ask) -> Answer {
         *self.asked.lock() = Some(Instant::now());
+        *self.monitored.lock() = ask.monitored.iter().cloned().map(Arc::new).collect();
         self.windows.lock().answer(ask, self.now())
     }
 
@@ -66,6 +70,7 @@ impl Scraped {
 
 /// One page was read, or not.
 struct Read {
+    key: String,
     view: Arc<PodView>,
     outcome: Result<(), String>,
 }
@@ -78,8 +83,8 @@ pub(crate) async fn keep(world: Arc<World>, scraped: Arc<Scraped>) {
         tokio::select! {
             () = world.shutdown.cancelled() => return,
             Some(read) = reading.join_next() => {
-                if let Ok(Read { view, outcome }) = read {
-                    let tell = schedule.done(&view.uid, outcome.is_ok(), Instant::now());
+                if let Ok(Read { key, view, outcome }) = read {
+                    let tell = schedule.done(&key, outcome.is_ok(), Instant::now());
                     if let Err(why) = &outcome {
                         tracing::debug!(pod = view.pod.metadata.name, why, "a pod's metrics cannot be read");
                         if tell {
@@ -91,64 +96,97 @@ pub(crate) async fn keep(world: Arc<World>, scraped: Arc<Scraped>) {
             () = tokio::time::sleep(LOOK) => {}
         }
         let targets = if scraped.is_wanted() {
-            targets(&world)
+            targets(world.pods.list(), &scraped.monitored.lock())
         } else {
             BTreeMap::new()
         };
         scraped
             .windows
             .lock()
-            .retain(|uid| targets.contains_key(uid));
+            .retain(|key| targets.contains_key(key));
         let room = AT_ONCE - reading.len();
-        for uid in schedule.due(targets.keys(), room, Instant::now()) {
-            if let Some((view, target)) = targets.get(&uid).cloned() {
+        for key in schedule.due(targets.keys(), room, Instant::now()) {
+            if let Some(asked) = targets.get(&key).cloned() {
                 let (world, scraped) = (world.clone(), scraped.clone());
                 tasks::step(&mut reading, async move {
-                    let outcome = match target {
-                        Ok(target) => read(&world, &scraped, &view, &target).await,
-                        Err(refusal) => Err(refusal),
-                    };
-                    Read { view, outcome }
+                    let outcome = read(&world, &scraped, &key, &asked).await;
+                    Read {
+                        key,
+                        view: asked.view,
+                        outcome,
+                    }
                 });
             }
         }
     }
 }
 
-type Asked = (Arc<PodView>, Result<Target, String>);
-
-/// Pods that want to be asked, by their uid.
-fn targets(world: &World) -> BTreeMap<String, Asked> {
-    let asked = |view: Arc<PodView>| {
-        let target = Target::of(&view.pod, view.ip).map_err(|refusal| refusal.to_string());
-        let target = target.transpose()?;
-        Some((view.uid.clone(), (view, target)))
-    };
-    world.pods.list().into_iter().filter_map(asked).collect()
+/// A page to read.
+#[derive(Clone)]
+struct Asked {
+    view: Arc<PodView>,
+    target: Result<Target, String>,
+    monitored: Option<Arc<Monitored>>,
 }
 
-async fn read(
-    world: &World,
-    scraped: &Scraped,
-    view: &PodView,
-    target: &Target,
-) -> Result<(), String> {
-    let failed = |why: String| format!("Get \"{}\": {why}", target.url());
+/// The pages by pod and URL. One that both annotations and a monitor name is read once, or sums would double.
+fn targets(pods: Vec<Arc<PodView>>, monitored: &[Arc<Monitored>]) -> BTreeMap<String, Asked> {
+    let mut targets = BTreeMap::new();
+    for view in pods {
+        let annotated = Target::of(&view.pod, view.ip).map_err(|refusal| refusal.to_string());
+        let annotated = annotated.transpose().map(|target| (target, None));
+        let selected = monitored
+            .iter()
+            .filter(|page| page.pod_uid == view.uid)
+            .filter_map(|page| Some((Ok(Target::monitored(page, view.ip?)?), Some(page.clone()))));
+        for (target, monitored) in annotated.into_iter().chain(selected) {
+            let url = target.as_ref().map(Target::url).unwrap_or_default();
+            let (key, view) = (format!("{} {url}", view.uid), view.clone());
+            targets.insert(
+                key,
+                Asked {
+                    view,
+                    target,
+                    monitored,
+                },
+            );
+        }
+    }
+    targets
+}
+
+async fn read(world: &World, scraped: &Scraped, key: &str, asked: &Asked) -> Result<(), String> {
+    let (pod, target) = (&asked.view.pod, asked.target.as_ref()?);
+    let failed = |why: String| match &asked.monitored {
+        Some(page) => format!("{}: Get \"{}\": {why}", page.monitor, target.url()),
+        None => format!("Get \"{}\": {why}", target.url()),
+    };
     let page = page::read(target).await.map_err(failed)?;
+    let name = |name: &Option<String>| name.clone().unwrap_or_default();
+    let of = Recorded {
+        key: key.to_owned(),
+        namespace: name(&pod.metadata.namespace),
+        pod: name(&pod.metadata.name),
+        services: services(&world.services.state(), pod),
+    };
+    let owner = [
+        of.namespace.clone(),
+        world.config.name.clone(),
+        of.pod.clone(),
+    ];
+    let monitored = asked.monitored.clone();
     // A large page takes a while, and nothing else waits for it.
     let samples = tasks::blocking(move || {
         let format = Format::of(page.content_type.as_deref());
-        exposition::parse(format, &page.body, page.whole, MOST_SERIES)
+        let samples = exposition::parse(format, &page.body, page.whole, MOST_SERIES)
+            .map_err(|BadPage(why)| why)?;
+        match monitored {
+            Some(monitored) => relabel::page(&monitored, &owner, samples),
+            None => Ok(samples),
+        }
     })
     .await
-    .map_err(|BadPage(why)| failed(why))?;
-    let name = |name: &Option<String>| name.clone().unwrap_or_default();
-    let of = Recorded {
-        uid: view.uid.clone(),
-        namespace: name(&view.pod.metadata.namespace),
-        pod: name(&view.pod.metadata.name),
-        services: services(&world.services.state(), &view.pod),
-    };
+    .map_err(failed)?;
     let now = scraped.now();
     scraped
         .windows

@@ -28,10 +28,12 @@ mod admission_tests;
 mod attributes;
 mod cadvisor;
 mod commands;
+mod connect;
 mod forwarding;
 mod identity;
 mod log_reading;
 mod network_use;
+mod probes;
 mod query;
 mod resource_metrics;
 pub(crate) mod running;
@@ -137,12 +139,18 @@ pub(crate) async fn handle(
     let query = Query::parse(request.uri().query().unwrap_or_default());
     let read_only = matches!(method, Method::GET | Method::HEAD);
     match parts.as_slice() {
+        [] if method == Method::CONNECT => connect::answer(&state, request).await,
         ["healthz"] if read_only => text(StatusCode::OK, "ok"),
         ["healthz", "ping" | "syncloop" | "log"] if read_only => text(StatusCode::OK, "ok"),
         ["pods"] if read_only => pods(&state),
         ["metrics"] if read_only => metrics(&state),
         ["metrics", "resource"] if read_only => resource_metrics::answer(&state).await,
         ["metrics", "cadvisor"] if read_only => cadvisor::answer(&state).await,
+        ["metrics", "probes"] if read_only => answer(
+            StatusCode::OK,
+            caravel_exporter::TEXT,
+            probes::render(&state.pods),
+        ),
         ["metrics", "pods"] if method == Method::POST => scraped::answer(&state, request).await,
         ["stats", "summary"] if read_only => summary::answer(&state).await,
         ["containerLogs", namespace, pod, container] if read_only => {
@@ -155,7 +163,7 @@ pub(crate) async fn handle(
             commands::attach(&state, (namespace, pod, container), &query, request).await
         }
         ["portForward", namespace, pod] | ["portForward", namespace, pod, _] => {
-            forwarding::answer(&state, namespace, pod, request).await
+            forwarding::answer(&state, namespace, pod, &query, request).await
         }
         ["volumes", name] => volumes::answer(&state, &method, name).await,
         [

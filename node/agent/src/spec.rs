@@ -134,14 +134,8 @@ pub(crate) fn container(
             "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into(),
         ));
     }
-    if !parts.env.contains_key("HOSTNAME") {
-        let hostname = spec
-            .hostname
-            .clone()
-            .or_else(|| pod.metadata.name.clone())
-            .unwrap_or_default();
-        env.push(("HOSTNAME".into(), hostname));
-    }
+    // The runtime sets it to the sandbox's name; the image's is that of the machine that built it.
+    env.retain(|(name, _)| name != "HOSTNAME");
     env.extend(parts.env);
 
     let cwd = container
@@ -209,6 +203,7 @@ pub(crate) fn container(
         cwd: cwd.map(PathBuf::from),
         user,
         mounts: all,
+        writable: image.volumes.clone(),
         resources: qos::container(container),
         oom_score_adj: Some(qos::oom_score(spec, container, parts.machine_memory)),
         security: security(spec, container, &parts.seccomp_root),

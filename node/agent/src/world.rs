@@ -56,8 +56,14 @@ impl World {
     /// The machine's files, read anew each time: people change them.
     pub fn machine_files(&self) -> MachineFiles {
         let read = |path: &std::path::Path| std::fs::read_to_string(path).unwrap_or_default();
+        let mut resolv = read(&self.config.resolv_conf);
+        if crate::hosts::is_stub(&resolv)
+            && let Ok(real) = std::fs::read_to_string("/run/systemd/resolve/resolv.conf")
+        {
+            resolv = real;
+        }
         MachineFiles {
-            resolv: read(&self.config.resolv_conf),
+            resolv,
             hosts: read(std::path::Path::new("/etc/hosts")),
         }
     }

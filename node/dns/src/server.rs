@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use hickory_proto::op::{Message, MessageType, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use hickory_server::net::runtime::Time;
@@ -19,6 +19,8 @@ use crate::zone::{Answer, Asked, Data};
 
 /// Seconds an answer may be kept: as CoreDNS' kubernetes plugin.
 const TTL: u32 = 5;
+/// The largest answer over UDP, for clients that say they take it.
+const LARGEST: u16 = 4096;
 /// An idle TCP client is let go after this time.
 const TCP_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -97,6 +99,28 @@ struct Reply {
     authorities: Vec<Record>,
 }
 
+impl Reply {
+    /// Drops records until the answer fits. The library's own truncation leaves half a record behind the last whole one.
+    fn fit(&mut self, room: usize) {
+        // The question shares its name with the first record: it and the OPT record add so many bytes.
+        const BESIDE: usize = 6 + 11;
+        while self.answers.len() > 1 {
+            let mut message = Message::query();
+            message.answers.clone_from(&self.answers);
+            message.authorities.clone_from(&self.authorities);
+            let size = message
+                .to_vec()
+                .map_or(usize::MAX, |bytes| bytes.len() + BESIDE);
+            if size <= room {
+                return;
+            }
+            self.truncated = true;
+            self.authorities.clear();
+            self.answers.truncate(self.answers.len() * room / size);
+        }
+    }
+}
+
 #[async_trait::async_trait]
 impl RequestHandler for Handler {
     async fn handle_request<R: ResponseHandler, T: Time>(
@@ -104,13 +128,22 @@ impl RequestHandler for Handler {
         request: &Request,
         mut out: R,
     ) -> ResponseInfo {
-        let reply = self.reply(request).await;
+        let mut reply = self.reply(request).await;
+        let mut edns = Edns::new();
+        edns.set_max_payload(request.max_payload().min(LARGEST));
+        if request.protocol() == Protocol::Udp {
+            reply.fit(usize::from(edns.max_payload()));
+        }
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.response_code = reply.code.unwrap_or(ResponseCode::NoError);
         metadata.authoritative = reply.authoritative;
         metadata.truncation = reply.truncated;
         metadata.recursion_available = true;
-        let response = MessageResponseBuilder::from_message_request(request).build(
+        let mut builder = MessageResponseBuilder::from_message_request(request);
+        if request.edns.is_some() {
+            builder.edns(&edns);
+        }
+        let response = builder.build(
             metadata,
             reply.answers.iter(),
             reply.authorities.iter(),

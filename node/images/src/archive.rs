@@ -137,7 +137,7 @@ fn import(store: &ImageStore, path: &Path) -> Result<Vec<Image>, ImportError> {
     let manifests = if let Some(digest) = files.get("manifest.json") {
         docker(store, &files, digest).map_err(|error| error.into_import(path))?
     } else if let Some(digest) = files.get("index.json") {
-        oci(store, digest).map_err(|error| error.into_import(path))?
+        oci(store, digest, path).map_err(|error| error.into_import(path))?
     } else {
         return Err(content(
             "it holds neither an index.json (OCI layout) nor a manifest.json (docker archive)"
@@ -294,7 +294,7 @@ fn docker(
     named(manifests)
 }
 
-fn oci(store: &ImageStore, digest: &str) -> Result<Manifests, Problem> {
+fn oci(store: &ImageStore, digest: &str, archive: &Path) -> Result<Manifests, Problem> {
     let blobs = &store.inner.blobs;
     let read = |digest: &str| -> Result<Document, Problem> {
         serde_json::from_slice(&blobs.read(digest, MAX_DOCUMENT)?)
@@ -309,8 +309,10 @@ fn oci(store: &ImageStore, digest: &str) -> Result<Manifests, Problem> {
                 .and_then(|a| a.get(key))
                 .cloned()
         };
-        let name = annotation("io.containerd.image.name")
-            .or_else(|| annotation("org.opencontainers.image.ref.name"));
+        let name = annotation("io.containerd.image.name").or_else(|| {
+            annotation("org.opencontainers.image.ref.name")
+                .map(|name| with_repository(name, archive))
+        });
         let mut digest = descriptor.digest.clone();
         let mut document = read(&digest)?;
         if document.config.is_none() {
@@ -328,6 +330,19 @@ fn oci(store: &ImageStore, digest: &str) -> Result<Manifests, Problem> {
         manifests.push((digest, name.into_iter().collect()));
     }
     named(manifests)
+}
+
+/// `ref.name` may be a tag alone: then the archive's file name is the repository.
+fn with_repository(name: String, archive: &Path) -> String {
+    if name.contains([':', '/', '@']) {
+        return name;
+    }
+    let repository = archive
+        .file_prefix()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase();
+    format!("{repository}:{name}")
 }
 
 fn named(manifests: Manifests) -> Result<Manifests, Problem> {

@@ -21,7 +21,7 @@ pub enum BlobError {
     },
     #[error("{0:?} is not a sha256 digest")]
     NotADigest(String),
-    #[error("content is {actual}, not {expected} as announced: refused")]
+    #[error("content has the digest {actual}, not {expected} as announced: refused")]
     WrongDigest { expected: String, actual: String },
     #[error("content is longer than the announced {0} bytes: refused")]
     TooLong(u64),

@@ -27,6 +27,7 @@ impl ImageStore {
         for digest in &named {
             let (document, config) = self.inner.documents(digest)?;
             blobs.insert(digest.clone());
+            layers.insert(self.inner.layer(digest)?);
             blobs.extend(document.config.map(|c| c.digest));
             blobs.extend(document.layers.into_iter().map(|l| l.digest));
             for diff in &config.rootfs.diff_ids {

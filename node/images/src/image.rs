@@ -28,5 +28,6 @@ pub struct ImageConfig {
     /// As written: empty, `uid`, `user`, `uid:gid`, `user:group`.
     pub user: String,
     pub working_dir: String,
+    pub volumes: Vec<PathBuf>,
     pub stop_signal: Option<String>,
 }

@@ -19,6 +19,8 @@ use rustix::fs::{
 };
 use tar::{Archive, Entry, EntryType};
 
+use crate::implied::{IMPLIED, OPAQUE};
+
 /// What one layer may cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -137,19 +139,22 @@ impl Unpacker {
 
         if let Some(hidden) = name.as_bytes().strip_prefix(b".wh.") {
             return match hidden {
-                b".wh..opq" => xattr::FileExt::set_xattr(
-                    &readable(&parent, &written)?,
-                    "trusted.overlay.opaque",
-                    b"y",
-                )
-                .map_err(|source| LayerError::Create {
-                    path: written.clone(),
-                    source,
-                }),
+                b".wh..opq" => {
+                    xattr::FileExt::set_xattr(&readable(&parent, &written)?, OPAQUE, b"y").map_err(
+                        |source| LayerError::Create {
+                            path: written.clone(),
+                            source,
+                        },
+                    )
+                }
                 b"" | b"." | b".." => Err(refuse("it is not a valid whiteout")),
                 other if other.starts_with(b".wh.") => Ok(()), // aufs' own bookkeeping
                 other => {
                     let hidden = OsStr::from_bytes(other);
+                    // A whiteout hides only what lies below: a directory of this layer stays.
+                    if mark(&parent, hidden, OPAQUE).is_ok() {
+                        return Ok(());
+                    }
                     clear(&parent, hidden).map_err(create)?;
                     fs::mknodat(&parent, hidden, FileType::CharacterDevice, Mode::empty(), 0)
                         .map_err(create)
@@ -231,9 +236,12 @@ impl Unpacker {
                     .device_minor()
                     .map_err(LayerError::Read)?
                     .unwrap_or(0);
+                if (major, minor) == (0, 0) {
+                    return Err(refuse("it is a device that steers the overlay"));
+                }
                 // null, zero, full, random, urandom; tty, console, ptmx: what old base images carry in /dev.
                 if !matches!((major, minor), (1, 3 | 5 | 7 | 8 | 9) | (5, 0..=2)) {
-                    return Err(refuse("it is a device that images may not carry"));
+                    return Ok(());
                 }
                 clear(&parent, name).map_err(create)?;
                 fs::mknodat(
@@ -245,7 +253,8 @@ impl Unpacker {
                 )
                 .map_err(create)?;
             }
-            EntryType::Block => return Err(refuse("it is a block device")),
+            // Left out, as other devices are: a container gets its own /dev.
+            EntryType::Block => return Ok(()),
             _ => return Err(refuse("it is of a kind that images may not carry")),
         }
         self.attributes(
@@ -279,11 +288,10 @@ impl Unpacker {
         };
         let parent = self.parent(path.parent().unwrap_or(Path::new("")), written)?;
         match fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(about) if FileType::from_raw_mode(about.st_mode) == FileType::Directory => {}
-            Ok(_) => {
-                fs::unlinkat(&parent, name, AtFlags::empty()).map_err(create)?;
-                fs::mkdirat(&parent, name, Mode::from_raw_mode(0o755)).map_err(create)?;
+            Ok(about) if FileType::from_raw_mode(about.st_mode) == FileType::Directory => {
+                let _ = open_entry(&parent, name).and_then(|own| fs::fremovexattr(own, IMPLIED));
             }
+            Ok(_) => replace_by_directory(&parent, name).map_err(create)?,
             Err(_) => fs::mkdirat(&parent, name, Mode::from_raw_mode(0o755)).map_err(create)?,
         }
         self.directories.insert(path.to_owned(), mtime);
@@ -394,16 +402,23 @@ impl Unpacker {
             },
         };
         match self.open_directory(path) {
-            Err(rustix::io::Errno::NOENT) => {}
+            Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => {}
             other => return other.map_err(fail),
         }
         let mut so_far = PathBuf::new();
         for part in path.components() {
             let above = self.open_directory(&so_far).map_err(fail)?;
             match fs::mkdirat(&above, part.as_os_str(), Mode::from_raw_mode(0o755)) {
-                Ok(()) | Err(rustix::io::Errno::EXIST) => so_far.push(part),
+                Ok(()) => {
+                    let _ = mark(&above, part.as_os_str(), IMPLIED);
+                }
+                Err(rustix::io::Errno::EXIST) if is_whiteout(&above, part.as_os_str()) => {
+                    replace_by_directory(&above, part.as_os_str()).map_err(fail)?
+                }
+                Err(rustix::io::Errno::EXIST) => {}
                 Err(error) => return Err(fail(error)),
             }
+            so_far.push(part);
         }
         self.open_directory(path).map_err(fail)
     }
@@ -435,6 +450,29 @@ impl Unpacker {
         }
         Ok(())
     }
+}
+
+fn open_entry(parent: &OwnedFd, directory: &OsStr) -> rustix::io::Result<OwnedFd> {
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    fs::openat(parent, directory, flags, Mode::empty())
+}
+
+fn mark(parent: &OwnedFd, directory: &OsStr, attribute: &str) -> rustix::io::Result<()> {
+    let own = open_entry(parent, directory)?;
+    fs::fsetxattr(own, attribute, b"y", fs::XattrFlags::empty())
+}
+
+fn is_whiteout(parent: &OwnedFd, name: &OsStr) -> bool {
+    fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|about| {
+        FileType::from_raw_mode(about.st_mode) == FileType::CharacterDevice && about.st_rdev == 0
+    })
+}
+
+/// What was there hid the layers below, and so must the directory.
+fn replace_by_directory(parent: &OwnedFd, name: &OsStr) -> rustix::io::Result<()> {
+    fs::unlinkat(parent, name, AtFlags::empty())?;
+    fs::mkdirat(parent, name, Mode::from_raw_mode(0o755))?;
+    mark(parent, name, OPAQUE)
 }
 
 fn set_mtime(parent: &impl AsFd, name: &OsStr, seconds: i64) -> rustix::io::Result<()> {

@@ -9,11 +9,13 @@ mod archive;
 mod blobs;
 mod collection;
 mod image;
+mod implied;
 mod layer;
 mod manifest;
 mod pull;
 mod reference;
 mod registries;
+mod repository;
 mod store;
 mod tasks;
 

@@ -24,6 +24,8 @@ pub(crate) struct Descriptor {
 pub(crate) struct Platform {
     pub architecture: String,
     pub os: String,
+    #[serde(default)]
+    pub variant: String,
 }
 
 /// A manifest or an index: which of the two its fields say.
@@ -64,6 +66,8 @@ pub(crate) struct Defaults {
     pub user: String,
     #[serde(deserialize_with = "or_default")]
     pub working_dir: String,
+    #[serde(deserialize_with = "or_default")]
+    pub volumes: std::collections::BTreeMap<std::path::PathBuf, serde::de::IgnoredAny>,
     pub stop_signal: Option<String>,
 }
 
@@ -100,18 +104,35 @@ pub(crate) fn architecture() -> &'static str {
     }
 }
 
+/// How well a platform suits this machine, 0 being best; `None` if it cannot run here.
+pub(crate) fn rank(of: &str, variant: &str) -> Option<u8> {
+    match (architecture(), of, variant) {
+        (own, _, "" | "v1" | "v8") if own == of => Some(0),
+        // It may need instructions that this processor lacks.
+        (own, ..) if own == of => Some(1),
+        ("amd64", "386", _) | ("arm64", "arm", "" | "v7" | "v8") => Some(2),
+        ("arm64", "arm", _) => Some(3),
+        _ => None,
+    }
+}
+
 impl Document {
     /// Of an index, the manifest for this machine.
     pub fn for_this_machine(&self) -> Option<&Descriptor> {
-        let fits = |d: &&Descriptor| {
-            d.platform
+        let ranked = self.manifests.iter().filter_map(|one| {
+            let platform = one
+                .platform
                 .as_ref()
-                .is_some_and(|p| p.os == "linux" && p.architecture == architecture())
-        };
-        self.manifests.iter().find(fits).or_else(|| {
-            self.manifests
-                .first()
-                .filter(|d| self.manifests.len() == 1 && d.platform.is_none())
-        })
+                .filter(|platform| platform.os == "linux")?;
+            Some((rank(&platform.architecture, &platform.variant)?, one))
+        });
+        ranked
+            .min_by_key(|(rank, _)| *rank)
+            .map(|(_, best)| best)
+            .or_else(|| {
+                self.manifests
+                    .first()
+                    .filter(|d| self.manifests.len() == 1 && d.platform.is_none())
+            })
     }
 }

@@ -4,40 +4,25 @@
 //! before the whole image is there. Reasons follow the kubelet's (pkg/kubelet/images/types.go).
 
 use std::collections::BTreeMap;
-use std::io::Write;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
-use oci_client::client::{Certificate, CertificateEncoding, ClientConfig, ClientProtocol};
-use oci_client::manifest::OciDescriptor;
-use oci_client::secrets::RegistryAuth;
-use tokio::io::AsyncWrite;
 use tokio::sync::OnceCell;
 
-use crate::blobs::{BlobWriter, digest_of};
+use crate::blobs::digest_of;
 use crate::image::Image;
-use crate::manifest::{Descriptor, Document, MAX_DOCUMENT};
+use crate::manifest::{Descriptor, Document};
 use crate::reference::Reference;
 use crate::registries::Endpoint;
+use crate::repository::{Login, Repository};
 use crate::store::{ImageStore, lock};
 use crate::tasks;
 
-const CONNECT: Duration = Duration::from_secs(5);
-/// Longest silence in a transfer.
-const STALL: Duration = Duration::from_secs(30);
 const MANIFEST: Duration = Duration::from_secs(60);
 /// Layers of one image in flight at once.
 const PARALLEL: usize = 3;
 const MAX_LAYER: u64 = 32 << 30;
-const ACCEPTED: &[&str] = &[
-    "application/vnd.oci.image.manifest.v1+json",
-    "application/vnd.oci.image.index.v1+json",
-    "application/vnd.docker.distribution.manifest.v2+json",
-    "application/vnd.docker.distribution.manifest.list.v2+json",
-];
 
 /// A login for one registry (a host, with its port if it has one), as `imagePullSecrets` carry it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -125,20 +110,13 @@ impl ImageStore {
         let mut failures = Vec::new();
         for endpoint in self.inner.registries.endpoints(&name.registry) {
             // Without a secret anonymously, or with the machine's own login; a secret is tried first.
-            let mut auths: Vec<RegistryAuth> = logins
+            let mut auths: Vec<Option<Login>> = logins
                 .iter()
-                .map(|c| RegistryAuth::Basic(c.username.clone(), c.password.clone()))
+                .map(|c| Some((c.username.clone(), c.password.clone())))
                 .collect();
-            auths.push(
-                endpoint
-                    .login
-                    .clone()
-                    .map_or(RegistryAuth::Anonymous, |(user, password)| {
-                        RegistryAuth::Basic(user, password)
-                    }),
-            );
+            auths.push(endpoint.login.clone());
             for auth in auths {
-                match self.pull_from(&endpoint, name, &auth).await {
+                match self.pull_from(&endpoint, name, auth).await {
                     Ok(image) => return Ok(image),
                     Err(failure) => {
                         tracing::debug!(image = %name, endpoint = endpoint.host, failure, "pull failed");
@@ -162,39 +140,16 @@ impl ImageStore {
         &self,
         endpoint: &Endpoint,
         name: &Reference,
-        auth: &RegistryAuth,
+        login: Option<Login>,
     ) -> Result<Image, String> {
-        let client = client(endpoint)?;
-        let remote = |tag: Option<&String>, digest: Option<&String>| match (digest, tag) {
-            (Some(digest), _) => oci_client::Reference::with_digest(
-                endpoint.host.clone(),
-                name.repository.clone(),
-                digest.clone(),
-            ),
-            (None, tag) => oci_client::Reference::with_tag(
-                endpoint.host.clone(),
-                name.repository.clone(),
-                tag.cloned().unwrap_or_else(|| "latest".into()),
-            ),
-        };
-        let fetch = async |reference: oci_client::Reference| -> Result<(String, Document), String> {
-            let pulled = tokio::time::timeout(
-                MANIFEST,
-                client.pull_manifest_raw(&reference, auth, ACCEPTED),
-            )
-            .await;
-            let (bytes, _) = pulled
-                .map_err(|_| "the registry did not answer in time".to_owned())?
-                .map_err(|e| chain(&e))?;
-            if bytes.len() as u64 > MAX_DOCUMENT {
-                return Err("its manifest is too long".into());
-            }
+        let repository = Repository::new(endpoint, name, login)?;
+        let fetch = async |reference: String| -> Result<(String, Document), String> {
+            let pulled = tokio::time::timeout(MANIFEST, repository.manifest(&reference)).await;
+            let bytes = pulled.map_err(|_| "the registry did not answer in time".to_owned())??;
             let digest = digest_of(&bytes);
-            if let Some(expected) = reference.digest()
-                && expected != digest
-            {
+            if reference.contains(':') && reference != digest {
                 return Err(format!(
-                    "manifest is {digest}, not {expected} as asked: refused"
+                    "manifest has the digest {digest}, not {reference} as asked: refused"
                 ));
             }
             let document = serde_json::from_slice(&bytes)
@@ -210,8 +165,12 @@ impl ImageStore {
         let _using = tasks::blocking(move || store.inner.using())
             .await
             .map_err(|e| e.to_string())?;
-        let reference = remote(name.tag.as_ref(), name.digest.as_ref());
-        let (asked, mut document) = fetch(reference.clone()).await?;
+        let reference = name
+            .digest
+            .as_deref()
+            .or(name.tag.as_deref())
+            .unwrap_or("latest");
+        let (asked, mut document) = fetch(reference.to_owned()).await?;
         let mut manifest = asked.clone();
         if document.config.is_none() {
             let inner = document
@@ -219,14 +178,14 @@ impl ImageStore {
                 .ok_or("no match for platform in manifest: not found")?
                 .digest
                 .clone();
-            (manifest, document) = fetch(remote(None, Some(&inner))).await?;
+            (manifest, document) = fetch(inner).await?;
         }
         let config = document.config.clone().ok_or("it is not an image")?;
         let fetches = document
             .layers
             .iter()
             .chain([&config])
-            .map(|blob| self.fetch(&client, &reference, blob));
+            .map(|blob| self.fetch(&repository, blob));
         futures::stream::iter(fetches.collect::<Vec<_>>())
             .buffer_unordered(PARALLEL)
             .try_collect::<Vec<()>>()
@@ -242,66 +201,32 @@ impl ImageStore {
             .map_err(|e| e.to_string())
     }
 
-    async fn fetch(
-        &self,
-        client: &oci_client::Client,
-        reference: &oci_client::Reference,
-        blob: &Descriptor,
-    ) -> Result<(), String> {
+    async fn fetch(&self, repository: &Repository, blob: &Descriptor) -> Result<(), String> {
         if self.inner.blobs.contains(&blob.digest) {
             return Ok(());
         }
         if blob.size > MAX_LAYER {
             return Err(format!("layer {} is too large", blob.digest));
         }
-        let mut writer = Blocking(
-            self.inner
-                .blobs
-                .writer(blob.size)
-                .map_err(|e| e.to_string())?,
-        );
-        let descriptor = OciDescriptor {
-            media_type: blob.media_type.clone(),
-            digest: blob.digest.clone(),
-            size: blob.size as i64,
-            ..OciDescriptor::default()
-        };
-        client
-            .pull_blob(reference, &descriptor, &mut writer)
+        self.inner
+            .blobs
+            .path(&blob.digest)
+            .map_err(|e| e.to_string())?;
+        let mut writer = self
+            .inner
+            .blobs
+            .writer(blob.size)
+            .map_err(|e| e.to_string())?;
+        repository
+            .blob(&blob.digest, &mut writer)
             .await
-            .map_err(|e| format!("layer {}: {}", blob.digest, chain(&e)))?;
+            .map_err(|e| format!("layer {}: {e}", blob.digest))?;
         let expected = blob.digest.clone();
-        tasks::blocking(move || writer.0.finish(Some(&expected)))
+        tasks::blocking(move || writer.finish(Some(&expected)))
             .await
             .map(drop)
             .map_err(|e| e.to_string())
     }
-}
-
-fn client(endpoint: &Endpoint) -> Result<oci_client::Client, String> {
-    // The program has installed one already; a test or a tool may not have.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut config = ClientConfig {
-        protocol: if endpoint.plain_http {
-            ClientProtocol::Http
-        } else {
-            ClientProtocol::Https
-        },
-        accept_invalid_certificates: endpoint.skip_verify,
-        connect_timeout: Some(CONNECT),
-        read_timeout: Some(STALL),
-        user_agent: "caravel",
-        ..ClientConfig::default()
-    };
-    if let Some(path) = &endpoint.ca_file {
-        let data = std::fs::read(path)
-            .map_err(|e| format!("read the registry's CA file {}: {e}", path.display()))?;
-        config.extra_root_certificates = vec![Certificate {
-            encoding: CertificateEncoding::Pem,
-            data,
-        }];
-    }
-    Ok(oci_client::Client::new(config))
 }
 
 /// Whether a secret for `host` is meant for `registry`; docker's files name Docker Hub by an old URL.
@@ -321,39 +246,6 @@ fn serves(host: &str, registry: &str) -> bool {
                 .split_once('.')
                 .is_some_and(|(_, rest)| rest == suffix)
         })
-}
-
-/// An error with its causes: `error sending request` alone helps nobody.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let cause_text = cause.to_string();
-        if !text.contains(&cause_text) {
-            text = format!("{text}: {cause_text}");
-        }
-        source = cause.source();
-    }
-    text
-}
-
-/// A blob being written from the network: chunks are small and go to the page cache.
-struct Blocking(BlobWriter);
-
-impl AsyncWrite for Blocking {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        buffer: &[u8],
-    ) -> Poll<std::io::Result<usize>> {
-        Poll::Ready(self.0.write(buffer))
-    }
-    fn poll_flush(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Poll::Ready(self.0.flush())
-    }
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
 }
 
 #[cfg(test)]

@@ -23,6 +23,9 @@ pub struct Mirror {
     /// URLs, tried in order, before the registry itself.
     #[serde(default, alias = "endpoints")]
     pub endpoint: Vec<String>,
+    /// Regular expression -> replacement, for the names of repositories on these endpoints.
+    #[serde(default)]
+    pub rewrite: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -50,10 +53,17 @@ pub struct RegistryTls {
     pub ca_file: Option<PathBuf>,
     #[serde(default)]
     pub insecure_skip_verify: bool,
+    /// A client certificate and its key.
+    #[serde(default)]
+    pub cert_file: Option<PathBuf>,
+    #[serde(default)]
+    pub key_file: Option<PathBuf>,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum RegistriesError {
+    #[error("{path}: a rewrite is no regular expression: {source}")]
+    Rewrite { path: PathBuf, source: regex::Error },
     #[error("read {path}: {source}")]
     Read {
         path: PathBuf,
@@ -79,6 +89,11 @@ pub enum RegistriesError {
 pub(crate) struct Endpoint {
     pub host: String,
     pub plain_http: bool,
+    /// Where the registry's API begins: `/v2`.
+    pub path: String,
+    pub rewrite: BTreeMap<String, String>,
+    /// PEM files of the client's certificate and key.
+    pub identity: Vec<PathBuf>,
     pub ca_file: Option<PathBuf>,
     pub skip_verify: bool,
     pub login: Option<(String, String)>,
@@ -102,12 +117,18 @@ impl Registries {
         if text.trim().is_empty() {
             return Ok(Self::default());
         }
-        let registries: Self =
-            serde_yaml_ng::from_str(&text).map_err(|source| RegistriesError::Parse {
+        let registries: Self = serde_yaml_ng::from_str(text.trim_start_matches('\u{feff}'))
+            .map_err(|source| RegistriesError::Parse {
                 path: path.to_owned(),
                 source,
             })?;
         for (registry, mirror) in &registries.mirrors {
+            for pattern in mirror.rewrite.keys() {
+                regex::Regex::new(pattern).map_err(|source| RegistriesError::Rewrite {
+                    path: path.to_owned(),
+                    source,
+                })?;
+            }
             if let Some(endpoint) = mirror.endpoint.iter().find(|url| split(url).is_none()) {
                 return Err(RegistriesError::Endpoint {
                     path: path.to_owned(),
@@ -126,7 +147,13 @@ impl Registries {
             .into_iter()
             .flat_map(|m| &m.endpoint)
             .filter_map(|url| split(url))
-            .map(|(host, plain)| self.endpoint(&host, plain))
+            .map(|(host, path, plain)| Endpoint {
+                path,
+                rewrite: mirror
+                    .map(|mirror| mirror.rewrite.clone())
+                    .unwrap_or_default(),
+                ..self.endpoint(&host, plain)
+            })
             .collect();
         let own = if registry == "docker.io" {
             "registry-1.docker.io"
@@ -149,6 +176,14 @@ impl Registries {
         Endpoint {
             host: host.to_owned(),
             plain_http,
+            path: "/v2".into(),
+            rewrite: BTreeMap::new(),
+            identity: tls
+                .into_iter()
+                .flat_map(|t| [&t.cert_file, &t.key_file])
+                .flatten()
+                .cloned()
+                .collect(),
             ca_file: tls.and_then(|t| t.ca_file.clone()),
             skip_verify: tls.is_some_and(|t| t.insecure_skip_verify),
             login: config.and_then(login),
@@ -163,14 +198,31 @@ fn login(config: &RegistryConfig) -> Option<(String, String)> {
         .map(|auth| (auth.username.clone(), auth.password.clone()))
 }
 
-/// Host (with port) and whether it is plain HTTP. A path after the host (k3s writes `/v2`) is dropped.
-fn split(url: &str) -> Option<(String, bool)> {
+/// Host (with port), path, and whether it is plain HTTP.
+fn split(url: &str) -> Option<(String, String, bool)> {
     let (rest, plain) = match url.strip_prefix("http://") {
         Some(rest) => (rest, true),
         None => (url.strip_prefix("https://")?, false),
     };
     let host = rest.split('/').next().filter(|host| !host.is_empty())?;
-    Some((host.to_owned(), plain))
+    let mut path = rest[host.len()..].trim_end_matches('/').to_owned();
+    if !path.split('/').any(|part| part == "v2") {
+        path.push_str("/v2");
+    }
+    Some((host.to_owned(), path, plain))
+}
+
+impl Endpoint {
+    /// The name that a repository has here: the first rewrite that matches applies.
+    pub fn repository(&self, name: &str) -> String {
+        let rewritten = self.rewrite.iter().find_map(|(pattern, to)| {
+            let pattern = regex::Regex::new(pattern)
+                .ok()
+                .filter(|pattern| pattern.is_match(name))?;
+            Some(pattern.replace_all(name, to).into_owned())
+        });
+        rewritten.unwrap_or_else(|| name.to_owned())
+    }
 }
 
 #[cfg(test)]

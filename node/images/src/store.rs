@@ -242,6 +242,8 @@ impl Inner {
 
     fn change(&self, change: impl FnOnce(&mut Index)) -> Result<(), StoreError> {
         let _alone = self.lock("index.lock", FlockOperation::LockExclusive)?;
+        // Another process may have written a file of the same length within one tick of the clock.
+        lock(&self.cache).read_at = None;
         let mut index = self.index()?;
         let before = index.clone();
         change(&mut index);
@@ -291,7 +293,7 @@ impl Inner {
                 "its configuration and its manifest differ in the number of layers",
             ));
         }
-        if !config.architecture.is_empty() && config.architecture != manifest::architecture() {
+        if !config.architecture.is_empty() && manifest::rank(&config.architecture, "").is_none() {
             return Err(malformed("it is made for another architecture"));
         }
         Ok((document, config))
@@ -302,7 +304,8 @@ impl Inner {
             return Ok(image.clone());
         }
         let (document, config) = self.documents(digest)?;
-        let mut layers = Vec::new();
+        // See `implied`.
+        let mut layers = Vec::from_iter(Some(self.layer(digest)?).filter(|top| top.exists()));
         for diff in config.rootfs.diff_ids.iter().rev() {
             let path = self.layer(diff)?;
             // A layer may occur twice (an empty one, say); overlayfs refuses the same directory twice.
@@ -334,6 +337,7 @@ impl Inner {
                 env: defaults.env,
                 user: defaults.user,
                 working_dir: defaults.working_dir,
+                volumes: defaults.volumes.into_keys().collect(),
                 stop_signal: defaults.stop_signal.filter(|s| !s.is_empty()),
             },
             layers,
@@ -357,6 +361,18 @@ impl Inner {
         for (blob, diff) in document.layers.iter().zip(&config.rootfs.diff_ids) {
             self.unpack(&blob.digest, diff)?;
         }
+        let layers: Vec<PathBuf> = config
+            .rootfs
+            .diff_ids
+            .iter()
+            .map(|diff| self.layer(diff))
+            .collect::<Result<_, _>>()?;
+        let path = self.layer(manifest)?;
+        crate::implied::restore(&layers, &path).map_err(|source| StoreError::Io {
+            operation: "create",
+            path,
+            source,
+        })?;
         self.change(|index| {
             index.references.extend(
                 references

@@ -29,6 +29,7 @@ pub async fn leave(bridge: &str, dns: Option<Ipv4Addr>) -> Result<(), NetworkErr
     if let Some(dns) = dns {
         links.remove_local_address(dns).await?;
     }
+    crate::forward::remove();
     // It fails where there is no such table.
     let _ = Command::new("nft")
         .args(["delete", "table", "ip", "caravel"])

@@ -6,6 +6,7 @@
 //! /32 address and the bridge as its gateway, so that every packet crosses the host's IP stack and
 //! Service translation can be undone on the way back without bridge netfilter.
 
+pub mod forward;
 pub mod ipam;
 mod leave;
 pub mod links;

@@ -215,7 +215,15 @@ impl Links {
             LinkUnspec::new_with_index(index).controller(bridge).up(),
             || format!("put {name} on the bridge"),
         )
-        .await
+        .await?;
+        // With br_netfilter on, a pod's call to its own Service goes back out of the port it came in by.
+        let hairpin = rtnetlink::LinkBridgePort::new(index).hairpin(true).build();
+        self.handle
+            .link()
+            .set_port(hairpin)
+            .execute()
+            .await
+            .doing(|| format!("set hairpin mode on {name}"))
     }
 
     /// Inside a pod: loopback and `eth0` up, its /32 address, and everything by way of `gateway`.

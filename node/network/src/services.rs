@@ -5,6 +5,7 @@
 //! destination to a chain per service port, which picks an endpoint's chain at random.
 
 mod compile;
+mod conntrack;
 mod diff;
 mod endpoints;
 mod fake;
@@ -14,11 +15,11 @@ mod ruleset;
 
 pub use compile::compile;
 pub use diff::{RuleDiff, diff};
-pub use endpoints::{HostPort, ServiceSet};
+pub use endpoints::{HealthCheck, HostPort, ServiceSet};
 pub use fake::FakeFirewall;
 pub use nft::Nft;
 pub use proxy::ServiceProxy;
-pub use ruleset::{RuleSet, Set};
+pub use ruleset::{RuleSet, Set, UdpRoutes};
 
 /// Why the rules could not be changed; nothing was changed then.
 #[derive(Debug, thiserror::Error)]
@@ -35,6 +36,8 @@ pub enum FirewallError {
 pub trait Firewall: Send {
     /// Applies the change as one transaction.
     fn apply(&mut self, change: &RuleDiff) -> Result<(), FirewallError>;
+    /// Forgets UDP flows to these destinations that lead anywhere else than is said.
+    fn forget_stale(&mut self, routes: &UdpRoutes) -> std::io::Result<()>;
     /// Whether our table is there (somebody may have flushed the rules).
     fn present(&mut self) -> Result<bool, FirewallError>;
 }

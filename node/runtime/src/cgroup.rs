@@ -132,6 +132,23 @@ impl Hierarchy {
         Ok(())
     }
 
+    /// Keeps a container from swapping past its limit and, in version 2, has the kernel kill all its processes together.
+    pub fn confine_memory(&self, group: &str, limit: Option<i64>) {
+        let settings = match self {
+            Hierarchy::V2 { .. } => vec![("memory.oom.group", 1), ("memory.swap.max", 0)],
+            Hierarchy::V1 { .. } => {
+                Vec::from_iter(limit.map(|limit| ("memory.memsw.limit_in_bytes", limit)))
+            }
+        };
+        let Some(directory) = self.directory("memory", group) else {
+            return;
+        };
+        for (file, value) in settings {
+            // A kernel that does not account for swap has no such file.
+            let _ = fs::write(directory.join(file), value.to_string());
+        }
+    }
+
     /// All processes in the group and below it.
     pub fn processes(&self, group: &str) -> Vec<i32> {
         let mut pids = Vec::new();

@@ -105,6 +105,12 @@ pub fn make_directory(root: &Path, path: &Path) -> io::Result<()> {
     open(&top, &done, libc::O_PATH | libc::O_DIRECTORY).map(drop)
 }
 
+/// Where a directory below `root` really lies, with the image's links followed inside it.
+pub fn resolve(root: &Path, path: &Path) -> io::Result<std::path::PathBuf> {
+    let directory = open(&open_root(root)?, path, libc::O_PATH | libc::O_DIRECTORY)?;
+    std::fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

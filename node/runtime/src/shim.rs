@@ -26,6 +26,7 @@ mod launch;
 pub mod log;
 mod pause;
 mod relay;
+mod volumes;
 
 /// What the shim tells the daemon that started it, as one line of JSON on its stdout.
 #[derive(Debug, Serialize, Deserialize)]

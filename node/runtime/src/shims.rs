@@ -26,6 +26,7 @@ use crate::state::{
 };
 
 mod attach;
+mod classes;
 mod exec;
 mod tasks;
 mod terminal;
@@ -94,6 +95,7 @@ impl Shims {
             shims.follow(&container.spec);
         }
         shims.remove_orphaned_layers();
+        shims.weigh_classes().await;
         Ok(shims)
     }
 
@@ -393,6 +395,9 @@ impl Runtime for Shims {
             return Err(error);
         }
         sandbox::save(&dir, &sandbox).map_err(RuntimeError::io(what))?;
+        if sandbox.spec.qos == crate::spec::Qos::Burstable {
+            self.weigh_classes().await;
+        }
         Ok(sandbox)
     }
 
@@ -410,7 +415,9 @@ impl Runtime for Shims {
             .await
             .map_err(RuntimeError::io(format!(
                 "removing sandbox of pod {pod_uid}"
-            )))
+            )))?;
+        self.weigh_classes().await;
+        Ok(())
     }
 
     async fn sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError> {

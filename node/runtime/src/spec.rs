@@ -187,6 +187,8 @@ pub struct ContainerSpec {
     pub cwd: Option<PathBuf>,
     pub user: UserSpec,
     pub mounts: Vec<Mount>,
+    /// The image's `VOLUME`s: directories that stay writable under a read-only root.
+    pub writable: Vec<PathBuf>,
     pub resources: Resources,
     /// Clamped to what this machine lets the daemon set.
     pub oom_score_adj: Option<i32>,

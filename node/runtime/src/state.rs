@@ -100,6 +100,11 @@ pub struct Stats {
     /// Usage without inactive file pages: what eviction and `kubectl top` look at.
     pub memory_working_set: u64,
     pub memory_rss: u64,
+    pub memory_cache: u64,
+    /// Periods of the CPU limit, those in which it was reached, and the time lost by that.
+    pub cpu_periods: u64,
+    pub throttled_periods: u64,
+    pub throttled_nanos: u64,
     pub memory_limit: Option<u64>,
     pub page_faults: u64,
     pub major_page_faults: u64,

@@ -19,7 +19,10 @@ use crate::{StreamError, Wanted, spdy, websocket};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Size {
+    // The JavaScript client writes lower case.
+    #[serde(alias = "width")]
     pub width: u16,
+    #[serde(alias = "height")]
     pub height: u16,
 }
 

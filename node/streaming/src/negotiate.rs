@@ -62,47 +62,22 @@ const COMMAND_WEBSOCKET: &[(&str, Transport)] = &[
             status: true,
         },
     ),
-    (
-        "v4.channel.k8s.io",
-        Transport::WebSocket {
-            base64: false,
-            close_signal: false,
-            status: true,
-        },
-    ),
-    (
-        "base64.v4.channel.k8s.io",
-        Transport::WebSocket {
-            base64: true,
-            close_signal: false,
-            status: true,
-        },
-    ),
-    (
-        "v4.base64.channel.k8s.io",
-        Transport::WebSocket {
-            base64: true,
-            close_signal: false,
-            status: true,
-        },
-    ),
-    (
-        "channel.k8s.io",
-        Transport::WebSocket {
-            base64: false,
-            close_signal: false,
-            status: false,
-        },
-    ),
-    (
-        "base64.channel.k8s.io",
-        Transport::WebSocket {
-            base64: true,
-            close_signal: false,
-            status: false,
-        },
-    ),
+    ("v4.channel.k8s.io", channels(false, true)),
+    ("base64.v4.channel.k8s.io", channels(true, true)),
+    ("v4.base64.channel.k8s.io", channels(true, true)),
+    ("channel.k8s.io", channels(false, false)),
+    ("base64.channel.k8s.io", channels(true, false)),
+    ("", channels(false, false)),
 ];
+
+const fn channels(base64: bool, status: bool) -> Transport {
+    Transport::WebSocket {
+        base64,
+        close_signal: false,
+        status,
+    }
+}
+
 const COMMAND_SPDY: &[(&str, Transport)] = &[
     ("v5.channel.k8s.io", Transport::Spdy { status: true }),
     ("v4.channel.k8s.io", Transport::Spdy { status: true }),
@@ -110,8 +85,12 @@ const COMMAND_SPDY: &[(&str, Transport)] = &[
     ("v2.channel.k8s.io", Transport::Spdy { status: false }),
     ("channel.k8s.io", Transport::Spdy { status: false }),
 ];
-const FORWARD_WEBSOCKET: &[(&str, Transport)] =
-    &[("SPDY/3.1+portforward.k8s.io", Transport::Tunnel)];
+const FORWARD_WEBSOCKET: &[(&str, Transport)] = &[
+    ("SPDY/3.1+portforward.k8s.io", Transport::Tunnel),
+    ("v4.channel.k8s.io", channels(false, false)),
+    ("v4.base64.channel.k8s.io", channels(true, false)),
+    ("", channels(false, false)),
+];
 const FORWARD_SPDY: &[(&str, Transport)] =
     &[("portforward.k8s.io", Transport::Spdy { status: false })];
 
@@ -138,10 +117,9 @@ pub fn negotiate(headers: &HeaderMap, purpose: Purpose) -> Result<Accepted, Refu
             "unable to upgrade: missing upgrade headers in request".into(),
         );
     };
-    let Some((name, transport)) = table
-        .iter()
-        .find(|(name, _)| asked.iter().any(|asked| asked == name))
-    else {
+    let Some((name, transport)) = table.iter().find(|(name, _)| {
+        asked.iter().any(|asked| asked == name) || asked.is_empty() && name.is_empty()
+    }) else {
         let ours: Vec<&str> = table.iter().map(|(name, _)| *name).collect();
         return refuse(
             StatusCode::FORBIDDEN,
@@ -174,6 +152,25 @@ pub fn negotiate(headers: &HeaderMap, purpose: Purpose) -> Result<Accepted, Refu
 }
 
 impl Accepted {
+    /// The ports that a plain WebSocket forwards: it names them in the query, the others in their streams.
+    pub fn ports(&self, asked: &[String]) -> Result<Vec<u16>, Refused> {
+        let Transport::WebSocket { base64, .. } = self.transport else {
+            return Ok(Vec::new());
+        };
+        // Two channels a port, numbered by one digit or one byte.
+        let most = if base64 { 5 } else { 127 };
+        let ports: Option<Vec<u16>> = asked
+            .iter()
+            .map(|port| port.parse().ok().filter(|port| *port > 0))
+            .collect();
+        ports
+            .filter(|ports| (1..=most).contains(&ports.len()))
+            .ok_or_else(|| Refused {
+                status: StatusCode::BAD_REQUEST,
+                message: format!("the query must name 1 to {most} ports, each from 1 to 65535"),
+            })
+    }
+
     /// The 101, without a body.
     pub fn response(&self) -> Response<()> {
         let mut response = Response::new(());
@@ -189,7 +186,9 @@ impl Accepted {
             Some(accept) => {
                 set("upgrade", "websocket");
                 set("sec-websocket-accept", accept);
-                set("sec-websocket-protocol", &self.protocol);
+                if !self.protocol.is_empty() {
+                    set("sec-websocket-protocol", &self.protocol);
+                }
             }
             None => {
                 set("upgrade", "SPDY/3.1");

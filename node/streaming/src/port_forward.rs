@@ -1,6 +1,8 @@
 //! Port-forward over SPDY: for each connection that the client accepted, a data stream and an error
 //! stream with the same request id. Upstream: `k8s.io/kubelet/pkg/cri/streaming/portforward`.
 
+mod channels;
+
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -39,12 +41,16 @@ pub async fn run_port_forward(
     upgrade: OnUpgrade,
     accepted: &Accepted,
     pod: &str,
+    ports: &[u16],
     dial: Arc<dyn Dial>,
 ) -> Result<(), StreamError> {
     let io = TokioIo::new(upgrade.await?);
     let connection = match accepted.transport {
         Transport::Tunnel => Connection::serve(tunnel::open(io).await),
-        _ => Connection::serve(io),
+        Transport::Spdy { .. } => Connection::serve(io),
+        Transport::WebSocket { base64, .. } => {
+            return channels::serve(io, base64, ports, pod, &*dial).await;
+        }
     };
     serve(connection, pod, dial).await
 }

@@ -92,7 +92,7 @@ fn number(channel: Channel) -> u8 {
     }
 }
 
-fn encode(channel: u8, bytes: &[u8], base64: bool) -> Message {
+pub(crate) fn encode(channel: u8, bytes: &[u8], base64: bool) -> Message {
     if base64 {
         return Message::text(format!("{channel}{}", STANDARD.encode(bytes)));
     }
@@ -103,7 +103,7 @@ fn encode(channel: u8, bytes: &[u8], base64: bool) -> Message {
 }
 
 /// Channel number and payload.
-fn decode(message: Message, base64: bool) -> Option<(u8, Bytes)> {
+pub(crate) fn decode(message: Message, base64: bool) -> Option<(u8, Bytes)> {
     let bytes = match message {
         Message::Binary(bytes) => bytes,
         Message::Text(text) => text.into(),

@@ -70,7 +70,7 @@ pub fn files(
             token(s, mode, objects)
         } else {
             Err(Cause::Unsupported(
-                "clusterTrustBundle or podCertificate projection",
+                "clusterTrustBundle or podCertificate projection".into(),
             ))
         };
         match part {

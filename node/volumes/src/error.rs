@@ -74,7 +74,7 @@ pub enum Cause {
     NoFileSystem(&'static str),
     /// A kind of volume that this version cannot make.
     #[error("volumes of kind {0} are not supported by this version of Caravel")]
-    Unsupported(&'static str),
+    Unsupported(String),
     /// A field that cannot be told.
     #[error("{0}")]
     Field(String),

@@ -63,7 +63,7 @@ pub(crate) fn setup(
         nfs::mount(source, options, &target, mounter)?;
         return Ok(target);
     }
-    Err(Cause::Unsupported(kind_name(&spec)))
+    Err(Cause::Unsupported(kind_name(&spec).into()))
 }
 
 /// What the claim is bound to, with the volume's name; or why the Pod cannot have it.
@@ -117,7 +117,7 @@ fn source(
     }
     let mode = spec.volume_mode.as_deref().unwrap_or("Filesystem");
     if mode == "Block" {
-        return Err(Cause::Unsupported("Block (spec.volumeMode)"));
+        return Err(Cause::Unsupported("Block (spec.volumeMode)".into()));
     }
     if is_device(pod, &volume.name) {
         return refused(format!(

@@ -168,13 +168,17 @@ fn empty_dir(
     Ok(())
 }
 
-fn kind_name(volume: &Volume) -> &'static str {
-    match volume {
-        v if v.csi.is_some() => "csi",
-        v if v.image.is_some() => "image",
-        v if v.iscsi.is_some() => "iscsi",
-        _ => "of a removed or unknown plug-in",
-    }
+/// The volume's source as a manifest names it.
+fn kind_name(volume: &Volume) -> String {
+    let written = serde_json::to_value(volume).unwrap_or_default();
+    let mut fields = written
+        .as_object()
+        .into_iter()
+        .flat_map(|fields| fields.keys());
+    fields
+        .find(|field| *field != "name")
+        .cloned()
+        .unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -47,6 +47,10 @@ pub fn sub_path(
         .metadata()
         .map_err(failed("look at", volume))?
         .is_dir();
+    // The part that an earlier start bound may have been replaced since, as a ConfigMap's files are.
+    mounter
+        .unmount(&target)
+        .map_err(failed("unmount", &target))?;
     if !target.exists() {
         let parent = if is_dir {
             target.as_path()

@@ -1,12 +1,9 @@
 //! What a pod asks of its node at its largest moment. Pure.
-//!
-//! Upstream: k8s.io/component-helpers/resource.PodRequests. Side cars count from their start, pod-level requests win.
 
 use std::collections::BTreeMap;
 
 use caravel_api::Quantity;
-use k8s_openapi::api::core::v1::{Container, Pod};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use k8s_openapi::api::core::v1::Pod;
 
 /// By resource: thousandths of a CPU, whole units of everything else.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,53 +18,18 @@ pub(super) fn amount(name: &str, quantity: &Quantity) -> i64 {
 }
 
 impl Requests {
-    fn read(list: Option<&BTreeMap<String, Text>>) -> Self {
-        let amounts = list.into_iter().flatten().filter_map(|(name, text)| {
-            let quantity = Quantity::parse(&text.0).ok()?;
-            Some((name.clone(), amount(name, &quantity)))
-        });
-        Self(amounts.collect())
-    }
-
     pub fn of(pod: &Pod) -> Self {
-        let Some(spec) = &pod.spec else {
-            return Self::default();
-        };
-        let of = |container: &Container| {
-            let resources = container.resources.as_ref();
-            Self::read(resources.and_then(|r| r.requests.as_ref()))
-        };
-        let mut total = Self::default();
-        for container in &spec.containers {
-            total.add(&of(container));
-        }
-        let (mut sidecars, mut init) = (Self::default(), Self::default());
-        for container in spec.init_containers.iter().flatten() {
-            let mut moment = of(container);
-            if container.restart_policy.as_deref() == Some("Always") {
-                total.add(&moment);
-                sidecars.add(&moment);
-                moment = sidecars.clone();
-            } else {
-                moment.add(&sidecars);
-            }
-            init.merge(&moment, i64::max);
-        }
-        total.merge(&init, i64::max);
-        let whole = spec.resources.as_ref().and_then(|r| r.requests.as_ref());
-        total.0.extend(Self::read(whole).0);
-        total.add(&Self::read(spec.overhead.as_ref()));
-        total
+        let list = pod.spec.iter().flat_map(caravel_pod::resources::requests);
+        Self(
+            list.map(|(name, quantity)| (name.clone(), amount(&name, &quantity)))
+                .collect(),
+        )
     }
 
     pub fn add(&mut self, other: &Self) {
-        self.merge(other, i64::saturating_add);
-    }
-
-    fn merge(&mut self, other: &Self, with: fn(i64, i64) -> i64) {
         for (name, amount) in &other.0 {
             let mine = self.0.entry(name.clone()).or_default();
-            *mine = with(*mine, *amount);
+            *mine = mine.saturating_add(*amount);
         }
     }
 

@@ -18,10 +18,11 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use super::backoff;
+use super::logs;
 use super::observed::{ImageState, Observed, Probes, Stage, label};
 use super::order;
 use super::plan::{self, Step, plan};
-use super::probe::Verdict;
+use super::probe::{Verdict, Which};
 use super::start;
 use super::status::{self, SHOW_PULL_ERROR, status};
 use super::steps;
@@ -49,9 +50,9 @@ pub(crate) struct Handed {
 
 /// What this machine makes of a pod that is handed to it.
 pub(crate) struct Taken {
-    /// Containers that the runtime already has of it, and whether it has its sandbox.
+    /// Containers that the runtime already has of it, and its sandbox.
     pub found: Vec<Found>,
-    pub sandboxed: bool,
+    pub sandbox: Option<caravel_runtime::Sandbox>,
     pub refused: Option<Refusal>,
 }
 
@@ -68,8 +69,12 @@ enum Done {
     Wrote(Box<PodStatus>, Result<(), kube::Error>),
     Refreshed(Result<(), String>),
     Probed,
+    OverLimit(Option<String>),
     Removed,
 }
+
+/// Whether a container has passed its startup probe, and the tasks that probe it.
+type Probing = (watch::Sender<bool>, Vec<(Which, AbortHandle)>);
 
 pub(crate) struct Actor {
     world: Arc<World>,
@@ -80,11 +85,13 @@ pub(crate) struct Actor {
     last: Option<PodStatus>,
     written: Option<PodStatus>,
     writing: bool,
+    /// The API shows a ready pod as not ready: the node controller does that while a node is out of reach.
+    marked_unready: bool,
     tokens: u32,
     token_at: Instant,
     jobs: JoinSet<Done>,
     deadlines: BTreeMap<String, watch::Sender<Instant>>,
-    probes: BTreeMap<String, (watch::Sender<bool>, Vec<AbortHandle>)>,
+    probes: BTreeMap<String, Probing>,
     verdicts: (mpsc::Sender<Verdict>, mpsc::Receiver<Verdict>),
     told: BTreeSet<String>,
     image_failures: BTreeMap<String, u32>,
@@ -102,7 +109,7 @@ impl Actor {
     pub fn new(world: Arc<World>, handed: &Handed, taken: Taken) -> Self {
         let Taken {
             found,
-            sandboxed,
+            sandbox,
             refused,
         } = taken;
         let pod = handed.pod.clone();
@@ -113,7 +120,7 @@ impl Actor {
             ..Observed::default()
         };
         let status = pod.status.as_ref();
-        if sandboxed && !found.is_empty() {
+        if sandbox.is_some() && !found.is_empty() {
             seen.sandbox = Stage::Ready(());
             seen.ip = status
                 .and_then(|s| s.pod_ip.as_deref())
@@ -172,10 +179,11 @@ impl Actor {
             world,
             pod,
             seen,
-            netns: None,
+            netns: sandbox.and_then(|sandbox| sandbox.netns),
             volumes: BTreeMap::new(),
             last: None,
             writing: false,
+            marked_unready: false,
             tokens: BURST,
             token_at: now,
             jobs: JoinSet::new(),
@@ -199,6 +207,7 @@ impl Actor {
         let uid = self.uid().to_owned();
         let outdated = self.world.objects.waker(&uid);
         self.adopt_probes();
+        self.watch_storage();
         loop {
             self.look().await;
             let now = caravel_api::time::now_micro();
@@ -206,6 +215,9 @@ impl Actor {
             self.publish();
             if self.seen.gone && self.seen.cleaned {
                 break;
+            }
+            if plan::is_ending(&self.pod, &self.seen, now) {
+                self.seen.ending.get_or_insert(now);
             }
             for step in plan(&self.pod, &self.seen, now) {
                 if let Step::Again(at) = step {
@@ -237,11 +249,8 @@ impl Actor {
             }
         }
         // Logs go with the pod, as upstream's do.
-        let logs = start::log_directory(&self.world, &self.pod);
-        tasks::blocking(move || {
-            let _ = std::fs::remove_dir_all(logs);
-        })
-        .await;
+        let (world, pod) = (self.world.clone(), self.pod.clone());
+        tasks::blocking(move || logs::remove_all(&world, &pod)).await;
         self.world.pods.remove(self.uid());
     }
 
@@ -303,15 +312,12 @@ impl Actor {
         }
         for (name, id, restart, well) in ended {
             self.stop_probes(&id);
-            let file = steps::pod_directory(&self.world, &self.pod)
-                .join("containers")
-                .join(&name)
-                .join(format!("termination-{restart}"));
-            let log = start::log_path(&self.world, &self.pod, &name, restart);
+            let file = logs::message_path(&self.world, &self.pod, &name, restart);
+            let log = logs::log_path(&self.world, &self.pod, &name, restart);
             let falls_back = self.container(&name).is_some_and(|c| {
                 c.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
             });
-            let message = start::termination_message(&file, &log, falls_back && !well);
+            let message = logs::termination_message(&file, &log, falls_back && !well);
             if let Some(attempt) = self
                 .seen
                 .attempts
@@ -341,6 +347,9 @@ impl Actor {
         if earned > 0 {
             self.tokens = self.tokens.saturating_add(earned).min(BURST);
             self.token_at = Instant::now();
+        }
+        if !self.writing && std::mem::take(&mut self.marked_unready) {
+            self.written = None;
         }
         self.seen.written = self
             .written
@@ -408,7 +417,7 @@ impl Actor {
     fn publish(&self) {
         let mut pod = (*self.pod).clone();
         pod.status.clone_from(&self.last);
-        let log = |name: &str, restart: u32| start::log_path(&self.world, &self.pod, name, restart);
+        let log = |name: &str, restart: u32| logs::log_path(&self.world, &self.pod, name, restart);
         let mut containers = BTreeMap::new();
         for (name, attempts) in &self.seen.attempts {
             if let Some(attempt) = attempts.last() {
@@ -460,6 +469,11 @@ impl Actor {
         if downward {
             self.relabelled = true;
         }
+        let ready = |status: &Option<PodStatus>| {
+            let mut all = status.iter().flat_map(|s| s.conditions.iter().flatten());
+            all.any(|c| c.type_ == "Ready" && c.status == "True")
+        };
+        self.marked_unready = ready(&self.last) && !ready(&new.pod.status);
         self.pod = new.pod;
         // A harsher delete brings the deadlines nearer.
         if self.pod.metadata.deletion_timestamp.is_some() {
@@ -511,13 +525,18 @@ impl Actor {
                 message,
             } => self.stop(&container, id, grace, message),
             Step::Remove { container, id } => {
-                if let Some(attempts) = self.seen.attempts.get_mut(&container) {
-                    attempts.retain(|a| a.id != id);
-                }
+                let attempts = self.seen.attempts.get_mut(&container);
+                let removed = attempts.and_then(|all| all.extract_if(.., |a| a.id == id).next());
                 self.seen.probes.remove(&id);
                 tasks::step(&mut self.jobs, async move {
                     if let Err(error) = world.runtime.remove(&id).await {
                         tracing::warn!(container = id, %error, "old container not removed");
+                    }
+                    if let Some(old) = removed {
+                        tasks::blocking(move || {
+                            logs::remove_attempt(&world, &pod, &container, old.restart)
+                        })
+                        .await;
                     }
                     Done::Removed
                 });

@@ -27,7 +27,7 @@ pub(crate) mod label {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observed {
-    /// This node does not take the pod.
+    /// This node does not take the pod, or has evicted it.
     pub refused: Option<Refusal>,
     pub sandbox: Stage<()>,
     /// The pod's address: its own, or the machine's on the host network.
@@ -47,6 +47,8 @@ pub(crate) struct Observed {
     pub condemned: BTreeMap<String, Condemned>,
     /// Container names whose start is under way.
     pub starting: std::collections::BTreeSet<String>,
+    /// When the pod began to end: its containers share one grace period.
+    pub ending: Option<Timestamp>,
     /// Steps of the pod's end that are under way or done.
     pub cleaning: bool,
     pub cleaned: bool,

@@ -2,6 +2,7 @@
 //!
 //! Pure. Follows pkg/kubelet/kuberuntime's computePodActions.
 
+pub(crate) use caravel_pod::spec::is_sidecar;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 use super::observed::Observed;
@@ -29,10 +30,6 @@ pub(crate) fn containers(spec: &PodSpec) -> impl Iterator<Item = (&Container, Ro
         )
     });
     init.chain(spec.containers.iter().map(|c| (c, Role::Main)))
-}
-
-pub(crate) fn is_sidecar(container: &Container) -> bool {
-    container.restart_policy.as_deref() == Some("Always")
 }
 
 /// Whether every init container has done its part: ended well, or, of a sidecar, started.

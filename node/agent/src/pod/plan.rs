@@ -62,10 +62,8 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
     };
-    let phase = status::phase(pod, seen, now);
-    let deleted = seen.gone || pod.metadata.deletion_timestamp.is_some();
-    if deleted || phase.over() {
-        return end(pod, spec, seen, deleted);
+    if is_ending(pod, seen, now) {
+        return end(pod, spec, seen, now);
     }
 
     let mut steps = Vec::new();
@@ -106,6 +104,26 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
         }
     }
     steps
+}
+
+fn is_deleted(pod: &Pod, seen: &Observed) -> bool {
+    seen.gone || pod.metadata.deletion_timestamp.is_some()
+}
+
+pub(crate) fn is_ending(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
+    is_deleted(pod, seen) || status::phase(pod, seen, now).over()
+}
+
+/// A sidecar is stopped only after every container that started later has ended.
+fn is_still_needed(spec: &PodSpec, seen: &Observed, name: &str) -> bool {
+    let mut from_here = order::containers(spec).skip_while(|(container, _)| container.name != name);
+    from_here
+        .next()
+        .is_some_and(|(_, role)| role == Role::Sidecar)
+        && from_here
+            .filter_map(|(later, _)| seen.attempts.get(&later.name))
+            .flatten()
+            .any(Attempt::running)
 }
 
 /// One container whose turn it is.
@@ -150,7 +168,7 @@ fn one(
     let (restart, streak) = match last {
         None => (known_restarts(pod, name), 0),
         Some(last) => {
-            if !restarts(spec, role, last) {
+            if !restarts(spec, container, role, last) {
                 return;
             }
             let next = last
@@ -198,7 +216,12 @@ fn one(
 }
 
 /// The pod's way out: stop what runs, give everything back, and, if it is being deleted, take the object away.
-fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, deleted: bool) -> Vec<Step> {
+fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
+    let used = seen
+        .ending
+        .map_or(0, |since| now.duration_since(since).as_secs().max(0));
+    // Who had to wait gets two seconds at least, as upstream.
+    let grace = (grace(pod) - used).max(grace(pod).min(2));
     let mut steps = Vec::new();
     let mut running = false;
     for (container, attempt) in seen
@@ -208,11 +231,11 @@ fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, deleted: bool) -> Vec<Step> {
     {
         if attempt.running() {
             running = true;
-            if !seen.stopping.contains_key(&attempt.id) {
+            if !seen.stopping.contains_key(&attempt.id) && !is_still_needed(spec, seen, container) {
                 steps.push(Step::Stop {
                     container: container.clone(),
                     id: attempt.id.clone(),
-                    grace: grace(pod),
+                    grace,
                     message: format!("Stopping container {container}"),
                 });
             }
@@ -225,7 +248,7 @@ fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, deleted: bool) -> Vec<Step> {
     {
         return steps;
     }
-    let _ = spec;
+
     if !seen.cleaned {
         // The last word on the containers goes out while they are still known.
         if !seen.cleaning && (seen.written || seen.gone) {
@@ -233,7 +256,7 @@ fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, deleted: bool) -> Vec<Step> {
         }
         return steps;
     }
-    if deleted && !seen.gone && !seen.deleting && seen.written {
+    if is_deleted(pod, seen) && !seen.gone && !seen.deleting && seen.written {
         steps.push(Step::DeleteObject);
     }
     steps
@@ -269,9 +292,24 @@ fn pull_policy(container: &Container) -> PullPolicy {
 }
 
 /// Whether an attempt that has ended is followed by another.
-pub(crate) fn restarts(spec: &PodSpec, role: Role, last: &Attempt) -> bool {
-    let failed = last.exit().is_some_and(|exit| exit.code != 0);
-    let policy = spec.restart_policy.as_deref().unwrap_or("Always");
+pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: &Attempt) -> bool {
+    let code = last.exit().map_or(0, |exit| exit.code);
+    let failed = code != 0;
+    let mut rules = container
+        .restart_policy_rules
+        .iter()
+        .flatten()
+        .filter_map(|rule| rule.exit_codes.as_ref());
+    if rules.any(|codes| {
+        codes.values.iter().flatten().any(|value| *value == code) == (codes.operator == "In")
+    }) {
+        return true;
+    }
+    let policy = container
+        .restart_policy
+        .as_deref()
+        .or(spec.restart_policy.as_deref())
+        .unwrap_or("Always");
     match role {
         Role::Sidecar => true,
         Role::Init => failed && policy != "Never",

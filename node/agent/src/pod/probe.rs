@@ -129,6 +129,14 @@ pub(crate) async fn watch(mut watched: Watched) {
     loop {
         tick.tick().await;
         let answer = ask(&watched, &probe, timeout).await;
+        watched.world.pods.count_probe(
+            &watched.pod,
+            (
+                watched.container.name.clone(),
+                watched.which.title(),
+                answer.is_ok(),
+            ),
+        );
         if let Err(message) = &answer {
             let title = watched.which.title();
             watched.world.events.container(
@@ -180,7 +188,7 @@ async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), 
         };
     }
     if let Some(get) = &probe.http_get {
-        let (code, _) = handler::http_get(container, watched.ip, get, timeout).await?;
+        let code = handler::http_get(container, watched.ip, get, timeout).await?;
         return if (200..400).contains(&code) {
             Ok(())
         } else {

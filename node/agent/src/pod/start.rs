@@ -13,6 +13,7 @@ use caravel_runtime::{ContainerState, RuntimeError, Started};
 use caravel_volumes::{KernelMounter, sub_path};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
+use super::logs::{links, log_path};
 use super::observed::label;
 use super::steps::pod_directory;
 use crate::env;
@@ -24,8 +25,6 @@ use crate::tasks::blocking;
 use crate::world::World;
 
 const SERVICES: Duration = Duration::from_secs(10);
-/// Longest termination message, as upstream.
-const MESSAGE: usize = 4096;
 
 /// A container to be started.
 pub(crate) struct Start {
@@ -252,23 +251,6 @@ fn pod_files(world: &World, order: &Start, directory: &Path, log: &Path) -> std:
     ))
 }
 
-pub(crate) fn log_directory(world: &World, pod: &Pod) -> PathBuf {
-    let meta = &pod.metadata;
-    let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    world.config.pod_logs.join(format!(
-        "{}_{}_{}",
-        text(&meta.namespace),
-        text(&meta.name),
-        text(&meta.uid)
-    ))
-}
-
-pub(crate) fn log_path(world: &World, pod: &Pod, container: &str, restart: u32) -> PathBuf {
-    log_directory(world, pod)
-        .join(container)
-        .join(format!("{restart}.log"))
-}
-
 /// Where log collectors look: `/var/log/containers/<pod>_<namespace>_<container>-<id>.log`.
 fn container_log_link(world: &World, order: &Start) -> PathBuf {
     let meta = &order.pod.metadata;
@@ -279,31 +261,5 @@ fn container_log_link(world: &World, order: &Start) -> PathBuf {
         order.container.name,
         order.id
     );
-    world
-        .config
-        .pod_logs
-        .parent()
-        .unwrap_or(Path::new("/var/log"))
-        .join("containers")
-        .join(name)
-}
-
-/// What a container that has ended left to say.
-pub(crate) fn termination_message(file: &Path, log: &Path, fall_back: bool) -> Option<String> {
-    let text = std::fs::read(file).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text[..text.len().min(MESSAGE)]).into_owned();
-    if !text.is_empty() || !fall_back {
-        return Some(text).filter(|t| !t.is_empty());
-    }
-    // At most 2048 bytes or 80 lines of the log's end, whichever is less.
-    let log = std::fs::read_to_string(log).ok()?;
-    let lines: Vec<&str> = log
-        .lines()
-        .map(|l| l.splitn(4, ' ').nth(3).unwrap_or_default())
-        .collect();
-    let tail = lines[lines.len().saturating_sub(80)..].join("\n");
-    let start = (tail.len().saturating_sub(2048)..tail.len())
-        .find(|at| tail.is_char_boundary(*at))
-        .unwrap_or(0);
-    Some(tail[start..].to_owned()).filter(|t| !t.is_empty())
+    links(world).join(name)
 }

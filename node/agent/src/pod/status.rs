@@ -4,6 +4,7 @@
 //! pkg/kubelet/status/generate.go. Conditions that others own (readiness gates) are never touched.
 
 use caravel_api::time;
+use caravel_pod::qos;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
     Container, ContainerState as ApiState, ContainerStateRunning, ContainerStateTerminated,
@@ -16,7 +17,6 @@ use super::observed::{Attempt, ImageState, Observed};
 use super::order::{self, Role};
 use super::plan::{self, image};
 use crate::conditions::{self, Facts};
-use crate::qos;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -72,7 +72,7 @@ pub(crate) fn phase(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
     let Some(spec) = &pod.spec else {
         return Phase::Pending;
     };
-    let policy = spec.restart_policy.as_deref().unwrap_or("Always");
+
     let deleted = pod.metadata.deletion_timestamp.is_some();
     if !order::initialized(pod, seen) {
         let failed = spec
@@ -81,20 +81,20 @@ pub(crate) fn phase(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
             .flatten()
             .filter(|c| !order::is_sidecar(c))
             .any(|c| {
-                let exit = seen
-                    .attempts
-                    .get(&c.name)
-                    .and_then(|a| a.last())
-                    .and_then(Attempt::exit);
-                exit.is_some_and(|e| e.code != 0)
+                let last = seen.attempts.get(&c.name).and_then(|a| a.last());
+                last.is_some_and(|last| {
+                    last.exit().is_some_and(|e| e.code != 0)
+                        && !plan::restarts(spec, c, Role::Init, last)
+                })
             });
-        return if failed && policy == "Never" {
+        return if failed {
             Phase::Failed
         } else {
             Phase::Pending
         };
     }
     let (mut waiting, mut running, mut stopped, mut succeeded) = (0, 0, 0, 0);
+    let mut restarts = false;
     for container in &spec.containers {
         match seen.attempts.get(&container.name).and_then(|a| a.last()) {
             None => waiting += 1,
@@ -102,6 +102,7 @@ pub(crate) fn phase(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
                 None => running += 1,
                 Some(exit) => {
                     stopped += 1;
+                    restarts |= plan::restarts(spec, container, Role::Main, last);
                     succeeded += usize::from(exit.code == 0);
                 }
             },
@@ -113,14 +114,13 @@ pub(crate) fn phase(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
     if running > 0 {
         return Phase::Running;
     }
-    match policy {
-        // A pod that is being deleted does not start its containers again: it has ended one way or the other.
-        _ if deleted && stopped == succeeded => Phase::Succeeded,
-        _ if deleted => Phase::Failed,
-        "Always" => Phase::Running,
-        _ if stopped == succeeded => Phase::Succeeded,
-        "Never" => Phase::Failed,
-        _ => Phase::Running,
+    // A pod that is being deleted does not start its containers again.
+    if restarts && !deleted {
+        Phase::Running
+    } else if stopped == succeeded {
+        Phase::Succeeded
+    } else {
+        Phase::Failed
     }
 }
 
@@ -138,6 +138,10 @@ pub(crate) fn status(
     let phase = phase(pod, seen, now);
     let deadline_exceeded = phase == Phase::Failed && deadline(pod).is_some_and(|d| d <= now);
     let (reason, message) = match &seen.refused {
+        Some(eviction) if eviction.reason == "Evicted" => (
+            Some(eviction.reason.clone()),
+            Some(eviction.message.clone()),
+        ),
         Some(refusal) => (
             Some(refusal.reason.clone()),
             Some(format!("Pod was rejected: {}", refusal.message)),
@@ -270,7 +274,7 @@ fn container(
             .spec
             .as_ref()
             .zip(last)
-            .is_some_and(|(s, last)| plan::restarts(s, role, last));
+            .is_some_and(|(s, last)| plan::restarts(s, spec, role, last));
     let (state, last_state) = match last {
         None => (waiting(pod, spec, seen, None, now), previous),
         Some(attempt) => match &attempt.state {

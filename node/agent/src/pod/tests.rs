@@ -1,5 +1,7 @@
 //! Stories of pods: what was seen, and what is planned and said. Times are seconds after the first.
 
+mod ending;
+
 use caravel_runtime::{ContainerState, Exit, Started};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;

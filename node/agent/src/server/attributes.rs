@@ -26,7 +26,7 @@ pub(crate) fn of(node: &str, method: &Method, path: &str, headers: &HeaderMap) -
     let verb = match *method {
         // A command in a container may be begun with a GET, by a WebSocket. That is no reading.
         _ if headers.contains_key(header::UPGRADE) => "create",
-        Method::POST => "create",
+        Method::POST | Method::CONNECT => "create",
         Method::PUT => "update",
         Method::PATCH => "patch",
         Method::DELETE => "delete",

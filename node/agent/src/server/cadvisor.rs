@@ -9,11 +9,22 @@ use super::usage::{ContainerUse, Look, PodUse, pods};
 use super::{Body, State};
 
 pub(super) async fn answer(state: &State) -> Response<Body> {
-    super::answer(
-        StatusCode::OK,
-        caravel_exporter::TEXT,
-        render(&pods(state, Look::Everything).await),
-    )
+    let mut page = render(&pods(state, Look::Everything).await);
+    let machine = crate::machine::Machine::read(&state.places.disk);
+    for (name, help, value) in [
+        (
+            "machine_cpu_cores",
+            "Logical CPU cores.",
+            machine.cpu_milli / 1000,
+        ),
+        ("machine_memory_bytes", "Installed memory.", machine.memory),
+    ] {
+        let _ = writeln!(
+            page,
+            "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}"
+        );
+    }
+    super::answer(StatusCode::OK, caravel_exporter::TEXT, page)
 }
 
 type Of<T> = fn(&T) -> String;
@@ -43,6 +54,42 @@ const CONTAINER: &[(&str, &str, &str, Of<ContainerUse>)] = &[
         "gauge",
         "Size of RSS in bytes.",
         |one| one.stats.memory_rss.to_string(),
+    ),
+    (
+        "container_memory_cache",
+        "gauge",
+        "Bytes of page cache.",
+        |one| one.stats.memory_cache.to_string(),
+    ),
+    (
+        "container_cpu_cfs_periods_total",
+        "counter",
+        "Periods of the CPU limit that have passed.",
+        |one| one.stats.cpu_periods.to_string(),
+    ),
+    (
+        "container_cpu_cfs_throttled_periods_total",
+        "counter",
+        "Periods in which the container was throttled.",
+        |one| one.stats.throttled_periods.to_string(),
+    ),
+    (
+        "container_cpu_cfs_throttled_seconds_total",
+        "counter",
+        "Time for which the container was throttled.",
+        |one| seconds(one.stats.throttled_nanos),
+    ),
+    (
+        "container_start_time_seconds",
+        "gauge",
+        "When the container started, in Unix time.",
+        |one| one.started.unwrap_or_default().as_second().to_string(),
+    ),
+    (
+        "container_last_seen",
+        "gauge",
+        "When the container was last seen, in Unix time.",
+        |one| one.at.as_second().to_string(),
     ),
     (
         "container_processes",

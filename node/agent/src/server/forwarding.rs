@@ -6,12 +6,14 @@ use caravel_streaming::{Dialled, Purpose, negotiate, run_port_forward};
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 
+use super::query::Query;
 use super::{Body, State, tasks, text};
 
 pub(super) async fn answer(
     state: &Arc<State>,
     namespace: &str,
     pod: &str,
+    query: &Query,
     mut request: Request<Incoming>,
 ) -> Response<Body> {
     let Some(view) = state.pods.get(namespace, pod) else {
@@ -28,6 +30,10 @@ pub(super) async fn answer(
         Ok(accepted) => accepted,
         Err(refused) => return text(refused.status, &refused.message),
     };
+    let ports = match accepted.ports(&query.all("port")) {
+        Ok(ports) => ports,
+        Err(refused) => return text(refused.status, &refused.message),
+    };
     let response = accepted
         .response()
         .map(|()| super::answer(StatusCode::OK, "text/plain", "").into_body());
@@ -36,7 +42,9 @@ pub(super) async fn answer(
     let name = format!("{pod}_{namespace}");
     tasks::session(async move {
         let dial = move |port: u16| -> Dialled { Box::pin(tasks::dial(netns.clone(), port)) };
-        if let Err(error) = run_port_forward(upgrade, &accepted, &name, Arc::new(dial)).await {
+        if let Err(error) =
+            run_port_forward(upgrade, &accepted, &name, &ports, Arc::new(dial)).await
+        {
             tracing::debug!(%error, "a port-forward session ended");
         }
     });

@@ -161,8 +161,6 @@ fn tricks_are_refused() {
             "a hard link through a link",
             vec![Sym("out", "/etc"), Hard("evil", "out/passwd")],
         ),
-        ("a block device", vec![Dev("disk", EntryType::Block, 8, 0)]),
-        ("memory", vec![Dev("mem", EntryType::Char, 1, 1)]),
         (
             "a hand-made whiteout",
             vec![Dev("etc", EntryType::Char, 0, 0)],
@@ -226,4 +224,23 @@ fn bombs_are_refused() {
         ),
         Err(LayerError::TooLarge(_))
     ));
+}
+
+#[test]
+fn a_directory_that_is_deleted_and_made_anew_hides_the_old_one_and_devices_are_left_out() {
+    let (directory, result) = unpacked(&[
+        File(".wh.a", "", 0o644),
+        File("a/new", "n", 0o644),
+        File("b/new", "n", 0o644),
+        File(".wh.b", "", 0o644),
+        Dev("disk", EntryType::Block, 8, 0),
+        Dev("mem", EntryType::Char, 1, 1),
+    ]);
+    result.unwrap();
+    let root = directory.path().join("root");
+    for name in ["a", "b"] {
+        assert!(xattr::get(root.join(name), OPAQUE).unwrap().is_some());
+        assert!(root.join(name).join("new").exists());
+    }
+    assert_eq!(std::fs::read_dir(root).unwrap().count(), 2);
 }

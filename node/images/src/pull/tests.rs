@@ -103,6 +103,7 @@ fn store(registry: &str, endpoint: &str) -> (tempfile::TempDir, ImageStore) {
     let dir = tempfile::tempdir().unwrap();
     let mirror = Mirror {
         endpoint: vec![endpoint.to_owned()],
+        ..Mirror::default()
     };
     let registries = Registries {
         mirrors: [(registry.to_owned(), mirror)].into(),
@@ -196,6 +197,7 @@ async fn a_silent_registry_holds_up_nobody_else() {
     let dir = tempfile::tempdir().unwrap();
     let mirror = |endpoint: String| Mirror {
         endpoint: vec![endpoint],
+        ..Mirror::default()
     };
     let registries = Registries {
         mirrors: [

@@ -1,11 +1,12 @@
 //! From Services, EndpointSlices and host ports to the rules they need. Pure.
 
 use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use super::endpoints::{Endpoint, ServiceSet};
+use super::endpoints::{Endpoint, ServiceSet, choose, owner};
 use super::ruleset::{RuleSet, Set, base};
 
 /// Endpoints of one service port beyond which the rest is left out: a bound on what one object can cost.
@@ -14,17 +15,12 @@ const MAX_ENDPOINTS: usize = 1000;
 /// The rules of this machine.
 pub fn compile(cluster: &ServiceSet) -> RuleSet {
     let mut rules = RuleSet {
-        base: base(&cluster.cluster_cidr),
+        base: base(&cluster.cluster_cidr, &cluster.ranges),
         ..RuleSet::default()
     };
     let mut slices: BTreeMap<(&str, &str), Vec<&EndpointSlice>> = BTreeMap::new();
     for slice in &cluster.slices {
-        let owner = slice
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|l| l.get("kubernetes.io/service-name"));
-        if let (Some(namespace), Some(name)) = (slice.metadata.namespace.as_deref(), owner) {
+        if let Some((namespace, name)) = owner(slice) {
             slices.entry((namespace, name)).or_default().push(slice);
         }
     }
@@ -44,7 +40,17 @@ pub fn compile(cluster: &ServiceSet) -> RuleSet {
             ip: port.pod_ip,
             port: port.container_port,
             local: true,
+            same_zone: true,
+            ready: true,
         };
+        if protocol == "udp" {
+            route(
+                &mut rules,
+                port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED),
+                port.host_port,
+                std::slice::from_ref(&target),
+            );
+        }
         rules
             .chains
             .insert(chain.clone(), translate(&target, &protocol, None));
@@ -81,6 +87,9 @@ fn add_service(
     if cluster_ip == cluster.dns_ip.to_string() {
         return; // Answered by this machine's own DNS server on that very address.
     }
+    rules
+        .clusterips
+        .insert(cluster_ip.to_owned(), "goto no-endpoint".into());
     let affinity = (spec.session_affinity.as_deref() == Some("ClientIP")).then(|| {
         spec.session_affinity_config
             .as_ref()
@@ -96,8 +105,8 @@ fn add_service(
         let label = port.name.as_deref().unwrap_or("");
         let all = cluster.behind((namespace, name), slices, label, protocol);
         let pick = |local: bool| -> Vec<&Endpoint> {
-            all.iter()
-                .filter(|e| !local || e.local)
+            choose(&all, local, spec.traffic_distribution.as_deref())
+                .into_iter()
                 .take(MAX_ENDPOINTS)
                 .collect()
         };
@@ -125,15 +134,33 @@ fn add_service(
             .node_port
             .and_then(|p| u16::try_from(p).ok())
             .filter(|p| *p > 0);
+        if lower == "udp" {
+            let number = u16::try_from(port.port).unwrap_or(0);
+            let own = addresses
+                .iter()
+                .map(String::as_str)
+                .chain([cluster_ip])
+                .filter_map(|ip| Some((ip.parse().ok()?, number)));
+            for (ip, number) in own.chain(node_port.map(|number| (Ipv4Addr::UNSPECIFIED, number))) {
+                route(rules, ip, number, &all);
+            }
+        }
         if addresses.is_empty() && node_port.is_none() {
             continue;
         }
-        let verdict = if outside.is_empty() {
+        let verdict = if all.is_empty() {
             None
         } else {
             let chain = format!("ext/{id}");
             let mut body = Vec::new();
-            if !local {
+            if local {
+                // The policy is for callers from outside: pods and the node itself reach every endpoint.
+                let anywhere = balance(rules, &id, &lower, &pick(false), affinity);
+                rules.chains.insert(format!("any/{id}"), anywhere);
+                body.push(format!("ip saddr {} goto any/{id}", cluster.cluster_cidr));
+                body.push("fib saddr type local jump to-masquerade".to_owned());
+                body.push(format!("fib saddr type local goto any/{id}"));
+            } else {
                 body.push("jump to-masquerade".to_owned());
             }
             body.extend(balance(rules, &id, &lower, &outside, affinity));
@@ -142,19 +169,55 @@ fn add_service(
         };
         for ip in addresses {
             let key = format!("{lower} . {ip} . {}", port.port);
-            match &verdict {
-                Some(verdict) => rules.services.insert(key, verdict.clone()),
-                None => rules.refused.insert(key, "goto no-endpoint".into()),
-            };
+            if outside.is_empty() {
+                rules.refused.insert(key.clone(), "goto no-endpoint".into());
+            }
+            if let Some(verdict) = &verdict {
+                let balanced = !spec.external_ips.iter().flatten().any(|own| *own == ip);
+                let sources = spec
+                    .load_balancer_source_ranges
+                    .as_deref()
+                    .filter(|_| balanced);
+                let verdict = only_from(rules, &id, sources.unwrap_or_default(), verdict);
+                rules.services.insert(key, verdict);
+            }
         }
         if let Some(number) = node_port {
             let key = format!("{lower} . {number}");
-            match &verdict {
-                Some(verdict) => rules.nodeports.insert(key, verdict.clone()),
-                None => rules.refusedports.insert(key, "goto no-endpoint".into()),
-            };
+            if outside.is_empty() {
+                rules
+                    .refusedports
+                    .insert(key.clone(), "goto no-endpoint".into());
+            }
+            rules
+                .nodeports
+                .extend(verdict.map(|verdict| (key, verdict)));
         }
     }
+}
+
+fn route(rules: &mut RuleSet, ip: Ipv4Addr, port: u16, endpoints: &[Endpoint]) {
+    let endpoints = endpoints
+        .iter()
+        .map(|one| SocketAddrV4::new(one.ip, one.port));
+    rules
+        .udp
+        .insert(SocketAddrV4::new(ip, port), endpoints.collect());
+}
+
+/// `verdict`, behind a chain that drops all other sources if any are named.
+fn only_from(rules: &mut RuleSet, id: &str, sources: &[String], verdict: &str) -> String {
+    if sources.is_empty() {
+        return verdict.to_owned();
+    }
+    let ranges = sources
+        .iter()
+        .filter_map(|range| range.trim().parse::<ipnet::Ipv4Net>().ok());
+    let body = ranges
+        .map(|range| format!("ip saddr {} {verdict}", range.trunc()))
+        .chain(["drop".to_owned()]);
+    rules.chains.insert(format!("fw/{id}"), body.collect());
+    format!("goto fw/{id}")
 }
 
 fn port_label(port: &ServicePort) -> String {
@@ -196,7 +259,8 @@ fn balance(
     for endpoint in endpoints {
         let chain = format!("ep/{id}/{}/{}", endpoint.ip, endpoint.port);
         let set = affinity.map(|seconds| {
-            let set = format!("aff/{id}/{}/{}", endpoint.ip, endpoint.port);
+            // The time-out of a set cannot be changed: another one is another set.
+            let set = format!("aff/{id}/{}/{}/{seconds}", endpoint.ip, endpoint.port);
             rules.sets.insert(
                 set.clone(),
                 Set {

@@ -32,6 +32,8 @@ fn cluster(services: &[serde_json::Value], slices: &[serde_json::Value]) -> Serv
             .map(|v| Arc::new(serde_json::from_value(v.clone()).unwrap()))
             .collect(),
         host_ports: vec![],
+        zone: None,
+        ranges: ["10.43.0.0/16".parse().unwrap()].into(),
         node: "one".into(),
         cluster_cidr: "10.42.0.0/16".parse().unwrap(),
         dns_ip: "10.43.0.10".parse().unwrap(),
@@ -41,7 +43,11 @@ fn cluster(services: &[serde_json::Value], slices: &[serde_json::Value]) -> Serv
 
 fn text(rules: &RuleSet) -> String {
     let mut lines = Vec::new();
-    for (map, elements) in rules.maps() {
+    for (map, elements) in rules
+        .maps()
+        .into_iter()
+        .filter(|(map, _)| *map != "clusterips")
+    {
         lines.extend(
             elements
                 .iter()
@@ -192,12 +198,12 @@ svc/ns/a/tcp/80: goto ep/ns/a/tcp/80/10.42.2.3/8080",
             "\
 services: tcp . 10.43.0.5 . 80 -> goto svc/ns/a/tcp/80
 ep/ns/a/tcp/80/10.42.1.2/8080: ip saddr 10.42.1.2 jump to-masquerade
-ep/ns/a/tcp/80/10.42.1.2/8080: update @aff/ns/a/tcp/80/10.42.1.2/8080 { ip saddr }
+ep/ns/a/tcp/80/10.42.1.2/8080: update @aff/ns/a/tcp/80/10.42.1.2/8080/10800 { ip saddr }
 ep/ns/a/tcp/80/10.42.1.2/8080: meta l4proto tcp dnat to 10.42.1.2:8080
 svc/ns/a/tcp/80: ip saddr != 10.42.0.0/16 jump to-masquerade
-svc/ns/a/tcp/80: ip saddr @aff/ns/a/tcp/80/10.42.1.2/8080 goto ep/ns/a/tcp/80/10.42.1.2/8080
+svc/ns/a/tcp/80: ip saddr @aff/ns/a/tcp/80/10.42.1.2/8080/10800 goto ep/ns/a/tcp/80/10.42.1.2/8080
 svc/ns/a/tcp/80: goto ep/ns/a/tcp/80/10.42.1.2/8080
-set aff/ns/a/tcp/80/10.42.1.2/8080 10800s",
+set aff/ns/a/tcp/80/10.42.1.2/8080/10800 10800s",
         ),
         (
             "a host port",
@@ -216,7 +222,7 @@ host/tcp/8081/10.42.1.9: ip saddr 10.42.1.9 jump to-masquerade
 host/tcp/8081/10.42.1.9: meta l4proto tcp dnat to 10.42.1.9:80",
         ),
         (
-            "external policy Local takes no remote endpoint",
+            "external policy Local leads only pods and the node to a remote endpoint",
             cluster(
                 &[service(
                     "a",
@@ -225,7 +231,16 @@ host/tcp/8081/10.42.1.9: meta l4proto tcp dnat to 10.42.1.9:80",
                 )],
                 &[slice("a", &[("10.42.2.2", "two", true)])],
             ),
-            "refused: tcp . 10.43.0.5 . 80 -> goto no-endpoint\nrefusedports: tcp . 30080 -> goto no-endpoint",
+            "\
+nodeports: tcp . 30080 -> goto ext/ns/a/tcp/80
+refused: tcp . 10.43.0.5 . 80 -> goto no-endpoint
+refusedports: tcp . 30080 -> goto no-endpoint
+any/ns/a/tcp/80: goto ep/ns/a/tcp/80/10.42.2.2/8080
+ep/ns/a/tcp/80/10.42.2.2/8080: ip saddr 10.42.2.2 jump to-masquerade
+ep/ns/a/tcp/80/10.42.2.2/8080: meta l4proto tcp dnat to 10.42.2.2:8080
+ext/ns/a/tcp/80: ip saddr 10.42.0.0/16 goto any/ns/a/tcp/80
+ext/ns/a/tcp/80: fib saddr type local jump to-masquerade
+ext/ns/a/tcp/80: fib saddr type local goto any/ns/a/tcp/80",
         ),
     ];
     for (what, cluster, expected) in cases {
@@ -264,6 +279,7 @@ fn suite(mut firewall: impl Firewall) {
         affine.clone(),
         fewer,
         affine,
+        balanced(),
         cluster(&[], &[]),
     ];
     let mut last: Option<RuleSet> = None;
@@ -314,4 +330,37 @@ fn a_flushed_table_comes_back() {
     assert!(!proxy.sync(compile(&web())).unwrap());
     proxy.check().unwrap();
     assert!(!proxy.sync(compile(&web())).unwrap());
+}
+
+fn balanced() -> ServiceSet {
+    let mut set = web();
+    let service = Arc::make_mut(&mut set.services[0]);
+    service.status =
+        serde_json::from_value(json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}))
+            .unwrap();
+    let spec = service.spec.as_mut().unwrap();
+    spec.load_balancer_source_ranges = Some(vec![" 198.51.100.7/24".into()]);
+    spec.external_traffic_policy = Some("Local".into());
+    spec.traffic_distribution = Some("PreferSameNode".into());
+    spec.health_check_node_port = Some(31000);
+    set
+}
+
+#[test]
+fn source_ranges_nearness_health_and_other_ports() {
+    let rules = compile(&balanced());
+    assert_eq!(
+        rules.services["tcp . 192.0.2.1 . 80"],
+        "goto fw/ns/web/tcp/80"
+    );
+    assert_eq!(
+        rules.chains["fw/ns/web/tcp/80"],
+        ["ip saddr 198.51.100.0/24 goto ext/ns/web/tcp/80", "drop"]
+    );
+    assert_eq!(
+        rules.chains["svc/ns/web/tcp/80"][1],
+        "goto ep/ns/web/tcp/80/10.42.1.2/8080"
+    );
+    assert_eq!(rules.clusterips["10.43.0.5"], "goto no-endpoint");
+    assert_eq!(balanced().health_checks()[&31000].ready, 1);
 }

@@ -40,16 +40,11 @@ pub fn diff(old: Option<&RuleSet>, new: &RuleSet) -> RuleDiff {
         let _ = writeln!(script, "{text}");
     };
     for (name, set) in &new.sets {
-        match old.sets.get(name) {
-            Some(same) if same == set => {}
-            // A set's time-out cannot be changed in place; the clients are remembered anew.
-            Some(_) => {
-                line(format_args!("flush set ip caravel {name}"));
-            }
-            None => line(format_args!(
+        if !old.sets.contains_key(name) {
+            line(format_args!(
                 "add set ip caravel {name} {{ type ipv4_addr; flags dynamic,timeout; timeout {}s; }}",
                 set.timeout
-            )),
+            ));
         }
     }
     let changed: Vec<_> = new

@@ -1,5 +1,6 @@
 //! What the rules are made from, and which endpoints of a service port take traffic.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
@@ -33,6 +34,10 @@ pub struct ServiceSet {
     pub host_ports: Vec<HostPort>,
     /// This node, for endpoints and policies that are local.
     pub node: String,
+    /// Its zone, for Services that prefer endpoints nearby.
+    pub zone: Option<String>,
+    /// The ranges that cluster IPs are taken from.
+    pub ranges: BTreeSet<Ipv4Net>,
     /// Range of all pods of the cluster.
     pub cluster_cidr: Ipv4Net,
     /// Address of the DNS Service, which this machine answers itself and never translates.
@@ -42,7 +47,48 @@ pub struct ServiceSet {
     pub api: SocketAddrV4,
 }
 
+/// What a Service's `healthCheckNodePort` tells.
+#[derive(Debug, Clone)]
+pub struct HealthCheck {
+    pub namespace: String,
+    pub name: String,
+    /// Ready endpoints on this node.
+    pub ready: usize,
+}
+
 impl ServiceSet {
+    /// By port.
+    pub fn health_checks(&self) -> BTreeMap<u16, HealthCheck> {
+        let check = |service: &Arc<Service>| {
+            let port = u16::try_from(service.spec.as_ref()?.health_check_node_port?)
+                .ok()
+                .filter(|port| *port > 0)?;
+            let (namespace, name) = (
+                service.metadata.namespace.clone()?,
+                service.metadata.name.clone()?,
+            );
+            let own = self
+                .slices
+                .iter()
+                .filter(|slice| owner(slice) == Some((&namespace, &name)));
+            let here = own
+                .flat_map(|slice| slice.endpoints.iter().flatten())
+                .filter(|one| one.node_name.as_ref() == Some(&self.node));
+            let ready = here
+                .filter(|one| one.conditions.as_ref().and_then(|said| said.ready) != Some(false))
+                .count();
+            Some((
+                port,
+                HealthCheck {
+                    namespace,
+                    name,
+                    ready,
+                },
+            ))
+        };
+        self.services.iter().filter_map(check).collect()
+    }
+
     /// Who takes the traffic of a port of this Service.
     pub(crate) fn behind(
         &self,
@@ -56,9 +102,11 @@ impl ServiceSet {
                 ip: *self.api.ip(),
                 port: self.api.port(),
                 local: true,
+                same_zone: true,
+                ready: true,
             }];
         }
-        serving(slices, port, protocol, &self.node)
+        serving(slices, port, protocol, self)
     }
 }
 
@@ -68,18 +116,19 @@ pub(crate) struct Endpoint {
     pub ip: Ipv4Addr,
     pub port: u16,
     pub local: bool,
+    pub same_zone: bool,
+    /// Otherwise it is ending, and still serves.
+    pub ready: bool,
 }
 
-/// Endpoints that take traffic for the named port: the ready ones, or, if there are none, those that
-/// still serve while they end (upstream's ProxyTerminatingEndpoints).
+/// The endpoints of the named port that are ready, or still serve while they end.
 pub(crate) fn serving(
     slices: &[&EndpointSlice],
     port: &str,
     protocol: &str,
-    node: &str,
+    cluster: &ServiceSet,
 ) -> Vec<Endpoint> {
-    let mut ready = Vec::new();
-    let mut ending = Vec::new();
+    let mut chosen = Vec::new();
     for slice in slices.iter().filter(|s| s.address_type == "IPv4") {
         let wanted = slice.ports.iter().flatten().find(|p| {
             p.name.as_deref().unwrap_or("") == port
@@ -103,19 +152,46 @@ pub(crate) fn serving(
             let one = Endpoint {
                 ip,
                 port: number,
-                local: endpoint.node_name.as_deref() == Some(node),
+                local: endpoint.node_name.as_deref() == Some(&cluster.node),
+                same_zone: cluster.zone.is_some() && endpoint.zone == cluster.zone,
+                ready: said(|c| c.ready).unwrap_or(true),
             };
-            if said(|c| c.ready).unwrap_or(true) {
-                ready.push(one);
-            } else if said(|c| c.serving).unwrap_or(false)
-                && said(|c| c.terminating).unwrap_or(false)
+            if one.ready
+                || said(|c| c.serving) == Some(true) && said(|c| c.terminating) == Some(true)
             {
-                ending.push(one);
+                chosen.push(one);
             }
         }
     }
-    let mut chosen = if ready.is_empty() { ending } else { ready };
+
     chosen.sort();
     chosen.dedup();
     chosen
+}
+
+/// Namespace and name of the slice's Service.
+pub(crate) fn owner(slice: &EndpointSlice) -> Option<(&str, &str)> {
+    let meta = &slice.metadata;
+    Some((
+        meta.namespace.as_ref()?,
+        meta.labels.as_ref()?.get("kubernetes.io/service-name")?,
+    ))
+}
+
+/// Who takes the traffic. The policy `Local` is a rule; readiness, then `trafficDistribution`, only choose among those it leaves.
+pub(crate) fn choose<'a>(
+    all: &'a [Endpoint],
+    only_local: bool,
+    distribution: Option<&str>,
+) -> Vec<&'a Endpoint> {
+    let rank = |one: &Endpoint| {
+        (
+            one.ready,
+            one.local && distribution == Some("PreferSameNode"),
+            one.same_zone && distribution.is_some(),
+        )
+    };
+    let allowed = all.iter().filter(|one| one.local || !only_local);
+    let best = allowed.clone().map(rank).max();
+    allowed.filter(|one| Some(rank(one)) == best).collect()
 }

@@ -51,6 +51,10 @@ impl Firewall for FakeFirewall {
         Ok(())
     }
 
+    fn forget_stale(&mut self, _: &super::UdpRoutes) -> std::io::Result<()> {
+        Ok(())
+    }
+
     fn present(&mut self) -> Result<bool, FirewallError> {
         Ok(self.table.is_some())
     }

@@ -30,6 +30,10 @@ impl Firewall for Nft {
         }
     }
 
+    fn forget_stale(&mut self, routes: &super::UdpRoutes) -> std::io::Result<()> {
+        super::conntrack::forget_stale(routes)
+    }
+
     fn present(&mut self) -> Result<bool, FirewallError> {
         let status = Command::new("nft")
             .args(["list", "map", "ip", "caravel", "services"])

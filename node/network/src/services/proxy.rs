@@ -20,20 +20,28 @@ impl<F: Firewall> ServiceProxy<F> {
     /// Makes the rules `wanted`; tells whether anything had to change. After a refused change the next
     /// call starts over with the whole table.
     pub fn sync(&mut self, wanted: RuleSet) -> Result<bool, FirewallError> {
-        let change = diff(self.applied.as_ref(), &wanted);
-        if change.is_empty() {
-            return Ok(false);
+        let before = self.applied.take();
+        let change = diff(before.as_ref(), &wanted);
+        if !change.is_empty() {
+            self.firewall.apply(&change)?;
         }
-        match self.firewall.apply(&change) {
-            Ok(()) => {
-                self.applied = Some(wanted);
-                Ok(true)
-            }
-            Err(error) => {
-                self.applied = None;
-                Err(error)
-            }
+        // Also where no rule changed: an ending endpoint leaves the rules first, and keeps its flows until it is gone.
+        let before = before.unwrap_or_default().udp;
+        let mut changed = wanted.udp.clone();
+        changed.retain(|to, endpoints| before.get(to) != Some(endpoints));
+        changed.extend(
+            before
+                .into_keys()
+                .filter(|to| !wanted.udp.contains_key(to))
+                .map(|to| (to, Default::default())),
+        );
+        if !changed.is_empty()
+            && let Err(error) = self.firewall.forget_stale(&changed)
+        {
+            tracing::warn!(%error, "UDP flows to former endpoints not removed");
         }
+        self.applied = Some(wanted);
+        Ok(!change.is_empty())
     }
 
     /// Looks whether our table is still there; if not, the next `sync` makes it anew.

@@ -1,6 +1,10 @@
 //! The wanted state of our one nftables table, as data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddrV4;
+
+/// The endpoints of each UDP destination. A node port has the address 0.0.0.0.
+pub type UdpRoutes = BTreeMap<SocketAddrV4, BTreeSet<SocketAddrV4>>;
 
 /// A set of client addresses remembered for session affinity.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +26,10 @@ pub struct RuleSet {
     pub refused: BTreeMap<String, String>,
     /// Elements of the verdict map `refusedports`: node ports that have no endpoint.
     pub refusedports: BTreeMap<String, String>,
+    /// Elements of the verdict map `clusterips`: what reaches it was meant for a port that the Service lacks.
+    pub clusterips: BTreeMap<String, String>,
+    /// Where UDP flows may lead.
+    pub udp: UdpRoutes,
     /// Sets for session affinity.
     pub sets: BTreeMap<String, Set>,
     /// The fixed part (declarations and base chains); differs only between configurations.
@@ -30,11 +38,12 @@ pub struct RuleSet {
 
 impl RuleSet {
     /// The verdict maps with their names, in a fixed order.
-    pub(crate) fn maps(&self) -> [(&'static str, &BTreeMap<String, String>); 4] {
+    pub(crate) fn maps(&self) -> [(&'static str, &BTreeMap<String, String>); 5] {
         [
             ("services", &self.services),
             ("nodeports", &self.nodeports),
             ("refused", &self.refused),
+            ("clusterips", &self.clusterips),
             ("refusedports", &self.refusedports),
         ]
     }
@@ -44,13 +53,19 @@ impl RuleSet {
 ///
 /// `cluster` is the range of all pods. Traffic that leaves it, that comes to a Service from outside it, or
 /// that a pod sends to itself by way of a Service, is masqueraded (mark 0x4000), as upstream does.
-pub(crate) fn base(cluster: &ipnet::Ipv4Net) -> String {
+pub(crate) fn base(cluster: &ipnet::Ipv4Net, services: &BTreeSet<ipnet::Ipv4Net>) -> String {
+    // Dropped, not rejected: the Service may be new, and the client's next packet gets through.
+    let drop = |range| {
+        format!("add rule ip caravel refuse ip daddr {range} fib daddr type != local drop\n")
+    };
+    let unallocated: String = services.iter().map(drop).collect();
     format!(
         "\
 add map ip caravel services {{ type inet_proto . ipv4_addr . inet_service : verdict; }}
 add map ip caravel nodeports {{ type inet_proto . inet_service : verdict; }}
 add map ip caravel refused {{ type inet_proto . ipv4_addr . inet_service : verdict; }}
 add map ip caravel refusedports {{ type inet_proto . inet_service : verdict; }}
+add map ip caravel clusterips {{ type ipv4_addr : verdict; }}
 add chain ip caravel to-masquerade
 add rule ip caravel to-masquerade meta mark set meta mark or 0x4000
 add chain ip caravel no-endpoint
@@ -68,7 +83,8 @@ add rule ip caravel postrouting ip saddr {cluster} ip daddr != {cluster} ip dadd
 add chain ip caravel refuse
 add rule ip caravel refuse meta l4proto . ip daddr . th dport vmap @refused
 add rule ip caravel refuse fib daddr type local meta l4proto . th dport vmap @refusedports
-add chain ip caravel forward {{ type filter hook forward priority filter - 10; policy accept; }}
+add rule ip caravel refuse ip daddr vmap @clusterips
+{unallocated}add chain ip caravel forward {{ type filter hook forward priority filter - 10; policy accept; }}
 add rule ip caravel forward ct state new jump refuse
 add chain ip caravel input {{ type filter hook input priority filter - 10; policy accept; }}
 add rule ip caravel input ct state new jump refuse

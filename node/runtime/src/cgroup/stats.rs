@@ -38,16 +38,25 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
             "total_pgmajfault",
         )
     };
+    let cpu = file("cpu", "cpu.stat");
     let memory_usage = number("memory", usage);
     Stats {
         cpu_nanos: if v2 {
-            keyed(&file("cpu", "cpu.stat"), "usage_usec") * 1000
+            keyed(&cpu, "usage_usec") * 1000
         } else {
             number("cpuacct", "cpuacct.usage")
         },
         memory_usage,
         memory_working_set: memory_usage.saturating_sub(keyed(&stat, inactive)),
         memory_rss: keyed(&stat, rss),
+        memory_cache: keyed(&stat, if v2 { "file" } else { "total_cache" }),
+        cpu_periods: keyed(&cpu, "nr_periods"),
+        throttled_periods: keyed(&cpu, "nr_throttled"),
+        throttled_nanos: if v2 {
+            keyed(&cpu, "throttled_usec") * 1000
+        } else {
+            keyed(&cpu, "throttled_time")
+        },
         memory_limit: Some(number("memory", limit))
             .filter(|limit| *limit > 0 && *limit < UNLIMITED),
         page_faults: keyed(&stat, faults),
@@ -83,14 +92,20 @@ pub fn oom_kills(hierarchy: &Hierarchy, group: &str) -> u64 {
     )
 }
 
-/// Bytes and inodes below a directory.
+/// Bytes and inodes below a directory, as `du -x` counts: a file with several names once, and no other file system.
 pub fn disk(directory: &Path) -> Written {
     use std::os::unix::fs::MetadataExt;
     let mut written = Written::default();
     let mut waiting = vec![directory.to_owned()];
+    let device = directory.metadata().ok().map(|meta| meta.dev());
+    let mut linked = std::collections::HashSet::new();
     while let Some(next) = waiting.pop() {
         for entry in std::fs::read_dir(next).into_iter().flatten().flatten() {
             let Ok(meta) = entry.metadata() else { continue };
+            let counted = !meta.is_dir() && meta.nlink() > 1 && !linked.insert(meta.ino());
+            if counted || Some(meta.dev()) != device {
+                continue;
+            }
             written.bytes += meta.blocks() * 512;
             written.inodes += 1;
             if meta.is_dir() {
@@ -103,6 +118,14 @@ pub fn disk(directory: &Path) -> Written {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn hard_links_count_once() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a"), "a").unwrap();
+        std::fs::hard_link(dir.path().join("a"), dir.path().join("b")).unwrap();
+        assert_eq!(super::disk(dir.path()).inodes, 1);
+    }
+
     #[test]
     fn keys_are_whole_words() {
         let text = "oom_kill_disable 1\nunder_oom 0\noom_kill 3\n";

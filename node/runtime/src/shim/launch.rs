@@ -13,6 +13,7 @@ use nix::fcntl::OFlag;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::pipe2;
 
+use super::volumes;
 use crate::cgroup::Hierarchy;
 use crate::devices;
 use crate::diagnosis::Diagnosis;
@@ -51,6 +52,8 @@ pub fn launch(
     let rootfs = dir.join(ROOTFS);
     mount_root(dir, layer, spec, &rootfs)
         .map_err(|error| format!("failed to mount rootfs: {error}"))?;
+    let spec = &volumes::with_image_volumes(spec, &rootfs)
+        .map_err(|error| format!("failed to make the image's volumes: {error}"))?;
     let oci = specification(spec, sandbox, group, dir, &rootfs)?;
     oci.save(dir.join("config.json"))
         .map_err(|error| format!("failed to write the bundle: {error}"))?;
@@ -112,6 +115,9 @@ pub fn launch(
         .as_raw();
     // Before start: it cannot have been reaped yet.
     let process = Process::of(pid).ok_or("the container's process ended before it was started")?;
+    Hierarchy::detect().confine_memory(group, spec.resources.memory_limit);
+    volumes::set_propagation(pid, &spec.mounts)
+        .map_err(|error| format!("failed to set mount propagation: {error}"))?;
     container
         .start()
         .map_err(|error| diagnosis.explain(&error))?;

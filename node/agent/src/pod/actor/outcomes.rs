@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Actor, Done, REFRESH};
+use crate::admission::Refusal;
 use crate::api::code;
 use crate::events::Kind;
 use crate::handler;
@@ -23,6 +24,7 @@ use crate::pod::start::{self, Start, StartError};
 use crate::pod::status;
 use crate::pod::steps;
 use crate::pod::stop::{self, signal_number};
+use crate::pod::storage;
 use crate::tasks;
 use crate::world::World;
 
@@ -65,7 +67,12 @@ impl Actor {
         let (sender, receiver) = watch::channel(deadline);
         self.deadlines.insert(id.clone(), sender);
         self.seen.stopping.insert(id.clone(), until);
-        self.stop_probes(&id);
+        // Readiness is probed to the end: endpoints tell whether an ending pod still serves.
+        for (which, probe) in self.probes.get(&id).into_iter().flat_map(|(_, all)| all) {
+            if *which != Which::Readiness {
+                probe.abort();
+            }
+        }
         self.world
             .events
             .container(&self.pod, name, Kind::Normal, "Killing", message);
@@ -86,6 +93,13 @@ impl Actor {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             Done::Stopped(id, result)
+        });
+    }
+
+    pub(super) fn watch_storage(&mut self) {
+        let (world, pod) = (self.world.clone(), self.pod.clone());
+        tasks::step(&mut self.jobs, async move {
+            Done::OverLimit(storage::watch(&world, &pod).await)
         });
     }
 
@@ -197,7 +211,16 @@ impl Actor {
                         .pod(&self.pod, Kind::Warning, "FailedMount", message);
                 }
             }
-            Done::Probed | Done::Removed => {}
+            Done::OverLimit(Some(message)) => {
+                self.world
+                    .events
+                    .pod(&self.pod, Kind::Warning, "Evicted", &message);
+                self.seen.refused = Some(Refusal {
+                    reason: "Evicted".into(),
+                    message,
+                });
+            }
+            Done::Probed | Done::Removed | Done::OverLimit(None) => {}
         }
     }
 
@@ -374,17 +397,18 @@ impl Actor {
                 started: receiver.clone(),
                 verdicts: self.verdicts.0.clone(),
             };
-            handles.push(tasks::step(&mut self.jobs, async move {
+            let handle = tasks::step(&mut self.jobs, async move {
                 probe::watch(watched).await;
                 Done::Probed
-            }));
+            });
+            handles.push((which, handle));
         }
         self.probes.insert(id.to_owned(), (sender, handles));
     }
 
     pub(super) fn stop_probes(&mut self, id: &str) {
         // What they last said stays true until the container has ended.
-        for handle in self
+        for (_, handle) in self
             .probes
             .remove(id)
             .into_iter()

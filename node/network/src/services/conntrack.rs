@@ -1,0 +1,122 @@
+//! Removes tracked UDP flows that lead to a former endpoint, by ctnetlink.
+//!
+//! UDP has no end of a connection: a client that keeps its source port would be led to a dead pod for ever.
+//! Upstream: pkg/proxy/conntrack. Numbers: linux/netfilter/nfnetlink_conntrack.h.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::AsRawFd;
+
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
+    sockopt,
+};
+use nix::sys::time::TimeVal;
+
+use super::ruleset::UdpRoutes;
+
+const GET: u16 = 0x101;
+const DELETE: u16 = 0x102;
+const NESTED: u16 = 0x8000;
+/// Netlink's header and netfilter's.
+const HEADERS: usize = 20;
+const TUPLE_ORIGINAL: u16 = 1;
+const TUPLE_REPLY: u16 = 2;
+const TUPLE_IP: u16 = 1;
+const TUPLE_PROTOCOL: u16 = 2;
+const PROTOCOL_NUMBER: u16 = 1;
+/// The attributes of an address and of its port.
+const SOURCE: (u16, u16) = (1, 2);
+const DESTINATION: (u16, u16) = (2, 3);
+
+pub(super) fn forget_stale(routes: &UdpRoutes) -> io::Result<()> {
+    let socket = socket(
+        AddressFamily::Netlink,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::NetlinkNetFilter,
+    )?;
+    setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(5, 0))?;
+    let fd = socket.as_raw_fd();
+    send(fd, &message(GET, libc::NLM_F_DUMP, &[]), MsgFlags::empty())?;
+    let (mut buffer, mut deletions) = (vec![0; 64 * 1024], Vec::new());
+    'dump: loop {
+        let length = recv(fd, &mut buffer, MsgFlags::empty())?;
+        let mut rest = &buffer[..length];
+        while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
+            match i32::from(u16::from_ne_bytes([e, f])) {
+                libc::NLMSG_DONE => break 'dump,
+                libc::NLMSG_ERROR => {
+                    return Err(io::Error::other("the kernel refused to list its flows"));
+                }
+                _ => {}
+            }
+            let length = u32::from_ne_bytes([a, b, c, d]) as usize;
+            let flow = rest
+                .get(HEADERS..length)
+                .ok_or(io::ErrorKind::InvalidData)?;
+            if let Some(tuple) = stale(flow, routes) {
+                let head = [
+                    (tuple.len() as u16 + 4).to_ne_bytes(),
+                    (TUPLE_ORIGINAL | NESTED).to_ne_bytes(),
+                ];
+                deletions.push(message(DELETE, 0, &[head.as_flattened(), tuple].concat()));
+            }
+            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+    for deletion in deletions {
+        send(fd, &deletion, MsgFlags::empty())?;
+    }
+    Ok(())
+}
+
+/// The flow's original tuple, if it is answered by another than the destination's endpoints.
+fn stale<'a>(flow: &'a [u8], routes: &UdpRoutes) -> Option<&'a [u8]> {
+    let original = attribute(flow, TUPLE_ORIGINAL)?;
+    let to = udp_end(original, DESTINATION)?;
+    let endpoints = routes
+        .get(&to)
+        .or_else(|| routes.get(&SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, to.port())))?;
+    (!endpoints.contains(&udp_end(attribute(flow, TUPLE_REPLY)?, SOURCE)?)).then_some(original)
+}
+
+fn udp_end(tuple: &[u8], (ip, port): (u16, u16)) -> Option<SocketAddrV4> {
+    let protocol = attribute(tuple, TUPLE_PROTOCOL)?;
+    if attribute(protocol, PROTOCOL_NUMBER)? != [libc::IPPROTO_UDP as u8] {
+        return None;
+    }
+    let ip: [u8; 4] = attribute(attribute(tuple, TUPLE_IP)?, ip)?
+        .try_into()
+        .ok()?;
+    Some(SocketAddrV4::new(
+        ip.into(),
+        u16::from_be_bytes(attribute(protocol, port)?.try_into().ok()?),
+    ))
+}
+
+fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
+    loop {
+        let &[a, b, c, d] = list.first_chunk()?;
+        let length = usize::from(u16::from_ne_bytes([a, b]));
+        let value = list.get(4..length)?;
+        if u16::from_ne_bytes([c, d]) & !NESTED == wanted {
+            return Some(value);
+        }
+        list = list.get(length.next_multiple_of(4)..)?;
+    }
+}
+
+fn message(kind: u16, flags: i32, attributes: &[u8]) -> Vec<u8> {
+    let length = (HEADERS + attributes.len()) as u32;
+    let flags = (libc::NLM_F_REQUEST | flags) as u16;
+    [
+        &length.to_ne_bytes()[..],
+        &kind.to_ne_bytes(),
+        &flags.to_ne_bytes(),
+        &[0; 8],
+        &[libc::AF_INET as u8, 0, 0, 0],
+        attributes,
+    ]
+    .concat()
+}

@@ -1,0 +1,40 @@
+//! The control groups above the pods. Upstream: pkg/kubelet/cm/qos_container_manager_linux.go.
+
+use super::Shims;
+use crate::cgroup::qos_group;
+use crate::runtime::Runtime;
+use crate::spec::{Qos, Resources};
+
+impl Shims {
+    /// Limits all pods together, so that the machine keeps what is reserved for it.
+    pub fn limit_all_pods(&self, allocatable: &Resources) -> std::io::Result<()> {
+        self.hierarchy.limit(
+            &qos_group(&self.config.cgroup_parent, Qos::Guaranteed),
+            allocatable,
+        )
+    }
+
+    /// Burstable weighs as much as its pods request; BestEffort has the least weight there is.
+    pub(super) async fn weigh_classes(&self) {
+        let Ok(pods) = self.sandboxes().await else {
+            return;
+        };
+        let burstable = pods
+            .iter()
+            .filter(|pod| pod.spec.qos == Qos::Burstable)
+            .filter_map(|pod| pod.spec.resources.cpu_shares)
+            .sum();
+        for (class, shares) in [(Qos::Burstable, burstable), (Qos::BestEffort, 0)] {
+            let weight = Resources {
+                cpu_shares: Some(shares),
+                ..Resources::default()
+            };
+            if let Err(error) = self
+                .hierarchy
+                .limit(&qos_group(&self.config.cgroup_parent, class), &weight)
+            {
+                tracing::warn!(?class, %error, "CPU weight not set");
+            }
+        }
+    }
+}

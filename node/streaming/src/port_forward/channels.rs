@@ -1,0 +1,74 @@
+//! Port-forward over a plain WebSocket: one connection for each port, on a data channel and an error channel.
+//!
+//! Each channel opens with its port's number. Upstream: `k8s.io/cri-streaming`, portforward/websocket.go.
+
+use futures::future::join_all;
+use futures::{SinkExt, StreamExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::Mutex;
+
+use super::Dial;
+use crate::StreamError;
+use crate::websocket::{accept, decode, encode};
+
+pub(super) async fn serve<S>(
+    io: S,
+    base64: bool,
+    ports: &[u16],
+    pod: &str,
+    dial: &dyn Dial,
+) -> Result<(), StreamError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let (sink, mut client) = accept(io).await.split();
+    let sink = &Mutex::new(sink);
+    let send = |message| async move {
+        sink.lock()
+            .await
+            .send(message)
+            .await
+            .map_err(|_| StreamError::Gone)
+    };
+    let (mut readers, mut writers) = (Vec::new(), std::collections::BTreeMap::new());
+    for (data, port) in (0..u8::MAX).step_by(2).zip(ports) {
+        for channel in [data, data + 1] {
+            send(encode(channel, &port.to_le_bytes(), base64)).await?;
+        }
+        match dial.dial(*port).await {
+            Ok(socket) => {
+                let (mut read, write) = socket.into_split();
+                writers.insert(data, write);
+                readers.push(async move {
+                    let mut buffer = vec![0; 16 * 1024];
+                    while let Ok(length @ 1..) = read.read(&mut buffer).await {
+                        send(encode(data, &buffer[..length], base64)).await?;
+                    }
+                    Ok::<(), StreamError>(())
+                });
+            }
+            Err(why) => {
+                let text = format!("error forwarding port {port} to pod {pod}: {why}");
+                send(encode(data + 1, text.as_bytes(), base64)).await?;
+            }
+        }
+    }
+    let inwards = async {
+        while let Some(Ok(message)) = client.next().await {
+            if let Some((channel, bytes)) = decode(message, base64)
+                && let Some(pod) = writers.get_mut(&channel)
+            {
+                let _ = pod.write_all(&bytes).await;
+            }
+        }
+    };
+    tokio::select! {
+        _ = join_all(readers) => {}
+        () = inwards => {}
+    }
+    sink.lock()
+        .await
+        .close()
+        .await
+        .map_err(|_| StreamError::Gone)
+}
