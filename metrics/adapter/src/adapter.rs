@@ -1,9 +1,10 @@
 //! Rules and their source together: which metrics exist now, and what a query comes to now.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_scrape::wire::Family;
+use caravel_scrape::wire::{Family, Monitored};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -205,6 +206,11 @@ impl Adapter {
 }
 
 impl Nodes {
+    /// Sets the pages that each node reads for monitors, from its next round on.
+    pub fn monitor(&self, pages: HashMap<String, Vec<Monitored>>) {
+        self.gathered.write().monitored = pages;
+    }
+
     fn hurry(&self) {
         let mut last = self.hurried.lock();
         if last.is_none_or(|last| last.elapsed() >= HURRY) {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use caravel_api::Row;
+use caravel_api::{Catalog, Row};
 use caravel_scrape::wire::Family;
 
 use crate::Rules;
@@ -16,10 +16,12 @@ pub struct Entry {
     pub rule: Rule,
 }
 
+type SeriesByMetric = BTreeMap<String, String>;
+
 #[derive(Clone, Debug, Default)]
 pub struct Catalogue {
-    /// By group resource (`deployments.apps`) and metric.
-    custom: BTreeMap<(String, String), (&'static Row, Entry)>,
+    /// For each rule, its series by label and metric. Kinds come and go, so labels are matched with them on each request.
+    custom: Vec<(Rule, BTreeMap<String, SeriesByMetric>)>,
     external: BTreeMap<String, Entry>,
 }
 
@@ -38,21 +40,24 @@ impl Catalogue {
         };
         let mut catalogue = Self::default();
         for rule in &rules.custom {
+            let mut by_label: BTreeMap<String, SeriesByMetric> = BTreeMap::new();
             for family in chosen(rule) {
                 let Some(metric) = rule.metric(&family.name) else {
                     continue;
                 };
-                for row in family.labels.iter().filter_map(|label| rule.object(label)) {
-                    let key = (row.group_resource(), metric.clone());
-                    let entry = || (row, Entry::new(rule, family));
-                    catalogue.custom.entry(key).or_insert_with(entry);
+                for label in &family.labels {
+                    let metrics = by_label.entry(label.clone()).or_default();
+                    metrics
+                        .entry(metric.clone())
+                        .or_insert_with(|| family.name.clone());
                 }
             }
+            catalogue.custom.push((rule.clone(), by_label));
         }
         for rule in &rules.external {
             for family in chosen(rule) {
                 if let Some(metric) = rule.metric(&family.name) {
-                    let entry = || Entry::new(rule, family);
+                    let entry = || Entry::new(rule, &family.name);
                     catalogue.external.entry(metric).or_insert_with(entry);
                 }
             }
@@ -60,9 +65,12 @@ impl Catalogue {
         catalogue
     }
 
-    pub fn custom(&self, row: &Row, metric: &str) -> Option<&Entry> {
-        let found = self.custom.get(&(row.group_resource(), metric.to_owned()));
-        found.map(|(_, entry)| entry)
+    /// The source of a metric of one kind, and the label that names the objects.
+    pub fn custom(&self, kinds: &Catalog, row: &Row, metric: &str) -> Option<(Entry, String)> {
+        self.custom.iter().find_map(|(rule, by_label)| {
+            let label = rule.label(kinds, row)?;
+            Some((Entry::new(rule, by_label.get(&label)?.get(metric)?), label))
+        })
     }
 
     pub fn external(&self, metric: &str) -> Option<&Entry> {
@@ -70,10 +78,19 @@ impl Catalogue {
     }
 
     /// `pods/http_requests`, and whether those are in namespaces.
-    pub fn all_custom(&self) -> impl Iterator<Item = (String, bool)> {
-        self.custom.iter().map(|((resource, metric), (row, _))| {
-            (format!("{resource}/{metric}"), row.is_namespaced())
-        })
+    pub fn all_custom(&self, kinds: &Catalog) -> impl Iterator<Item = (String, bool)> + use<> {
+        let mut all = BTreeMap::new();
+        for (rule, by_label) in &self.custom {
+            for (label, row) in rule.objects(kinds) {
+                for metric in by_label.get(&label).into_iter().flat_map(BTreeMap::keys) {
+                    all.insert(
+                        format!("{}/{metric}", row.group_resource()),
+                        row.is_namespaced(),
+                    );
+                }
+            }
+        }
+        all.into_iter()
     }
 
     pub fn all_external(&self) -> impl Iterator<Item = &str> {
@@ -82,9 +99,9 @@ impl Catalogue {
 }
 
 impl Entry {
-    fn new(rule: &Rule, family: &Family) -> Self {
+    fn new(rule: &Rule, series: &str) -> Self {
         Self {
-            series: family.name.clone(),
+            series: series.to_owned(),
             rule: rule.clone(),
         }
     }
@@ -109,7 +126,7 @@ mod tests {
         ];
         let catalogue = Catalogue::new(&Rules::defaults(Source::Nodes), families.iter());
         let all: Vec<String> = catalogue
-            .all_custom()
+            .all_custom(&Catalog::built_in())
             .map(|(name, namespaced)| format!("{name}{}", if namespaced { "" } else { " cluster" }))
             .collect();
         assert_eq!(

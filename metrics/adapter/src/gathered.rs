@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use caravel_scrape::wire::{Answer, Ask, Family, PodSeries, Want};
+use caravel_scrape::wire::{Answer, Ask, Family, Monitored, PodSeries, Want};
 use caravel_scrape::{NAME, Selector, Series};
 
 use crate::Rules;
@@ -26,6 +26,8 @@ pub struct Gathered {
     /// Changes with `families`.
     version: u64,
     wants: BTreeMap<Want, u64>,
+    /// The pages that monitors select, by node.
+    pub(crate) monitored: HashMap<String, Vec<Monitored>>,
 }
 
 #[derive(Debug, Default)]
@@ -68,6 +70,7 @@ impl Gathered {
                 .map(|(_, s)| s.into())
                 .collect(),
             known: self.nodes.get(node).map_or(0, |node| node.known),
+            monitored: self.monitored.get(node).cloned().unwrap_or_default(),
         }
     }
 
@@ -298,7 +301,7 @@ mod tests {
         /// A pod's page, read on a node.
         fn page(&mut self, node: usize, pod: &str, services: &[&str], now: u64, text: &str) {
             let of = Recorded {
-                uid: pod.into(),
+                key: pod.into(),
                 namespace: "shop".into(),
                 pod: pod.into(),
                 services: services.iter().map(|s| (*s).into()).collect(),

@@ -8,8 +8,10 @@ mod file;
 mod resources;
 mod template;
 
-use caravel_api::Row;
+use std::collections::BTreeMap;
+
 use caravel_api::selector::Selector as LabelSelector;
+use caravel_api::{Catalog, Row, RowRef};
 use caravel_scrape::Selector;
 use regex::Regex;
 
@@ -97,14 +99,14 @@ impl Rule {
         good.then_some(metric)
     }
 
-    /// The kind of object that a label names.
-    pub fn object(&self, label: &str) -> Option<&'static Row> {
-        self.resources.of_label(label)
+    /// The kind of object that each label names.
+    pub fn objects<'a>(&self, kinds: &'a Catalog) -> BTreeMap<String, &'a RowRef> {
+        self.resources.labels(kinds)
     }
 
     /// The label that names objects of a kind.
-    pub fn label(&self, row: &'static Row) -> Option<&str> {
-        self.resources.label_of(row)
+    pub fn label(&self, kinds: &Catalog, row: &Row) -> Option<String> {
+        self.resources.label_of(kinds, row)
     }
 
     /// The query for a metric of objects.
@@ -121,7 +123,7 @@ impl Rule {
     ) -> Result<String, String> {
         let mut conditions = matchers(selector)?;
         if !namespace.is_empty() {
-            let label = self.resources.namespace_label();
+            let label = &self.resources.namespace_label;
             conditions.push(template::Condition::one(label, namespace));
         }
         conditions.push(template::Condition::names(label, names));
@@ -140,7 +142,7 @@ impl Rule {
     ) -> Result<String, String> {
         let mut conditions = matchers(selector)?;
         if self.resources.namespaced && !namespace.is_empty() {
-            let label = self.resources.namespace_label();
+            let label = &self.resources.namespace_label;
             conditions.push(template::Condition::one(label, namespace));
         }
         Ok(self.query.fill(series, &conditions, ""))

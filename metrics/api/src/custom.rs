@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use caravel_adapter::promql::{Sample, Value};
 use caravel_adapter::{Adapter, Entry, resource};
 use caravel_api::selector::Selector;
-use caravel_api::{ApiError, Row};
+use caravel_api::{ApiError, Catalog, Row};
 use caravel_apiserver::{Answer, AnsweredApi, Asked, Item, Offered};
 use caravel_gather::Progress;
 use caravel_store::Store;
@@ -34,7 +34,7 @@ impl CustomMetrics {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Reference<'a> {
-    kind: &'static str,
+    kind: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     namespace: &'a str,
     name: &'a str,
@@ -68,7 +68,7 @@ struct Identifier<'a> {
 
 /// What a path means.
 struct Wanted<'a> {
-    row: &'static Row,
+    row: &'a Row,
     /// Empty where the objects have none.
     namespace: &'a str,
     /// `*` for all that a selector chooses.
@@ -77,19 +77,19 @@ struct Wanted<'a> {
 }
 
 impl<'a> Wanted<'a> {
-    fn of(asked: &Asked<'a>) -> Option<Self> {
+    fn of(asked: &Asked<'a>, kinds: &'a Catalog) -> Option<Self> {
         let (resource_name, namespace) = (asked.resource, asked.namespace);
         // Namespaces are described by `namespaces/<name>/metrics/<metric>`.
         if resource_name == "metrics" && !namespace.is_empty() && asked.subresource.is_empty() {
             return Some(Self {
-                row: resource("namespaces")?,
+                row: resource(kinds, "namespaces")?,
                 namespace: "",
                 name: namespace,
                 metric: asked.name,
             })
             .filter(|wanted| !wanted.metric.is_empty());
         }
-        let row = resource(resource_name)?;
+        let row = resource(kinds, resource_name)?;
         let complete = !asked.name.is_empty() && !asked.subresource.is_empty();
         (complete && row.is_namespaced() != namespace.is_empty()).then_some(Self {
             row,
@@ -121,7 +121,8 @@ impl AnsweredApi for CustomMetrics {
             kind: KIND,
             verbs: &["get"],
         };
-        catalogue.all_custom().map(offered).collect()
+        let kinds = self.store.snapshot().catalog();
+        catalogue.all_custom(&kinds).map(offered).collect()
     }
 
     fn resources_are_fixed(&self) -> bool {
@@ -129,7 +130,8 @@ impl AnsweredApi for CustomMetrics {
     }
 
     async fn answer(&self, asked: &Asked<'_>) -> Result<Answer, ApiError> {
-        let wanted = Wanted::of(asked).ok_or_else(ApiError::no_such_resource)?;
+        let kinds = self.store.snapshot().catalog();
+        let wanted = Wanted::of(asked, &kinds).ok_or_else(ApiError::no_such_resource)?;
         let (of_metric, of_objects) = (
             asked.labels("metricLabelSelector")?,
             asked.labels("labelSelector")?,
@@ -137,8 +139,8 @@ impl AnsweredApi for CustomMetrics {
         let catalogue = catalogue(&self.adapter, &self.progress)?;
         let objects = wanted.row.group_resource();
         let missing = || not_found(wanted.metric, &objects);
-        let entry = catalogue
-            .custom(wanted.row, wanted.metric)
+        let (entry, label) = catalogue
+            .custom(&kinds, wanted.row, wanted.metric)
             .ok_or_else(missing)?;
         let names = match wanted.name {
             "*" => self.names(&wanted, &of_objects),
@@ -147,7 +149,9 @@ impl AnsweredApi for CustomMetrics {
         if names.is_empty() {
             return Err(missing());
         }
-        let samples = self.samples(entry, &wanted, &names, &of_metric).await?;
+        let samples = self
+            .samples(&entry, &label, &wanted, &names, &of_metric)
+            .await?;
         let mut items = Vec::new();
         for name in &names {
             let of = format!("{objects} {name}");
@@ -190,11 +194,11 @@ impl CustomMetrics {
     async fn samples(
         &self,
         entry: &Entry,
+        label: &str,
         wanted: &Wanted<'_>,
         names: &[String],
         of_metric: &Selector,
     ) -> Result<HashMap<String, Sample>, ApiError> {
-        let label = entry.rule.label(wanted.row).unwrap_or_default();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let query = entry
             .rule

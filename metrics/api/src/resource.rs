@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use caravel_api::quantity::Quantity;
 use caravel_api::selector::{FieldRequirement, Selector};
 use caravel_api::table::Column;
-use caravel_api::{ApiError, Row, kinds, time};
+use caravel_api::{ApiError, Row, time};
 use caravel_apiserver::{Answer, AnsweredApi, Asked, Item, Offered};
 use caravel_gather::Progress;
 use caravel_store::{Entry, Snapshot, Store};
@@ -100,8 +100,11 @@ impl AnsweredApi for ResourceMetrics {
             ("pods", _, "") => &PODS,
             _ => return Err(ApiError::no_such_resource()),
         };
-        let row =
-            kinds::by_resource("", "v1", asked.resource).ok_or_else(ApiError::no_such_resource)?;
+        let snapshot = self.store.snapshot();
+        let kinds = snapshot.catalog();
+        let row = kinds
+            .by_resource("", "v1", asked.resource)
+            .ok_or_else(ApiError::no_such_resource)?;
         let selected = Selected::parse(asked, what)?;
         if !self.progress.is_known() {
             return Err(ApiError::unavailable(
@@ -113,7 +116,6 @@ impl AnsweredApi for ResourceMetrics {
             now: time::now(),
             table: asked.table,
         };
-        let snapshot = self.store.snapshot();
         if asked.name.is_empty() {
             return look.list(&snapshot, row, what, &selected);
         }
@@ -189,7 +191,7 @@ impl Look<'_> {
     fn list(
         &self,
         snapshot: &Snapshot,
-        row: &'static Row,
+        row: &Row,
         what: &What,
         selected: &Selected<'_>,
     ) -> Result<Answer, ApiError> {
@@ -204,7 +206,7 @@ impl Look<'_> {
     fn one(
         &self,
         snapshot: &Snapshot,
-        row: &'static Row,
+        row: &Row,
         what: &What,
         asked: &Asked<'_>,
     ) -> Result<Answer, ApiError> {

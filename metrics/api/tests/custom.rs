@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 #[allow(dead_code)]
-#[path = "../../../control/apiserver/tests/whole/server.rs"]
+#[path = "../../../control/apiserver/tests/api/server.rs"]
 mod whole;
 
 struct World {
@@ -111,7 +111,7 @@ async fn what_a_node_tells_of_a_pod() {
         (15_000, "done_total 30\njobs 5\nodd NaN\n"),
     ] {
         let of = Recorded {
-            uid: "u".into(),
+            key: "u".into(),
             namespace: "shop".into(),
             pod: "web".into(),
             services: vec!["front".into()],

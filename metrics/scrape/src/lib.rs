@@ -5,6 +5,7 @@
 //! time stay within the limits named here.
 
 pub mod exposition;
+pub mod relabel;
 mod selector;
 mod series;
 mod target;

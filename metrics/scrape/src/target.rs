@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Pod;
 
+use crate::wire::Monitored;
+
 const SCRAPE: &str = "prometheus.io/scrape";
 const SCHEME: &str = "prometheus.io/scheme";
 const PORT: &str = "prometheus.io/port";
@@ -78,6 +80,20 @@ impl Target {
             port,
             path: format!("{slash}{path}"),
         }))
+    }
+
+    /// The page that a monitor selects, on the pod at `ip`.
+    pub fn monitored(page: &Monitored, ip: IpAddr) -> Option<Self> {
+        Some(Self {
+            scheme: if page.https {
+                Scheme::Https
+            } else {
+                Scheme::Http
+            },
+            ip,
+            port: page.port.try_into().ok()?,
+            path: page.path.clone(),
+        })
     }
 
     pub fn authority(&self) -> String {

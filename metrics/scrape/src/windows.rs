@@ -28,7 +28,8 @@ const MOST_KEEP_MS: u64 = 630_000;
 /// Whose page it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recorded {
-    pub uid: String,
+    /// Identifies the page; a pod may have several.
+    pub key: String,
     pub namespace: String,
     pub pod: String,
     /// The Services that choose the pod, sorted.
@@ -82,14 +83,14 @@ impl Windows {
         now: u64,
         mut page: HashMap<Series, f64>,
     ) -> Result<(), String> {
-        let others = self.pods.iter().filter(|(uid, _)| **uid != of.uid);
+        let others = self.pods.iter().filter(|(key, _)| **key != of.key);
         let kept: usize = others.map(|(_, window)| window.series.len()).sum();
         if kept + page.len() > MOST_SERIES {
             return Err(format!(
                 "this node's pods have more than {MOST_SERIES} series"
             ));
         }
-        let window = self.pods.entry(of.uid.clone()).or_default();
+        let window = self.pods.entry(of.key.clone()).or_default();
         let old = window
             .times
             .iter()
@@ -114,10 +115,10 @@ impl Windows {
         Ok(())
     }
 
-    /// Forgets pods that are gone.
+    /// Forgets pages that are gone.
     pub fn retain(&mut self, lives: impl Fn(&str) -> bool) {
         let before = self.pods.len();
-        self.pods.retain(|uid, _| lives(uid));
+        self.pods.retain(|key, _| lives(key));
         self.generation += u64::from(before != self.pods.len());
     }
 
@@ -242,7 +243,7 @@ mod tests {
 
     fn pod(name: &str, services: &[&str]) -> Recorded {
         Recorded {
-            uid: name.into(),
+            key: name.into(),
             namespace: "shop".into(),
             pod: name.into(),
             services: services.iter().map(|s| (*s).into()).collect(),

@@ -4,6 +4,8 @@
 //! Windows are sent whole each time: a server that has just begun to lead knows as much as the one before it. Times are
 //! ages, so that no clock is compared with another. Fields are only ever added: servers and nodes are updated one by one.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use prost::Message;
 
@@ -23,6 +25,57 @@ pub struct Ask {
     /// The list that the server has of this node already: [`Answer::known`].
     #[prost(fixed64, tag = "4")]
     pub known: u64,
+    /// The pages of this node's pods that monitors select.
+    #[prost(message, repeated, tag = "5")]
+    pub monitored: Vec<Monitored>,
+}
+
+/// A page that a ServiceMonitor or PodMonitor selects. It has no address: a node reads its own pods only.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Monitored {
+    #[prost(string, tag = "1")]
+    pub pod_uid: String,
+    /// `ServiceMonitor shop/web`, for messages.
+    #[prost(string, tag = "2")]
+    pub monitor: String,
+    #[prost(bool, tag = "3")]
+    pub https: bool,
+    #[prost(uint32, tag = "4")]
+    pub port: u32,
+    /// With its query.
+    #[prost(string, tag = "5")]
+    pub path: String,
+    /// Added to every series.
+    #[prost(btree_map = "string, string", tag = "6")]
+    pub labels: BTreeMap<String, String>,
+    /// The page's own labels win over `labels`.
+    #[prost(bool, tag = "7")]
+    pub honor_labels: bool,
+    #[prost(message, repeated, tag = "8")]
+    pub relabelings: Vec<Relabeling>,
+    /// Series after relabeling; 0 is no limit.
+    #[prost(uint64, tag = "9")]
+    pub sample_limit: u64,
+    /// The Service by which the pod was selected, if any.
+    #[prost(string, tag = "10")]
+    pub service: String,
+}
+
+/// Prometheus' `relabel_config`, with its defaults filled in.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Relabeling {
+    #[prost(string, tag = "1")]
+    pub action: String,
+    #[prost(string, repeated, tag = "2")]
+    pub source_labels: Vec<String>,
+    #[prost(string, tag = "3")]
+    pub separator: String,
+    #[prost(string, tag = "4")]
+    pub regex: String,
+    #[prost(string, tag = "5")]
+    pub target_label: String,
+    #[prost(string, tag = "6")]
+    pub replacement: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Message)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 
-use caravel_api::Row;
+use caravel_api::Catalog;
 use caravel_scrape::Selector;
 use regex::{Regex, RegexBuilder};
 use serde::Deserialize;
@@ -111,15 +111,10 @@ impl<Q: Checked> RuleText<Q> {
             overrides,
             namespaced,
         } = self.resources;
-        let label = template.map(|Text(LabelTemplate(template))| {
-            move |group: &str, resource: &str| template.label(group, resource)
-        });
-        let label = label
-            .as_ref()
-            .map(|label| label as &dyn Fn(&str, &str) -> String);
+        let template = template.map(|Text(LabelTemplate(template))| template);
         let overrides = overrides
             .into_iter()
-            .map(|(label, Object(row))| (label, row));
+            .map(|(label, Object(name))| (label, name));
         let Text(SeriesQuery(text, selector)) = self.series_query;
         Rule {
             series: (text, selector),
@@ -128,7 +123,7 @@ impl<Q: Checked> RuleText<Q> {
                 .into_iter()
                 .map(|Filter(regex, is)| (regex, is))
                 .collect(),
-            resources: Resources::new(label, overrides.collect(), namespaced.unwrap_or(true)),
+            resources: Resources::new(template, overrides.collect(), namespaced.unwrap_or(true)),
             name: self.name.0,
             query: self.metrics_query.0.template(),
         }
@@ -262,7 +257,7 @@ impl<'de> Deserialize<'de> for Filter {
 }
 
 /// A kind of object by group and resource.
-struct Object(&'static Row);
+struct Object(String);
 
 impl<'de> Deserialize<'de> for Object {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -282,9 +277,11 @@ impl<'de> Deserialize<'de> for Object {
         } else {
             format!("{name}.{group}")
         };
-        let found = resource(&full);
-        found
-            .map(Self)
+        let kinds = Catalog::built_in();
+        // A custom resource may be defined after the server has started.
+        let custom = group.contains('.') && kinds.rows().all(|row| row.group != group.as_str());
+        (custom || resource(&kinds, &full).is_some())
+            .then(|| Self(full.clone()))
             .ok_or_else(|| D::Error::custom(format!("this cluster has no resource {full}")))
     }
 }

@@ -3,68 +3,80 @@
 
 use std::collections::BTreeMap;
 
-use caravel_api::Row;
-use caravel_api::kinds::KINDS;
+use caravel_api::{Catalog, Row, RowRef};
+
+use super::template::Template;
 
 #[derive(Clone, Debug)]
 pub(super) struct Resources {
-    /// By label.
-    labels: BTreeMap<String, &'static Row>,
+    template: Option<Template>,
+    /// Resources (`deployments.apps`) by label. They come before the template.
+    overrides: BTreeMap<String, String>,
+    pub namespace_label: String,
     /// Whether an external metric is of the asking namespace alone.
     pub namespaced: bool,
 }
 
-/// The kind that `pods`, `pod` or `deployments.apps` means. Where several groups have it, the first in the table.
-pub fn resource(text: &str) -> Option<&'static Row> {
+/// The kind that `pods`, `pod` or `deployments.apps` means. Where several groups have it, the first in the catalog.
+pub fn resource<'a>(kinds: &'a Catalog, text: &str) -> Option<&'a RowRef> {
     let (name, group) = match text.split_once('.') {
         Some((name, group)) => (name, Some(group)),
         None => (text, None),
     };
-    KINDS.iter().copied().find(|row| {
+    kinds.rows().find(|row| {
         row.is_stored()
             && (row.plural == name || row.singular == name)
             && group.is_none_or(|group| row.group == group)
     })
 }
 
-/// A label's name for a group and a singular resource.
-pub type LabelOf<'a> = &'a dyn Fn(&str, &str) -> String;
-
 impl Resources {
-    /// `template` gives the label for a group and a singular resource; `overrides` come before it.
     pub fn new(
-        template: Option<LabelOf<'_>>,
-        overrides: Vec<(String, &'static Row)>,
+        template: Option<Template>,
+        overrides: BTreeMap<String, String>,
         namespaced: bool,
     ) -> Self {
-        let mut labels: BTreeMap<String, &'static Row> = BTreeMap::new();
-        for row in KINDS.iter().copied().filter(|row| row.is_stored()) {
+        let mut resources = Self {
+            template,
+            overrides,
+            namespace_label: "namespace".into(),
+            namespaced,
+        };
+        let kinds = Catalog::built_in();
+        if let Some(label) =
+            resource(&kinds, "namespaces").and_then(|row| resources.label_of(&kinds, row))
+        {
+            resources.namespace_label = label;
+        }
+        resources
+    }
+
+    /// The kind that each label names.
+    pub fn labels<'a>(&self, kinds: &'a Catalog) -> BTreeMap<String, &'a RowRef> {
+        let overrides: Vec<_> = self
+            .overrides
+            .iter()
+            .filter_map(|(label, name)| Some((label.clone(), resource(kinds, name)?)))
+            .collect();
+        let mut labels = BTreeMap::new();
+        for row in kinds.rows().filter(|row| row.is_stored()) {
             let overridden = overrides.iter().any(|(_, other)| same(row, other));
-            if let Some(template) = template.filter(|_| !overridden) {
+            if let Some(template) = self.template.as_ref().filter(|_| !overridden) {
                 let group = row.group.replace(['.', '-'], "_");
-                labels.entry(template(&group, &row.singular)).or_insert(row);
+                labels
+                    .entry(template.label(&group, &row.singular))
+                    .or_insert(row);
             }
         }
+        // An override keeps its label while its kind is not defined.
+        labels.retain(|label, _| !self.overrides.contains_key(label));
         labels.extend(overrides);
-        Self { labels, namespaced }
+        labels
     }
 
-    pub fn of_label(&self, label: &str) -> Option<&'static Row> {
-        self.labels.get(label).copied()
-    }
-
-    pub fn label_of(&self, row: &'static Row) -> Option<&str> {
-        let found = self.labels.iter().find(|(_, known)| same(known, row));
-        found.map(|(label, _)| label.as_str())
-    }
-
-    /// Rules that say nothing of it mean the usual one.
-    pub fn namespace_label(&self) -> &str {
-        let found = self
-            .labels
-            .iter()
-            .find(|(_, row)| row.plural == "namespaces");
-        found.map_or("namespace", |(label, _)| label)
+    pub fn label_of(&self, kinds: &Catalog, row: &Row) -> Option<String> {
+        let mut labels = self.labels(kinds).into_iter();
+        labels.find_map(|(label, known)| same(known, row).then_some(label))
     }
 }
 
@@ -87,24 +99,37 @@ mod tests {
             ("pods.apps", None),
             ("brands.cheese.io", None),
         ] {
-            let found = resource(text).map(Row::group_resource);
+            let found = resource(&Catalog::built_in(), text).map(|row| row.group_resource());
             assert_eq!(found.as_deref(), expected, "{text}");
         }
     }
 
     #[test]
     fn labels() {
-        let prefixed = |group: &str, resource: &str| format!("kube_{group}_{resource}");
-        let node = resource("nodes").unwrap();
-        let resources = Resources::new(Some(&prefixed), vec![("instance".into(), node)], true);
-        let of = |label| resources.of_label(label).map(Row::group_resource);
+        let kinds = Catalog::built_in();
+        let prefixed = Template::of_label("kube_<<.Group>>_<<.Resource>>").unwrap();
+        let node = resource(&kinds, "nodes").unwrap();
+        let resources = Resources::new(
+            Some(prefixed),
+            [("instance".into(), "nodes".into())].into(),
+            true,
+        );
+        let of = |label: &str| {
+            resources
+                .labels(&kinds)
+                .get(label)
+                .map(|row| row.group_resource())
+        };
         assert_eq!(
             of("kube_apps_deployment").as_deref(),
             Some("deployments.apps")
         );
         assert_eq!(of("instance").as_deref(), Some("nodes"));
         assert_eq!(of("kube__node"), None);
-        assert_eq!(resources.label_of(node), Some("instance"));
-        assert_eq!(resources.namespace_label(), "kube__namespace");
+        assert_eq!(
+            resources.label_of(&kinds, node).as_deref(),
+            Some("instance")
+        );
+        assert_eq!(resources.namespace_label, "kube__namespace");
     }
 }

@@ -33,12 +33,16 @@ fn the_walkthrough_of_prometheus_adapter() {
     ] {
         assert_eq!(rule.metric(series).as_deref(), metric);
     }
-    let deployments = rule.object("microservice").unwrap();
+    let kinds = caravel_api::Catalog::built_in();
+    let deployments = rule.objects(&kinds)["microservice"];
     assert_eq!(
-        (deployments.plural.as_str(), rule.label(deployments)),
+        (
+            deployments.plural.as_str(),
+            rule.label(&kinds, deployments).as_deref()
+        ),
         ("deployments", Some("microservice"))
     );
-    assert!(rule.object("service").is_none());
+    assert!(!rule.objects(&kinds).contains_key("service"));
     let everything = caravel_api::Selector::everything();
     assert_eq!(
         rule.of_objects(
@@ -109,8 +113,8 @@ fn what_is_wrong_is_told_with_its_line() {
             "either is or isNot",
         ),
         (
-            rule("  resources: {overrides: {brand: {group: cheese.io, resource: brand}}}\n"),
-            "this cluster has no resource brand.cheese.io",
+            rule("  resources: {overrides: {brand: {group: apps, resource: brand}}}\n"),
+            "this cluster has no resource brand.apps",
         ),
         (
             rule("  resources: {template: x}\n"),

@@ -1,0 +1,91 @@
+# Need recording-rules.yml. Each alert has a case in rules-test.yml.
+groups:
+- name: caravel-alerts
+  rules:
+  - alert: TargetDown
+    expr: up == 0
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "{{ $labels.job }} on {{ $labels.instance }} cannot be scraped."}
+  - alert: KubeAPIDown
+    expr: absent(up{job="apiserver"} == 1)
+    for: 5m
+    labels: {severity: critical}
+    annotations: {summary: "No server can be scraped."}
+  - alert: KubeAPIErrorsHigh
+    expr: sum(code:apiserver_request:rate5m{code=~"5.."}) / sum(code:apiserver_request:rate5m) > 0.05
+    for: 10m
+    labels: {severity: warning}
+    annotations: {summary: "More than 5% of API requests fail."}
+  - alert: CaravelNoLeader
+    expr: caravel_raft_has_leader == 0
+    for: 1m
+    labels: {severity: critical}
+    annotations: {summary: "Server {{ $labels.instance }} has no leader and cannot write."}
+  - alert: CaravelServerMissing
+    expr: count(caravel_raft_voters) < max(caravel_raft_voters)
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "Fewer servers answer than the quorum has members."}
+  - alert: CaravelFrequentLeaderChanges
+    expr: increase(caravel_raft_leader_changes_total[15m]) > 3
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "Server {{ $labels.instance }} saw more than 3 leaders in 15 minutes."}
+  - alert: CaravelSlowCommits
+    expr: instance:caravel_raft_commit_duration_seconds:p99 > 0.5
+    for: 10m
+    labels: {severity: warning}
+    annotations: {summary: "Commits on {{ $labels.instance }} are slow. Check disks and network."}
+  - alert: CaravelDiskFull
+    expr: caravel_store_disk_full == 1
+    for: 1m
+    labels: {severity: critical}
+    annotations: {summary: "The disk of server {{ $labels.instance }} is full."}
+  - alert: KubeNodeNotReady
+    expr: kube_node_status_condition{condition="Ready",status="true"} == 0
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "Node {{ $labels.node }} is not ready."}
+  - alert: KubePodCrashLooping
+    expr: max_over_time(kube_pod_container_status_waiting_reason{reason="CrashLoopBackOff"}[5m]) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "Pod {{ $labels.namespace }}/{{ $labels.pod }} keeps crashing."}
+  - alert: KubePodNotReady
+    expr: kube_pod_status_phase{phase=~"Pending|Unknown"} == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "Pod {{ $labels.namespace }}/{{ $labels.pod }} is {{ $labels.phase }}."}
+  - alert: KubeDeploymentReplicasMismatch
+    expr: kube_deployment_status_replicas_available < kube_deployment_spec_replicas
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "Deployment {{ $labels.namespace }}/{{ $labels.deployment }} has too few ready pods."}
+  - alert: KubeStatefulSetReplicasMismatch
+    expr: kube_statefulset_status_replicas_ready < kube_statefulset_replicas
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "StatefulSet {{ $labels.namespace }}/{{ $labels.statefulset }} has too few ready pods."}
+  - alert: KubeDaemonSetRolloutStuck
+    expr: kube_daemonset_status_number_available < kube_daemonset_status_desired_number_scheduled
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "DaemonSet {{ $labels.namespace }}/{{ $labels.daemonset }} has too few ready pods."}
+  - alert: KubeJobFailed
+    expr: kube_job_failed{condition="true"} == 1
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "Job {{ $labels.namespace }}/{{ $labels.job_name }} failed."}
+  - alert: KubeHpaMaxedOut
+    expr: |
+      kube_horizontalpodautoscaler_status_current_replicas
+      >= (kube_horizontalpodautoscaler_spec_max_replicas > kube_horizontalpodautoscaler_spec_min_replicas)
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "Autoscaler {{ $labels.namespace }}/{{ $labels.horizontalpodautoscaler }} is at its maximum."}
+  - alert: CPUThrottlingHigh
+    expr: rate(container_cpu_cfs_throttled_periods_total[5m]) / rate(container_cpu_cfs_periods_total[5m]) > 0.25
+    for: 15m
+    labels: {severity: info}
+    annotations: {summary: "Pod {{ $labels.namespace }}/{{ $labels.pod }} is slowed by its CPU limit."}

@@ -1,0 +1,157 @@
+# promtool test rules rules-test.yml
+rule_files: [recording-rules.yml, alerting-rules.yml]
+group_eval_order: [caravel-recording, caravel-alerts]
+tests:
+- interval: 1m
+  input_series:
+  - {series: 'container_cpu_usage_seconds_total{namespace="a",container="c"}', values: 0+30x10}
+  promql_expr_test:
+  - expr: namespace:container_cpu_usage_seconds:rate5m
+    eval_time: 10m
+    exp_samples: [{labels: 'namespace:container_cpu_usage_seconds:rate5m{namespace="a"}', value: 0.5}]
+- interval: 1m
+  input_series:
+  - {series: 'container_memory_working_set_bytes{namespace="a",container="c"}', values: 4+0x10}
+  - {series: 'container_memory_working_set_bytes{namespace="a",container="d"}', values: 4+0x10}
+  promql_expr_test:
+  - expr: namespace:container_memory_working_set_bytes:sum
+    eval_time: 10m
+    exp_samples: [{labels: 'namespace:container_memory_working_set_bytes:sum{namespace="a"}', value: 8}]
+- interval: 1m
+  input_series:
+  - {series: 'kube_pod_container_resource_requests{uid="runs",node="a",resource="cpu"}', values: 1+0x10}
+  - {series: 'kube_pod_container_resource_requests{uid="ended",node="a",resource="cpu"}', values: 1+0x10}
+  - {series: 'kube_pod_status_phase{uid="runs",phase="Running"}', values: 1+0x10}
+  - {series: 'kube_node_status_allocatable{node="a",resource="cpu"}', values: 4+0x10}
+  promql_expr_test:
+  - expr: node_resource:kube_pod_container_resource_requests:ratio
+    eval_time: 10m
+    exp_samples: [{labels: 'node_resource:kube_pod_container_resource_requests:ratio{node="a",resource="cpu"}', value: 0.25}]
+- interval: 1m
+  input_series:
+  - {series: 'apiserver_request_total{code="200"}', values: 0+60x10}
+  promql_expr_test:
+  - expr: code:apiserver_request:rate5m
+    eval_time: 10m
+    exp_samples: [{labels: 'code:apiserver_request:rate5m{code="200"}', value: 1}]
+- interval: 1m
+  input_series:
+  - {series: 'caravel_raft_commit_duration_seconds_bucket{le="1"}', values: 0+60x10}
+  - {series: 'caravel_raft_commit_duration_seconds_bucket{le="+Inf"}', values: 0+60x10}
+  promql_expr_test:
+  - expr: instance:caravel_raft_commit_duration_seconds:p99
+    eval_time: 10m
+    exp_samples: [{labels: 'instance:caravel_raft_commit_duration_seconds:p99', value: 0.99}]
+
+# Each fault begins at minute 20.
+- interval: 1m
+  input_series:
+  - {series: 'up', values: 1+0x19 0+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="TargetDown"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="TargetDown",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'up{job="apiserver"}', values: 1+0x19 0+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="KubeAPIDown"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubeAPIDown",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'apiserver_request_total{code="500"}', values: 0+0x19 60+60x40}
+  - {series: 'apiserver_request_total{code="200"}', values: 0+60x60}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="KubeAPIErrorsHigh"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubeAPIErrorsHigh",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'caravel_raft_has_leader', values: 1+0x19 0+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CaravelNoLeader"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelNoLeader",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'caravel_raft_voters{instance="a"}', values: 2+0x60}
+  - {series: 'caravel_raft_voters{instance="b"}', values: 2+0x19 stale}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CaravelServerMissing"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelServerMissing",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'caravel_raft_leader_changes_total', values: 0+0x19 60+60x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CaravelFrequentLeaderChanges"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelFrequentLeaderChanges",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'caravel_raft_commit_duration_seconds_bucket{le="1"}', values: 0+0x19 60+60x40}
+  - {series: 'caravel_raft_commit_duration_seconds_bucket{le="+Inf"}', values: 0+0x19 60+60x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CaravelSlowCommits"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelSlowCommits",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'caravel_store_disk_full', values: 0+0x19 1+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CaravelDiskFull"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelDiskFull",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'kube_node_status_condition{condition="Ready",status="true"}', values: 1+0x19 0+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="KubeNodeNotReady"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubeNodeNotReady",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'kube_pod_container_status_waiting_reason{reason="CrashLoopBackOff"}', values: _x20 1+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="KubePodCrashLooping"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubePodCrashLooping",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'kube_pod_status_phase{phase="Pending"}', values: 0+0x19 1+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="KubePodNotReady"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubePodNotReady",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'kube_deployment_status_replicas_available', values: 1+0x19 0+0x40}
+  - {series: 'kube_deployment_spec_replicas', values: 1+0x60}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="KubeDeploymentReplicasMismatch"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubeDeploymentReplicasMismatch",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'kube_statefulset_status_replicas_ready', values: 1+0x19 0+0x40}
+  - {series: 'kube_statefulset_replicas', values: 1+0x60}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="KubeStatefulSetReplicasMismatch"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubeStatefulSetReplicasMismatch",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'kube_daemonset_status_number_available', values: 1+0x19 0+0x40}
+  - {series: 'kube_daemonset_status_desired_number_scheduled', values: 1+0x60}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="KubeDaemonSetRolloutStuck"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubeDaemonSetRolloutStuck",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'kube_job_failed{condition="true"}', values: 0+0x19 1+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="KubeJobFailed"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubeJobFailed",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'kube_horizontalpodautoscaler_status_current_replicas', values: 1+0x19 2+0x40}
+  - {series: 'kube_horizontalpodautoscaler_spec_max_replicas', values: 2+0x60}
+  - {series: 'kube_horizontalpodautoscaler_spec_min_replicas', values: 1+0x60}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="KubeHpaMaxedOut"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubeHpaMaxedOut",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'container_cpu_cfs_throttled_periods_total', values: 0+0x19 60+60x40}
+  - {series: 'container_cpu_cfs_periods_total', values: 0+60x60}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CPUThrottlingHigh"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CPUThrottlingHigh",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}

@@ -1,0 +1,240 @@
+//! Matches all monitors with the Services and pods of a snapshot.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use caravel_api::{Key, Kind, Revision, Row, Selector};
+use caravel_scrape::wire::Monitored;
+use caravel_store::{Entry, Snapshot};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service};
+use prost::Message;
+
+use crate::fields::Finding;
+use crate::monitor::Monitor;
+use crate::target;
+
+const GROUP: &str = "monitoring.coreos.com";
+const MOST_MONITORS: usize = 1000;
+/// Of the compiled relabelings of all monitors.
+const MOST_REGEX_BYTES: usize = 128 << 20;
+const MOST_PAGES_OF_POD: usize = 16;
+/// Half of what a node accepts in one request.
+const MOST_BYTES_OF_NODE: usize = 512 * 1024;
+/// Of one monitor; more events of one reason would be combined.
+const MOST_FINDINGS: usize = 9;
+
+/// The monitors as they were last read. Only those that changed are compiled again.
+#[derive(Default)]
+pub struct Monitors(HashMap<Key, Compiled>);
+
+struct Compiled {
+    revision: Revision,
+    monitor: Option<Monitor>,
+    findings: Vec<Finding>,
+}
+
+#[derive(Default)]
+pub struct Selection {
+    /// By node.
+    pub pages: HashMap<String, Vec<Monitored>>,
+    pub findings: Vec<(ObjectReference, Finding)>,
+    /// The size of `pages`, by node.
+    bytes: HashMap<String, usize>,
+}
+
+impl Monitors {
+    pub fn select(&mut self, snapshot: &Snapshot) -> Selection {
+        let kinds = snapshot.catalog();
+        let rows = ["servicemonitors", "podmonitors"]
+            .into_iter()
+            .filter_map(|plural| kinds.by_resource(GROUP, "v1", plural));
+        let mut all: Vec<_> = rows
+            .flat_map(|row| {
+                snapshot
+                    .list(&row.prefix(None))
+                    .map(move |entry| (row, entry))
+            })
+            .collect();
+        // The oldest first: a new monitor takes neither a page nor room from those that work.
+        all.sort_by_key(|(_, entry)| entry.meta.created);
+        let mut before = std::mem::take(&mut self.0);
+        let mut selection = Selection::default();
+        let mut room = MOST_REGEX_BYTES;
+        for (at, (row, entry)) in all.into_iter().enumerate() {
+            let mut findings = BTreeSet::new();
+            if at < MOST_MONITORS {
+                let known = before
+                    .remove(&entry.key)
+                    .filter(|known| known.revision == entry.revision);
+                let mut compiled = known.unwrap_or_else(|| Compiled::new(row, entry));
+                compiled.fit(&mut room);
+                findings.extend(compiled.findings.iter().cloned());
+                if let Some(monitor) = &compiled.monitor {
+                    selection.add_monitor(snapshot, monitor, &mut findings);
+                }
+                self.0.insert(entry.key.clone(), compiled);
+            } else {
+                findings.insert(Finding::skipped(format!(
+                    "the cluster has more than {MOST_MONITORS} monitors"
+                )));
+            }
+            let worst = findings.into_iter().rev().take(MOST_FINDINGS);
+            selection
+                .findings
+                .extend(worst.map(|finding| (reference(row, entry), finding)));
+        }
+        selection
+    }
+}
+
+impl Compiled {
+    /// Takes the monitor's memory from `room`, or gives the monitor up until it is changed.
+    fn fit(&mut self, room: &mut usize) {
+        let endpoints = self.monitor.iter().flat_map(|monitor| &monitor.endpoints);
+        let size = endpoints
+            .flat_map(|endpoint| &endpoint.relabelings)
+            .map(|rule| rule.size)
+            .sum();
+        if let Some(left) = room.checked_sub(size) {
+            *room = left;
+        } else {
+            self.monitor = None;
+            self.findings.push(Finding::skipped(format!(
+                "the relabelings of all monitors take more than {} MiB",
+                MOST_REGEX_BYTES >> 20
+            )));
+        }
+    }
+
+    fn new(row: &Row, entry: &Entry) -> Self {
+        let (meta, mut findings) = (&entry.meta, Vec::new());
+        let monitor = Monitor::read(
+            &row.kind,
+            &meta.namespace,
+            &meta.name,
+            &entry.json,
+            &mut findings,
+        );
+        let monitor = monitor
+            .map_err(|why| findings.push(Finding::skipped(why)))
+            .ok();
+        Self {
+            revision: entry.revision,
+            monitor,
+            findings,
+        }
+    }
+}
+
+impl Selection {
+    fn add_monitor(
+        &mut self,
+        snapshot: &Snapshot,
+        monitor: &Monitor,
+        findings: &mut BTreeSet<Finding>,
+    ) {
+        let namespaces = match &monitor.namespaces {
+            Some(names) => names.iter().map(|name| Some(name.as_str())).collect(),
+            None => vec![None],
+        };
+        for namespace in namespaces {
+            if !monitor.of_services {
+                for pod in matching::<Pod>(snapshot, namespace, &monitor.selector) {
+                    self.add_pod(monitor, None, &pod, findings);
+                }
+                continue;
+            }
+            for service in matching::<Service>(snapshot, namespace, &monitor.selector) {
+                let labels = service
+                    .spec
+                    .as_ref()
+                    .and_then(|spec| spec.selector.as_ref());
+                let Some(labels) = labels.filter(|labels| !labels.is_empty()) else {
+                    findings.insert(Finding::skipped(
+                        "spec.selector: Services without a pod selector are not supported".into(),
+                    ));
+                    continue;
+                };
+                for pod in matching::<Pod>(
+                    snapshot,
+                    service.metadata.namespace.as_deref(),
+                    &Selector::from_map(labels),
+                ) {
+                    self.add_pod(monitor, Some(&service), &pod, findings);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn add_pod(
+        &mut self,
+        monitor: &Monitor,
+        service: Option<&Service>,
+        pod: &Pod,
+        findings: &mut BTreeSet<Finding>,
+    ) {
+        let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+        let (Some(node), "Running") = (node, caravel_pod::status::phase(pod)) else {
+            return;
+        };
+        for endpoint in &monitor.endpoints {
+            let added = match target::page(monitor, endpoint, service, pod) {
+                Ok(Some(page)) => self
+                    .add_page(node, page)
+                    .map_err(|why| format!("{}: {why}", endpoint.field)),
+                other => other.map(drop),
+            };
+            findings.extend(added.err().map(Finding::skipped));
+        }
+    }
+
+    /// A page is read once however often it is selected, or sums over it would double.
+    fn add_page(&mut self, node: &str, page: Monitored) -> Result<(), String> {
+        let pages = self.pages.entry(node.into()).or_default();
+        let of_pod = || pages.iter().filter(|other| other.pod_uid == page.pod_uid);
+        match of_pod().find(|other| other.port == page.port && other.path == page.path) {
+            Some(other) if other.monitor == page.monitor => return Ok(()),
+            Some(other) => {
+                return Err(format!(
+                    "the same page is already read for {}",
+                    other.monitor
+                ));
+            }
+            None if of_pod().count() >= MOST_PAGES_OF_POD => {
+                return Err(format!("a pod has more than {MOST_PAGES_OF_POD} pages"));
+            }
+            None => {}
+        }
+        let bytes = self.bytes.entry(node.into()).or_default();
+        if *bytes + page.encoded_len() > MOST_BYTES_OF_NODE {
+            return Err(format!(
+                "the targets of a node take more than {MOST_BYTES_OF_NODE} bytes"
+            ));
+        }
+        *bytes += page.encoded_len();
+        pages.push(page);
+        Ok(())
+    }
+}
+
+fn matching<K: Kind>(
+    snapshot: &Snapshot,
+    namespace: Option<&str>,
+    selector: &Selector,
+) -> impl Iterator<Item = Arc<K>> {
+    snapshot
+        .list(&K::row().prefix(namespace))
+        .filter(|entry| selector.matches(&entry.meta.labels))
+        .filter_map(|entry| entry.decode().ok())
+}
+
+fn reference(row: &Row, entry: &Entry) -> ObjectReference {
+    ObjectReference {
+        api_version: Some(format!("{GROUP}/v1")),
+        kind: Some(row.kind.to_string()),
+        namespace: Some(entry.meta.namespace.clone()),
+        name: Some(entry.meta.name.clone()),
+        uid: Some(entry.meta.uid.to_string()),
+        ..ObjectReference::default()
+    }
+}

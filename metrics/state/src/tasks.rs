@@ -1,0 +1,28 @@
+//! Writes the page off the threads that serve requests, one at a time.
+
+use caravel_api::ApiError;
+use caravel_store::Store;
+use tokio::sync::Semaphore;
+
+use crate::kinds;
+
+static TURN: Semaphore = Semaphore::const_new(1);
+
+/// The page in Prometheus' text format.
+///
+/// # Errors
+/// 503 from a server that is cut off, whose state may be old.
+pub async fn page(store: &Store) -> Result<String, ApiError> {
+    let turn = TURN.acquire().await.map_err(ApiError::internal)?;
+    if !*store.contact().borrow() {
+        return Err(ApiError::unavailable(
+            "this server is not in touch with a majority of the servers; ask another",
+        ));
+    }
+    let snapshot = store.snapshot();
+    let written = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        kinds::render(&snapshot).map_err(ApiError::internal)
+    });
+    written.await.map_err(ApiError::internal)?
+}
