@@ -80,6 +80,8 @@ pub enum Command {
     Certificate(CertificateCommand),
     /// Look what is wrong with the cluster, and what to do about it. Fails when something is.
     Doctor(DoctorArgs),
+    /// Say for each node what keeps a pending pod from it, and what would help.
+    ExplainPending(ExplainPendingArgs),
     /// Print the administrator's kubeconfig.
     Kubeconfig(KubeconfigArgs),
     /// Look whether this machine's kernel and programs have what Caravel needs.
@@ -109,6 +111,22 @@ impl Command {
                 | Self::Lab(LabCommand::Balance { .. })
         )
     }
+}
+
+#[derive(Args, Debug)]
+pub struct ExplainPendingArgs {
+    /// The pod's name.
+    pub pod: String,
+    /// Its namespace.
+    #[arg(long, short, default_value = "default")]
+    pub namespace: String,
+    /// The servers' KubeSchedulerConfiguration file, if they have one.
+    #[arg(long, env = "CARAVEL_SCHEDULER_CONFIG", value_name = "FILE")]
+    pub scheduler_config: Option<PathBuf>,
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    #[arg(long, short, value_enum, default_value_t = Output::Table)]
+    pub output: Output,
 }
 
 /// What all machines of a cluster must agree on; nodes learn it when they join.
@@ -252,9 +270,11 @@ pub struct ServerArgs {
         hide_env_values = true
     )]
     pub server_token: Option<String>,
-    /// Seconds after which a silent node is Unknown.
-    #[arg(long, env = "CARAVEL_NODE_MONITOR_GRACE_PERIOD")]
-    pub node_monitor_grace_period: Option<i64>,
+    #[command(flatten)]
+    pub admission: crate::admission::AdmissionArgs,
+    /// A KubeSchedulerConfiguration file: profiles, plugins and extenders. The same on all servers.
+    #[arg(long, env = "CARAVEL_SCHEDULER_CONFIG", value_name = "FILE")]
+    pub scheduler_config: Option<PathBuf>,
     #[command(flatten)]
     pub audit: crate::audit::AuditArgs,
     #[command(flatten)]

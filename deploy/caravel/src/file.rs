@@ -49,14 +49,7 @@ pub fn merge(
         .iter()
         .map(|a| a.to_str().unwrap_or_default())
         .collect();
-    let Some(at) = words.iter().position(|w| DAEMONS.contains(w)) else {
-        return Ok(args);
-    };
-    // It names a daemon, and reads the file by itself.
-    if words[..at].contains(&"install") {
-        return Ok(args);
-    }
-    let Some(daemon) = cli.find_subcommand(words[at]) else {
+    let Some((at, daemon)) = configured(&words, cli) else {
         return Ok(args);
     };
     let given = |flag: &str| {
@@ -179,6 +172,29 @@ pub fn merge(
     Ok(merged)
 }
 
+/// The position of a command that reads the file, and the daemon whose keys it takes. `snapshot restore` takes a server's: it
+/// must write where that server reads. A daemon's name anywhere else (`lab up`, `--role server`) is only a word.
+fn configured<'a>(words: &[&str], cli: &'a Command) -> Option<(usize, &'a Command)> {
+    let takes_value = |word: &str| {
+        let mut flags = cli
+            .get_arguments()
+            .filter(|arg| arg.get_action().takes_values());
+        flags.any(|arg| arg.get_long() == word.strip_prefix("--"))
+    };
+    let mut commands =
+        (1..words.len()).filter(|at| !words[*at].starts_with('-') && !takes_value(words[at - 1]));
+    let first = commands.next()?;
+    let (at, daemon) = match words[first] {
+        "snapshot" => (
+            commands.next().filter(|at| words[*at] == "restore")?,
+            "server",
+        ),
+        name if DAEMONS.contains(&name) => (first, name),
+        _ => return None,
+    };
+    Some((at, cli.find_subcommand(daemon)?))
+}
+
 /// Whether two flags cannot be given together; either may be the one that says so.
 fn exclude(command: &Command, one: &Arg, other: &Arg) -> bool {
     let names = |of: &Arg, who: &Arg| {
@@ -267,6 +283,18 @@ mod tests {
         let cases = [
             ("server", "", "server"),
             ("version", "junk: 1", "version"),
+            ("lab up", "name: a", "lab up"),
+            (
+                "token create --role server",
+                "name: a",
+                "token create --role server",
+            ),
+            ("--log node server", "name: a", "--log node server --name=a"),
+            (
+                "snapshot restore f",
+                "name: a\nmtu: 1",
+                "snapshot restore --name=a f",
+            ),
             (
                 "server",
                 "https-listen-port: 7443\ntls-san: [a, b]\nlog-json: true\n",

@@ -58,7 +58,7 @@ struct Machine {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum InstallAction {
     Copy {
         from: PathBuf,
         to: PathBuf,
@@ -71,18 +71,24 @@ enum Step {
     Run(Vec<String>),
 }
 
-impl std::fmt::Display for Step {
+impl std::fmt::Display for InstallAction {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Step::Copy { from, to } => write!(f, "copy {} to {}", from.display(), to.display()),
-            Step::Write { path, .. } => write!(f, "write {}", path.display()),
-            Step::Run(words) => write!(f, "{}", words.join(" ")),
+            InstallAction::Copy { from, to } => {
+                write!(f, "copy {} to {}", from.display(), to.display())
+            }
+            InstallAction::Write { path, .. } => write!(f, "write {}", path.display()),
+            InstallAction::Run(words) => write!(f, "{}", words.join(" ")),
         }
     }
 }
 
 /// `before` and `after`: the configuration file as it is and as it shall be.
-fn plan(part: Part, machine: &Machine, (config, before, after): (&Path, &str, &str)) -> Vec<Step> {
+fn plan(
+    part: Part,
+    machine: &Machine,
+    (config, before, after): (&Path, &str, &str),
+) -> Vec<InstallAction> {
     let mut steps = Vec::new();
     let in_path = ["/usr/bin", "/usr/local/bin", "/usr/sbin", "/usr/local/sbin"]
         .iter()
@@ -90,14 +96,14 @@ fn plan(part: Part, machine: &Machine, (config, before, after): (&Path, &str, &s
     let program = if in_path {
         machine.program.clone()
     } else {
-        steps.push(Step::Copy {
+        steps.push(InstallAction::Copy {
             from: machine.program.clone(),
             to: PROGRAM.into(),
         });
         PROGRAM.into()
     };
     if before != after {
-        steps.push(Step::Write {
+        steps.push(InstallAction::Write {
             path: config.into(),
             text: after.to_owned(),
             // It may hold a join token.
@@ -108,7 +114,7 @@ fn plan(part: Part, machine: &Machine, (config, before, after): (&Path, &str, &s
         return steps;
     }
     if !machine.packaged {
-        steps.push(Step::Write {
+        steps.push(InstallAction::Write {
             path: Path::new(UNITS).join(part.unit()),
             text: part
                 .unit_text()
@@ -122,7 +128,7 @@ fn plan(part: Part, machine: &Machine, (config, before, after): (&Path, &str, &s
         vec!["restart", part.unit()],
     ] {
         let words = std::iter::once("systemctl").chain(words);
-        steps.push(Step::Run(words.map(str::to_owned).collect()));
+        steps.push(InstallAction::Run(words.map(str::to_owned).collect()));
     }
     steps
 }
@@ -177,15 +183,15 @@ pub async fn run(args: &InstallArgs, config: &Path) -> anyhow::Result<ExitCode> 
     Ok(ExitCode::SUCCESS)
 }
 
-fn take(step: &Step) -> anyhow::Result<()> {
+fn take(step: &InstallAction) -> anyhow::Result<()> {
     match step {
-        Step::Copy { from, to } => {
+        InstallAction::Copy { from, to } => {
             let part = to.with_extension("part");
             fs::copy(from, &part)?;
             fs::set_permissions(&part, fs::Permissions::from_mode(0o755))?;
             fs::rename(&part, to)?;
         }
-        Step::Write { path, text, mode } => {
+        InstallAction::Write { path, text, mode } => {
             if let Some(dir) = path.parent() {
                 fs::create_dir_all(dir)?;
             }
@@ -200,7 +206,7 @@ fn take(step: &Step) -> anyhow::Result<()> {
             file.sync_all()?;
             fs::rename(&part, path)?;
         }
-        Step::Run(words) => {
+        InstallAction::Run(words) => {
             let status = std::process::Command::new(&words[0])
                 .args(&words[1..])
                 .status()?;

@@ -25,7 +25,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
                 servers,
                 nodes,
                 masquerade: !isolated,
-                images,
+                images: caravel_lab::images::or_default(images),
                 server_config,
                 node_config,
             };

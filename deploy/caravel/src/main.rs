@@ -2,6 +2,7 @@
 //!
 //! Commands read flags, files and the environment, and hand plain configurations to the crates that do the work.
 
+mod admission;
 mod audit;
 mod autoscaler;
 mod balancer;
@@ -10,6 +11,7 @@ mod check;
 mod cli;
 mod dns;
 mod doctor;
+mod explain_pending;
 mod file;
 mod image;
 mod install;
@@ -69,6 +71,12 @@ fn main() -> ExitCode {
     caravel_client::connect::install_crypto();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)
+        // Reading the most deeply nested schema that a request can hold takes more than the default.
+        .thread_stack_size(if cfg!(debug_assertions) {
+            32 << 20
+        } else {
+            8 << 20
+        })
         .max_blocking_threads(32)
         .enable_all()
         .build()
@@ -107,6 +115,7 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
             certificate::run(command).await.map(|()| ExitCode::SUCCESS)
         }
         Command::Doctor(args) => Box::pin(doctor::run(args)).await,
+        Command::ExplainPending(args) => Box::pin(explain_pending::run(args)).await,
         Command::Check(args) => check::run(&args),
         Command::Install(args) => Box::pin(install::run(&args, config)).await,
         Command::Uninstall(args) => uninstall::run(&args, config).await,

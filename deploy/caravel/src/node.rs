@@ -117,7 +117,7 @@ async fn run_as(
     let (result, (), (), ()) = tokio::join!(
         async {
             until_open(way).await;
-            let result = caravel_agent::run(config, shutdown.clone()).await;
+            let result = Box::pin(caravel_agent::run(config, shutdown.clone())).await;
             shutdown.cancel();
             result
         },

@@ -53,7 +53,7 @@ enum Newest {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum Transition {
     Nothing,
     Start,
     /// The newest becomes a predecessor.
@@ -65,14 +65,14 @@ enum Step {
 }
 
 /// A predecessor goes only when the new one has shown that it lives.
-fn plan(seen: Seen, grace: Duration) -> Step {
+fn plan(seen: Seen, grace: Duration) -> Transition {
     match (seen.newest, seen.predecessor) {
-        (Newest::Ended, _) => Step::Start,
-        (Newest::Another, None) => Step::Replace,
-        (Newest::Another, Some(_)) => Step::Kill,
-        (Newest::Ours(lives), Some(None)) if lives >= OVERLAP => Step::Ask,
-        (Newest::Ours(_), Some(Some(asked))) if asked >= grace => Step::Kill,
-        (Newest::Ours(_), _) => Step::Nothing,
+        (Newest::Ended, _) => Transition::Start,
+        (Newest::Another, None) => Transition::Replace,
+        (Newest::Another, Some(_)) => Transition::Kill,
+        (Newest::Ours(lives), Some(None)) if lives >= OVERLAP => Transition::Ask,
+        (Newest::Ours(_), Some(Some(asked))) if asked >= grace => Transition::Kill,
+        (Newest::Ours(_), _) => Transition::Nothing,
     }
 }
 
@@ -100,19 +100,19 @@ impl Resident {
             predecessor: predecessor.map(|_| asked.map(|at| at.elapsed())),
         };
         match (plan(seen, self.grace), predecessor) {
-            (Step::Replace, _) => {
+            (Transition::Replace, _) => {
                 std::fs::rename(self.file("pid"), self.file("old"))
                     .context("put the old process aside")?;
                 *asked = None;
                 children.push(self.start()?);
             }
-            (Step::Start, _) => children.push(self.start()?),
-            (Step::Ask, Some(old)) => {
+            (Transition::Start, _) => children.push(self.start()?),
+            (Transition::Ask, Some(old)) => {
                 *asked = Some(Instant::now());
                 old.send(Signal::SIGTERM)?;
             }
-            (Step::Kill, Some(old)) => old.send(Signal::SIGKILL)?,
-            (Step::Ask | Step::Kill, None) | (Step::Nothing, _) => {}
+            (Transition::Kill, Some(old)) => old.send(Signal::SIGKILL)?,
+            (Transition::Ask | Transition::Kill, None) | (Transition::Nothing, _) => {}
         }
         Ok(())
     }
@@ -273,15 +273,15 @@ mod tests {
         let seconds = Duration::from_secs;
         let (young, grown) = (seconds(1), OVERLAP);
         for (newest, predecessor, expected) in [
-            (Ended, None, Step::Start),
-            (Ours(grown), None, Step::Nothing),
-            (Another, None, Step::Replace),
-            (Ours(young), Some(None), Step::Nothing),
-            (Ended, Some(None), Step::Start),
-            (Ours(grown), Some(None), Step::Ask),
-            (Ours(grown), Some(Some(seconds(1))), Step::Nothing),
-            (Ours(grown), Some(Some(seconds(5))), Step::Kill),
-            (Another, Some(None), Step::Kill),
+            (Ended, None, Transition::Start),
+            (Ours(grown), None, Transition::Nothing),
+            (Another, None, Transition::Replace),
+            (Ours(young), Some(None), Transition::Nothing),
+            (Ended, Some(None), Transition::Start),
+            (Ours(grown), Some(None), Transition::Ask),
+            (Ours(grown), Some(Some(seconds(1))), Transition::Nothing),
+            (Ours(grown), Some(Some(seconds(5))), Transition::Kill),
+            (Another, Some(None), Transition::Kill),
         ] {
             let seen = Seen {
                 newest,

@@ -12,6 +12,17 @@ use std::path::{Path, PathBuf};
 /// Archives that a node imports at its start.
 pub const IMAGES: &str = "/var/lib/caravel/node/images";
 
+/// Where `make images` leaves its archives.
+const DEFAULT_DIR: &str = "/var/lib/caravel-lab/images";
+
+/// `given`, or if that is empty the images of `make images`, where they exist.
+pub fn or_default(given: Vec<PathBuf>) -> Vec<PathBuf> {
+    match given.is_empty() && Path::new(DEFAULT_DIR).is_dir() {
+        true => vec![DEFAULT_DIR.into()],
+        false => given,
+    }
+}
+
 /// Puts the archives, or those in the directories, that `given` names into every node's images directory.
 pub fn stock(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow::Result<()> {
     let shared = layout.dir().join("images");

@@ -24,6 +24,7 @@ pub enum LabCommand {
         #[arg(long, default_value_t = 2)]
         nodes: usize,
         /// An image archive, or a directory of them, that every node shall have. May be repeated.
+        /// Default: what `make images` left in /var/lib/caravel-lab/images.
         #[arg(long, value_name = "PATH")]
         images: Vec<PathBuf>,
         /// Hosts reach this machine only: no masquerading, names beyond the lab do not resolve.
