@@ -8,12 +8,13 @@ LAB := /var/lib/caravel-lab/default
 IMAGES := /var/lib/caravel-lab/images
 export CARAVEL LAB IMAGES
 
-.PHONY: help build up down test sim lint bench chaos vm deps images package
+.PHONY: help build up down test test-release sim lint bench chaos vm deps images package
 
 help:
 	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer"
 	@echo "make down   stop that cluster and remove every trace of it"
-	@echo "make test   everything that is tested"
+	@echo "make test   everything that is tested, on a debug build; PARTS=e2e ONLY='4*' for less"
+	@echo "make test-release  the tests on real clusters, with the release program"
 	@echo "make sim    the quorum on simulated time, SEEDS=500 seeds of faults (minutes)"
 	@echo "make lint   formatting, lints, licences"
 	@echo "make bench  speed beside a peer measured in the same run"
@@ -40,13 +41,17 @@ up: build images
 down:
 	@$(CARAVEL) lab down --dir $(LAB)
 
-test: build images
+test: images
 	@deploy/setup/install-packages test
 	@tests/run-all
+
+test-release: build
+	@$(MAKE) test PROGRAM=$(CARAVEL) PARTS='e2e acceptance'
 
 SEEDS ?= 500
 sim: deps
 	cargo run --profile sim --locked -p caravel-sim -- --seeds $(SEEDS) --twice 20 --jobs $(shell nproc)
+	CARAVEL_SEEDS=50 cargo test --locked -p caravel-server workloads_keep
 
 package: build
 	@deploy/package/make-deb $(CARAVEL) $(TARGET)/package
@@ -57,6 +62,7 @@ lint:
 
 bench: build images
 	@tests/bench/run
+	@tests/bench/definitions
 
 chaos: build images
 	cargo build --locked --workspace --bin caravel-chaos

@@ -22,7 +22,8 @@ everyday() { # KUBECTL
   "${kc[@]}" patch deployment web -p '{"spec":{"minReadySeconds":1}}' > /dev/null
   "${kc[@]}" rollout undo deployment web > /dev/null
   "${kc[@]}" rollout status deployment/web --timeout=60s > /dev/null
-  pod=$("${kc[@]}" get pods -l app=web -o jsonpath='{.items[0].metadata.name}')
+  # Pods of the rollouts before may still be ending.
+  pod=$("${kc[@]}" get pods -l app=web --no-headers | awk '$3 == "Running" { name = $1 } END { print name }')
   eventually 30 "${kc[@]}" exec "$pod" -- nginx -v
   "${kc[@]}" logs "$pod" > /dev/null
   echo hello > "$tmp/file"
@@ -49,7 +50,7 @@ everyday() { # KUBECTL
   "${kc[@]}" delete job x > /dev/null
   # What is not offered yet says so: no panic of kubectl's, no success.
   refused "${kc[@]}" debug "$pod" --image=busybox
-  refused "${kc[@]}" create quota x --hard=pods=1
+  refused "${kc[@]}" create ingress x --rule=/=web:80
   is "$("${kc[@]}" get --raw /version | grep -c gitVersion)" 1
   has "$("${kc[@]}" get endpoints web 2>&1)" 'v1 Endpoints is deprecated in v1.33+'
   has "$("${kc[@]}" explain deployment.spec.replicas)" 'replicas'

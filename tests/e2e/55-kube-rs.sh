@@ -1,8 +1,14 @@
 #!/usr/bin/env bash
-# kube-rs, unmodified, lists, watches and patches.
+# kube-rs, unmodified, lists, watches and patches, and runs a controller for a derived kind. tests/run-all builds the client.
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
-# With the whole workspace's features, as the crates' tests were built.
-cargo build --quiet --locked --workspace --bin kube-rs-client
-has "$("${CARGO_TARGET_DIR:-target}/debug/kube-rs-client" "$NS")" 'kube-rs lists'
+client=${CARGO_TARGET_DIR:-target}/debug/kube-rs-client
+[[ -x $client ]] || die "there is no $client: run cargo build --workspace --bin kube-rs-client"
+remove() { kubectl delete crd greetings.kube-rs.example.com --ignore-not-found --timeout=60s > /dev/null; }
+remove
+said=$("$client" "$NS")
+remove
+has "$said" 'kube-rs lists'
 ok 'kube-rs lists, watches, patches, applies and deletes'
+has "$said" 'kube-rs reconciles'
+ok 'a controller reconciles a kind made by #[derive(CustomResource)]'

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Helm, unmodified, installs, tests, upgrades, rolls back and uninstalls: the example's chart, and the one that `helm create` writes.
+# A third chart brings its own kind in crds/.
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 chart=$(dirname "${BASH_SOURCE[0]}")/../../examples/welcome
 helms=/var/lib/caravel-tests/helm
@@ -57,8 +58,49 @@ cycle() { # Helm's FLAG that takes back what does not get ready
   rm -rf "$tmp/created"
   ok "Helm $("$helm" version --template '{{.Version}}')"
 }
+
+mkdir -p "$tmp/flags/crds" "$tmp/flags/templates"
+echo '{ apiVersion: v2, name: flags, version: 0.1.0 }' > "$tmp/flags/Chart.yaml"
+cat > "$tmp/flags/crds/flags.yaml" << 'END'
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: { name: flags.helm.example.com }
+spec:
+  group: helm.example.com
+  scope: Namespaced
+  names: { plural: flags, kind: Flag }
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema:
+          type: object
+          properties:
+            color: { type: string, x-kubernetes-validations: [{ rule: "self != 'black'" }] }
+END
+cat > "$tmp/flags/templates/flag.yaml" << 'END'
+apiVersion: helm.example.com/v1
+kind: Flag
+metadata: { name: main }
+color: {{ .Values.color }}
+END
+own_kind() {
+  h install flags "$tmp/flags" --set color=red > /dev/null
+  h upgrade flags "$tmp/flags" --set color=blue > /dev/null
+  if h upgrade flags "$tmp/flags" --set color=black > "$tmp/refused" 2>&1; then die 'a black flag was taken'; fi
+  has "$(cat "$tmp/refused")" 'failed rule'
+  is "$(k get flags.helm.example.com main -o jsonpath='{.color}')" blue
+  h uninstall flags --wait --timeout 60s > /dev/null
+  is "$(k get flags.helm.example.com -o name)" ''
+  kubectl delete crd flags.helm.example.com --timeout=60s > /dev/null
+  ok 'a chart with crds/'
+}
+
 helm=$helms/3/helm
 cycle --atomic
+own_kind
 helm=$helms/4/helm
 cycle --rollback-on-failure
+own_kind
 rm -rf "$tmp"

@@ -16,14 +16,6 @@ spec:
     command: [sleep, "3600"]
     env: [{name: PASSWORD, value: secret}]
     volumeMounts: [{name: settings, mountPath: /settings}]
----
-apiVersion: v1
-kind: Pod
-metadata: {name: apart}
-spec:
-  hostUsers: false
-  terminationGracePeriodSeconds: 1
-  containers: [{name: main, image: "busybox:1.36", command: [sleep, "3600"]}]
 END
 k wait --for=condition=Ready pod/tuned --timeout=60s > /dev/null
 node=$(k get pod tuned -o jsonpath='{.spec.nodeName}')
@@ -40,7 +32,7 @@ readable=$(lab exec "$node" -- setpriv --reuid=65534 --regid=65534 --clear-group
 is "$readable" '' 'what other users of the node can read'
 ok "other users of a node read nothing of its pods"
 
-eventually 20 bash -c "[[ \$(kubectl -n $NS get events --field-selector involvedObject.name=apart) == *'does not support user namespaces'* ]]"
-is "$(k get pod apart -o jsonpath='{.status.phase}')" Pending
+said=$(k run apart --image=busybox:1.36 --overrides='{"spec": {"hostUsers": false}}' 2>&1) && die 'the pod was accepted'
+[[ $said == *'spec.hostUsers: Forbidden: Caravel does not support user namespaces'* ]] || die "$said"
 ok 'a pod that wants users of its own does not run as those of the machine'
 k delete pods --all --now > /dev/null

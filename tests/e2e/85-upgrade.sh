@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # What a released program stored opens whole in this one: its data directory and its backup, under its configuration file.
+# Then this program is used as that one was (tests/upgrade/drive).
 # shellcheck disable=SC2154 # lib.bash sets $work
 set -Eeuo pipefail
 trap 'echo "failed at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
 cd "$(dirname "${BASH_SOURCE[0]}")/../upgrade"
 source ./lib.bash
 same() { # WHAT: the objects are those that the release had
-  objects > "$work/now.json"
+  objects "$work/objects.json" > "$work/now.json"
   diff "$work/objects.json" "$work/now.json" || { echo "FAIL $1: objects changed" >&2; exit 1; }
 }
 for release in *.tar.xz; do
@@ -28,4 +29,5 @@ for release in *.tar.xz; do
   same "the backup of $release restored"
   stop
   echo "ok   ${release%.tar.xz}: its data and its backup open whole, and are written on"
+  ./drive "${release%.tar.xz}"
 done

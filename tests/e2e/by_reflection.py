@@ -1,8 +1,9 @@
 """The gRPC services of a server, used by Google's own client that knows nothing of Caravel: what it knows it learns by
 reflection. Reads a kubeconfig (JSON) on stdin; arguments: a namespace, the token of a service account without rights in
-it, a file for a snapshot, and the command that saves another."""
+it, a file for a snapshot, and the command that saves another. With DESCRIPTORS, it speaks by those of an earlier release."""
 import base64
 import json
+import os
 import subprocess
 import sys
 
@@ -24,6 +25,11 @@ weak = grpc.secure_channel(target, grpc.composite_channel_credentials(
 
 known = ProtoReflectionDescriptorDatabase(admin)
 pool = DescriptorPool(known)
+if recorded := os.environ.get("DESCRIPTORS"):
+    import descriptors
+    if os.environ.get("RECORD"):
+        descriptors.record(recorded, pool, [name for name in known.get_services() if "reflection" not in name])
+    pool = descriptors.load(recorded, pool)
 CLUSTER, OBJECTS, HEALTH = "caravel.cluster.v1.Cluster", "caravel.cluster.v1.Objects", "grpc.health.v1.Health"
 
 

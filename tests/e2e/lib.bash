@@ -23,6 +23,11 @@ eventually() { # SECONDS COMMAND...: polls until the command succeeds
 }
 is() { [[ $1 == "$2" ]] || die "expected '$2', not '$1'${3:+ ($3)}"; }
 has() { [[ $1 == *"$2"* ]] || die "expected '$2' in: $1"; }
+shows() { # TEXT COMMAND...: the command prints the text, whether it succeeds or not
+  local out
+  out=$("${@:2}" 2>&1) || true
+  [[ $out == *"$1"* ]] || { echo "expected '$1' in: $out" >&2; return 1; }
+}
 lab() { # VERB ARGS...
   "$CARAVEL" lab "$1" --dir "$LAB" "${@:2}"
 }

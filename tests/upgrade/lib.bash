@@ -45,19 +45,26 @@ stop() {
   server=''
 }
 # Every object that the fixture's namespace and names have, without what controllers go on writing.
-objects() {
+# With an earlier result, also without what a later release adds to a namespace by itself.
+objects() { # [EARLIER]
   inside kubectl get --output json --namespace kept \
     configmaps,secrets,services,serviceaccounts,deployments,replicasets,pods,roles,rolebindings,leases > "$work/namespaced.json"
   inside kubectl get --output json clusterroles,clusterrolebindings --selector kept=yes > "$work/cluster.json"
-  python3 - "$work"/namespaced.json "$work"/cluster.json << 'END'
+  python3 - "$work"/namespaced.json "$work"/cluster.json "$@" << 'END'
 import json
 import sys
 
 LIVE = {"Deployment", "ReplicaSet", "Pod", "Service"}
 found = []
-for path in sys.argv[1:]:
+for path in sys.argv[1:3]:
     with open(path, encoding="utf-8") as file:
         found += json.load(file)["items"]
+for path in sys.argv[3:]:
+    with open(path, encoding="utf-8") as file:
+        earlier = {(item["kind"], item["metadata"]["name"]) for item in json.load(file)}
+    # A deleted object that is back, or a pod that nobody asked for, is still a difference.
+    earlier.add(("ConfigMap", "gone"))
+    found = [item for item in found if item["kind"] in LIVE or (item["kind"], item["metadata"]["name"]) in earlier]
 for item in found:
     if item["kind"] in LIVE:
         item.pop("status", None)

@@ -2,6 +2,7 @@
 //!
 //! It asserts nothing about speed. Whatever has a peer is driven by the same code as its peer.
 
+mod binds;
 mod containers;
 mod disk;
 mod failover;
@@ -12,6 +13,8 @@ mod kv;
 mod kv_server;
 mod load;
 mod quorum;
+mod scale;
+mod simulated;
 
 use clap::Parser;
 
@@ -35,6 +38,10 @@ enum Command {
     FakeNodes(fake_nodes::Args),
     /// Gather their metrics, and say what it costs and how old they are
     Gather(gather::Args),
+    /// Create pods for simulated nodes, and count how many are bound a second
+    Binds(binds::Args),
+    /// Run many Deployments on simulated nodes until they settle
+    Scale(scale::Args),
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -47,5 +54,7 @@ async fn main() -> anyhow::Result<()> {
         Command::Containers(args) => containers::run(args).await,
         Command::FakeNodes(args) => fake_nodes::run(args).await,
         Command::Gather(args) => gather::run(args).await,
+        Command::Binds(args) => binds::run(args).await,
+        Command::Scale(args) => scale::run(args).await,
     }
 }

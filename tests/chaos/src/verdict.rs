@@ -155,9 +155,9 @@ fn ordered(operations: &[Operation], wrong: &mut Vec<String>) {
     let mut highest = 0;
     for (one, write) in in_time(operations) {
         match (write, one.acknowledged()) {
-            (Step::Returned, Some(revision)) => highest = highest.max(revision),
+            (CallPhase::Returned, Some(revision)) => highest = highest.max(revision),
             // Kept in order of return below: a write knows what had returned when it began.
-            (Step::Invoked, Some(revision)) if revision <= highest => {
+            (CallPhase::Invoked, Some(revision)) if revision <= highest => {
                 wrong.push(format!(
                     "revision {highest} was acknowledged before this began: {one:?}"
                 ));
@@ -174,13 +174,15 @@ fn stale(operations: &[Operation]) -> usize {
     for (one, step) in in_time(operations) {
         let newest = newest.entry(&one.key).or_default();
         match (step, &one.action, &one.outcome) {
-            (Step::Returned, _, Outcome::Done { revision, .. }) => {
+            (CallPhase::Returned, _, Outcome::Done { revision, .. }) => {
                 *newest = (*newest).max(*revision)
             }
-            (Step::Invoked, Action::Read, Outcome::Done { revision, .. }) => {
+            (CallPhase::Invoked, Action::Read, Outcome::Done { revision, .. }) => {
                 stale += usize::from(*revision < *newest)
             }
-            (Step::Invoked, Action::Read, Outcome::Absent) => stale += usize::from(*newest > 0),
+            (CallPhase::Invoked, Action::Read, Outcome::Absent) => {
+                stale += usize::from(*newest > 0)
+            }
             _ => {}
         }
     }
@@ -188,16 +190,16 @@ fn stale(operations: &[Operation]) -> usize {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Step {
+enum CallPhase {
     Invoked,
     Returned,
 }
 
-fn in_time(operations: &[Operation]) -> impl Iterator<Item = (&Operation, Step)> {
-    let mut steps: Vec<(Time, Step, usize)> = Vec::new();
+fn in_time(operations: &[Operation]) -> impl Iterator<Item = (&Operation, CallPhase)> {
+    let mut steps: Vec<(Time, CallPhase, usize)> = Vec::new();
     for (i, one) in operations.iter().enumerate() {
-        steps.push((one.invoked, Step::Invoked, i));
-        steps.push((one.returned, Step::Returned, i));
+        steps.push((one.invoked, CallPhase::Invoked, i));
+        steps.push((one.returned, CallPhase::Returned, i));
     }
     steps.sort_unstable();
     steps.into_iter().map(|(_, step, i)| (&operations[i], step))

@@ -12,6 +12,8 @@ use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Client};
 use serde_json::json;
 
+mod controller;
+
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[tokio::main(flavor = "current_thread")]
@@ -25,11 +27,15 @@ async fn main() -> Result<()> {
     let client = Client::try_default()
         .await
         .context("no cluster: is KUBECONFIG set?")?;
-    let maps: Api<ConfigMap> = Api::namespaced(client, &namespace);
+    let maps: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
     tokio::time::timeout(PATIENCE * 3, drive(&maps))
         .await
         .context("it took too long")??;
     println!("kube-rs lists, watches, patches, applies and deletes");
+    tokio::time::timeout(PATIENCE * 9, Box::pin(controller::run(client, &namespace)))
+        .await
+        .context("the controller took too long")??;
+    println!("kube-rs reconciles a custom resource");
     Ok(())
 }
 

@@ -12,9 +12,9 @@ use caravel_store::{Batch, Change, Command, Expect, Level, LogId, Splice, wire};
 
 /// A term and a node.
 pub type Reign = (u64, u64);
-type Place = (Reign, u64);
+type EntryId = (Reign, u64);
 
-fn place(id: &LogId) -> Place {
+fn place(id: &LogId) -> EntryId {
     ((id.leader_id.term, id.leader_id.node_id), id.index)
 }
 
@@ -28,7 +28,7 @@ pub struct Event {
 }
 
 struct Applied {
-    id: Place,
+    id: EntryId,
     revision: u64,
     digest: u64,
 }
@@ -54,7 +54,7 @@ pub struct Model {
     history: BTreeMap<Key, Vec<(u64, Option<String>)>>,
     values: BTreeSet<String>,
     /// Of each log entry ever seen: what it carries and which came before it.
-    entries: BTreeMap<Place, (u64, Option<Place>)>,
+    entries: BTreeMap<EntryId, (u64, Option<EntryId>)>,
     /// Of each reign: the life of the node that had it.
     leaders: BTreeMap<Reign, u64>,
     /// Acknowledged writes that are not in the log yet.

@@ -1,6 +1,41 @@
 //! Every source file of the workspace keeps the house rules.
 
+use caravel_test_tidy::{circles, paths};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
+
+fn top() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../..")
+        .canonicalize()
+        .unwrap()
+}
+
+fn manifest(dir: &str) -> toml::Table {
+    read_to_string(top().join(dir).join("Cargo.toml"))
+        .unwrap()
+        .parse()
+        .unwrap()
+}
+
+fn members() -> BTreeSet<String> {
+    manifest("")["workspace"]["members"]
+        .clone()
+        .try_into()
+        .unwrap()
+}
+
+/// The text of each Rust file under `dir`, by its path from there without `.rs`.
+fn texts(dir: &Path) -> BTreeMap<String, String> {
+    let mut files = Vec::new();
+    sources(dir, &mut files);
+    let read = |file: &PathBuf| {
+        let name = file.strip_prefix(dir).unwrap().with_extension("");
+        (name.display().to_string(), read_to_string(file).unwrap())
+    };
+    files.iter().map(read).collect()
+}
 
 fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).unwrap() {
@@ -18,10 +53,7 @@ fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
 
 #[test]
 fn the_house_is_tidy() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../..")
-        .canonicalize()
-        .unwrap();
+    let top = top();
     let mut files = Vec::new();
     sources(&top, &mut files);
     assert!(
@@ -37,7 +69,7 @@ fn the_house_is_tidy() {
             .unwrap()
             .to_string_lossy()
             .into_owned();
-        let text = std::fs::read_to_string(&file).unwrap();
+        let text = read_to_string(&file).unwrap();
         for (line, what) in caravel_test_tidy::complaints(&path, &text) {
             report.push(format!("{path}:{line}: {what}"));
         }
@@ -47,5 +79,99 @@ fn the_house_is_tidy() {
         "{} places to mend:\n{}",
         report.len(),
         report.join("\n")
+    );
+}
+
+const CIRCLES_HEAD: &str = "\
+# Import circles that are tolerated: a crate, then its files (`crate` is lib.rs or main.rs). A circle may shrink, not grow.
+# Write this list again: CIRCLES=write cargo test -p caravel-test-tidy --test house circle -- --nocapture
+";
+
+#[test]
+fn no_import_circle_is_new() {
+    let list = top().join("tests/tidy/circles.txt");
+    let known = read_to_string(&list).unwrap();
+    let (mut all, mut new) = (CIRCLES_HEAD.to_owned(), String::new());
+    for member in members() {
+        let mut texts = texts(&top().join(&member).join("src"));
+        texts.retain(|file, _| !file.ends_with("tests") && !file.contains("tests/"));
+        let root = texts.remove("lib").or_else(|| texts.remove("main"));
+        texts.insert(circles::ROOT.into(), root.unwrap_or_default());
+        for circle in circles::circles(&circles::graph(&texts)) {
+            let start = format!("{member}: ");
+            let line = format!(
+                "{start}{}\n",
+                Vec::from_iter(circle.keys().cloned()).join(" ")
+            );
+            print!("{line}");
+            for (file, others) in &circle {
+                println!("    {file} -> {others:?}");
+            }
+            let covers = |files: &str| {
+                circle
+                    .keys()
+                    .all(|file| files.split(' ').any(|one| one == file))
+            };
+            if !known
+                .lines()
+                .filter_map(|line| line.strip_prefix(&start))
+                .any(covers)
+            {
+                new += &line;
+            }
+            all += &line;
+        }
+    }
+    if std::env::var("CIRCLES").is_ok_and(|verb| verb == "write") {
+        return std::fs::write(list, all).unwrap();
+    }
+    assert!(
+        new.is_empty(),
+        "import circles that tests/tidy/circles.txt lacks; move what the files share to a lower file:\n{new}"
+    );
+}
+
+/// One that only generated code names, or that only turns a feature on, is listed as cargo-machete wants it:
+/// `[package.metadata.cargo-machete] ignored = [..]`.
+#[test]
+fn every_dependency_is_used() {
+    let keys = |table: &toml::Value| Vec::from_iter(table.as_table().unwrap().keys().cloned());
+    let mut unclaimed = keys(&manifest("")["workspace"]["dependencies"]);
+    let mut unused = Vec::new();
+    for member in members() {
+        let (manifest, texts) = (manifest(&member), texts(&top().join(&member)));
+        let tokens: Vec<&str> = texts
+            .values()
+            .flat_map(|text| paths::tokens(text))
+            .collect();
+        let used: BTreeSet<&str> = tokens
+            .windows(3)
+            .filter_map(|three| match three {
+                ["use", name, _] | [_, name, "::"] => Some(*name),
+                _ => None,
+            })
+            .collect();
+        let ignored = ["metadata", "cargo-machete", "ignored"]
+            .iter()
+            .try_fold(&manifest["package"], |table, key| table.get(key));
+        let ignored: Vec<String> =
+            ignored.map_or(Vec::new(), |list| list.clone().try_into().unwrap());
+        let tables = ["dependencies", "dev-dependencies", "build-dependencies"];
+        for name in tables
+            .iter()
+            .filter_map(|table| manifest.get(*table))
+            .flat_map(keys)
+        {
+            unclaimed.retain(|other| *other != name);
+            if !used.contains(&*name.replace('-', "_")) && !ignored.contains(&name) {
+                unused.push(format!("{member}/Cargo.toml: {name}"));
+            }
+        }
+    }
+    unused.extend(unclaimed.iter().map(|name| format!("Cargo.toml: {name}")));
+    assert!(
+        unused.is_empty(),
+        "remove these unused dependencies:\n{}",
+        unused.join("\n")
     );
 }

@@ -1,0 +1,23 @@
+# The keys of a first server in this release, beside those that a lab sets. One line each.
+cluster-init: true
+cluster-cidr: 10.52.0.0/16
+service-cidr: 10.53.0.0/16
+cluster-domain: kept.local
+service-node-port-range: 30000-30200
+bind-address: 0.0.0.0
+https-listen-port: 6443
+peer-port: 12380
+server-data-dir: /var/lib/caravel/server
+etc-dir: /etc/caravel
+write-kubeconfig: /etc/caravel/kubeconfig.yaml
+snapshot-interval: 6
+snapshot-retention: 2
+snapshot-dir: /var/lib/caravel/backups
+heartbeat-interval: 200
+election-timeout: 2000
+node-monitor-grace-period: 120
+audit-log-path: /var/lib/caravel/audit.log
+audit-log-maxsize: 50
+audit-log-maxbackup: 1
+log: info
+log-json: true

@@ -1,0 +1,37 @@
+"""Commands and flags of a program, from its help.   flags.py PROGRAM [RECORD]
+
+Prints a line for each flag: whether it takes a value, its variable, its default, its choices. With a RECORD of such lines, fails
+for what the program lacks of them."""
+import re
+import subprocess
+import sys
+
+
+def flags(command, inherited=()):
+    text = subprocess.check_output([sys.argv[1], *command, "-h"], text=True, env={})
+    head, options = text.split("\nOptions:", 1)
+    yield " ".join(["caravel", *command]), []
+    names = []
+    for option in re.split(r"\n  (?:-\w,|   ) (?=--)", options)[1:]:
+        name, *words = option.split()
+        facts = ["value" if words and words[0].startswith("<") else "switch"]
+        for key, values in re.findall(r"\[(env|default|possible values): ([^]]*)\]", " ".join(words)):
+            facts += [f"{key.split()[0]}={value.rstrip('=')}" for value in values.split(", ")]
+        names.append(name)
+        if name not in inherited:
+            yield " ".join(["caravel", *command, name]), facts
+    for below in re.findall(r"^  ([a-z][\w-]*)", head.partition("Commands:")[2], re.M):
+        if below != "help":
+            yield from flags([*command, below], names)
+
+
+found = dict(flags([]))
+if len(sys.argv) == 2:
+    for flag, known in found.items():
+        print(flag + ":", *known)
+    sys.exit()
+with open(sys.argv[2], encoding="utf-8") as record:
+    lines = [line.strip().split(":", 1) for line in record]
+lost = [f"FAIL {flag}: was{was}, is {found.get(flag, 'gone')}"
+        for flag, was in lines if flag not in found or not set(was.split()) <= set(found[flag])]
+sys.exit("\n".join(lost) or 0)
