@@ -121,6 +121,13 @@ impl<'a> Checker<'a> {
             Fold::All | Fold::Exists | Fold::ExistsOne => (Some(body), Type::BOOL),
             Fold::List => (filter, Type::List(body.into(), range.size())),
             Fold::Map => (filter, Type::Map(key.name(), body.into(), range.size())),
+            Fold::MapEntries if !body.may_be("map") => {
+                return Err(format!("expected type 'map' but found '{}'", body.name()));
+            }
+            Fold::MapEntries => (
+                filter,
+                Type::Map("dyn", body.element().into(), range.size()),
+            ),
             Fold::SortBy => (None, range),
             Fold::OptMap => (None, Type::Optional(body.into())),
             Fold::OptFlatMap => (None, body),
@@ -240,7 +247,7 @@ fn own_cost(name: &str, types: &[Type]) -> u64 {
         ".isSorted" | ".sum" | ".min" | ".max" | ".sort" | ".distinct" => size(0),
         ".lowerAscii" | ".upperAscii" | ".trim" | ".substring" | ".replace" | ".split"
         | ".indexOf" | ".lastIndexOf" | "url" | "ip" | "isIP" | "cidr" | "isCIDR" | "quantity"
-        | "isQuantity" => scan(0),
+        | "isQuantity" | "semver" | "isSemver" => scan(0),
         _ => 1,
     }
 }

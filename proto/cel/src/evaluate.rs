@@ -162,6 +162,7 @@ impl<'a> Evaluator<'a> {
             Fold::OptMap => Ok(Value::optional(values.next().transpose()?)),
             Fold::OptFlatMap => values.next().unwrap_or(Ok(Value::Optional(None))),
             Fold::SortBy => library::sort(turns.collect::<Result<_, _>>()?, self.budget),
+            Fold::MapEntries => united(values.collect::<Result<_, _>>()?, self.budget),
             Fold::Map => {
                 let turns: Vec<_> = turns.collect::<Result<_, _>>()?;
                 self.budget.spend(30 * UNIT)?;
@@ -174,6 +175,25 @@ impl<'a> Evaluator<'a> {
             }
         }
     }
+}
+
+/// One map of the entries of all.
+fn united(maps: Vec<Value>, budget: &mut Budget) -> Evaluated {
+    let mut all = BTreeMap::new();
+    for map in maps {
+        let Value::Map(entries) = map else {
+            return Err(Failure::Overload);
+        };
+        for (key, value) in entries.iter() {
+            budget.spend(UNIT + Value::of_key(key).byte_length())?;
+            if all.insert(key.clone(), value.clone()).is_some() {
+                return Err(Failure::of(format!(
+                    "insert failed: key {key} already exists"
+                )));
+            }
+        }
+    }
+    Ok(Value::Map(all.into()))
 }
 
 /// `||` or `&&` over operands: one that is `decisive` wins over the errors of others.

@@ -6,6 +6,7 @@
 mod budget;
 mod check;
 mod evaluate;
+pub mod formats;
 mod library;
 mod parse;
 mod pattern;

@@ -3,24 +3,28 @@
 use crate::budget::{Budget, Failure};
 use crate::value::{COMPARED, Evaluated, Value};
 
+mod formats;
 mod lists;
 mod network;
 mod quantity;
 mod standard;
 mod strings;
 mod urls;
+mod versions;
 
 pub(crate) use lists::sort;
 
 /// Answers nothing to a call that is not its own.
 type Library = fn(&str, &[Value], &mut Budget) -> Result<Option<Value>, Failure>;
 
-const LIBRARIES: [Library; 5] = [
+const LIBRARIES: [Library; 7] = [
     lists::call,
     strings::call,
     urls::call,
     network::call,
     quantity::call,
+    formats::call,
+    versions::call,
 ];
 
 pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Evaluated {

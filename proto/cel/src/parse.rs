@@ -183,6 +183,7 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
         ("existsOne" | "exists_one", 3) => (Fold::ExistsOne, 2),
         ("transformList", 3 | 4) => (Fold::List, 2),
         ("transformMap", 3 | 4) => (Fold::Map, 2),
+        ("transformMapEntry", 3 | 4) => (Fold::MapEntries, 2),
         ("sortBy", 2) => (Fold::SortBy, 1),
         ("optMap", 2) => (Fold::OptMap, 1),
         ("optFlatMap", 2) => (Fold::OptFlatMap, 1),

@@ -8,10 +8,11 @@ use parking_lot::Mutex;
 use regex::{Regex, RegexBuilder};
 
 const MAX_TEXT: usize = 32 << 10;
-/// A compiled expression may take this much; what is larger is refused when the definition is made.
-const MAX_COMPILED: usize = 4 << 20;
+/// A compiled expression may take this much; what is larger is refused when the definition is made. Each repetition of a
+/// class such as `\p{L}` takes some 50 KB, and `{1,256}` of it is common.
+const MAX_COMPILED: usize = 16 << 20;
 /// The distinct expressions of one definition together.
-const MAX_TOTAL: usize = 32 << 20;
+const MAX_TOTAL: usize = 64 << 20;
 /// The cache is emptied when it holds more.
 const MAX_CACHED: usize = 128 << 20;
 /// What a search may remember between calls.
@@ -117,6 +118,7 @@ fn compile(text: &str) -> Compiled {
     let mut size = 16 << 10;
     let regex = loop {
         match RegexBuilder::new(text)
+            .octal(true)
             .size_limit(size)
             .dfa_size_limit(SEARCH_MEMORY.max(size))
             .build()
@@ -151,6 +153,11 @@ fn translated(text: &str) -> Cow<'_, str> {
     while let Some(character) = rest.chars().next() {
         let mut taken = character.len_utf8();
         match (character, class) {
+            ('\\', None) if rest.starts_with(r"\Q") => {
+                let quoted = rest[2..].split(r"\E").next().unwrap_or_default();
+                out.push_str(&regex::escape(quoted));
+                taken = rest.len().min(quoted.len() + 4);
+            }
             ('\\', _) => {
                 taken += rest[1..].chars().next().map_or(0, char::len_utf8);
                 // `\p{Greek}` and `\x{10FFFF}` have braces of their own.

@@ -47,6 +47,7 @@ timestamp : timestamp|string|int : timestamp
 .getHours .getMinutes .getSeconds .getMilliseconds : timestamp string : int
 optional.none :  : optional_type
 optional.of optional.ofNonZeroValue : dyn : ?same
+optional.unwrap .unwrapOpt : list : list
 .hasValue : optional_type : bool
 .value : optional_type : element
 .orValue : optional_type dyn : element
@@ -98,7 +99,16 @@ quantity : string : kubernetes.Quantity
 .compareTo : kubernetes.Quantity kubernetes.Quantity : int
 format.dns1123Label format.dns1123Subdomain format.dns1035Label format.qualifiedName format.labelValue :  : kubernetes.NamedFormat
 format.dns1123LabelPrefix format.dns1123SubdomainPrefix format.dns1035LabelPrefix :  : kubernetes.NamedFormat
-.validate : kubernetes.NamedFormat string : optional_type";
+format.uri format.uuid format.byte format.date format.datetime :  : kubernetes.NamedFormat
+format.named : string : optional_type
+.validate : kubernetes.NamedFormat string : optional_type
+semver : string : kubernetes.Semver
+semver : string bool : kubernetes.Semver
+isSemver : string : bool
+isSemver : string bool : bool
+.major .minor .patch : kubernetes.Semver : int
+.isGreaterThan .isLessThan : kubernetes.Semver kubernetes.Semver : bool
+.compareTo : kubernetes.Semver kubernetes.Semver : int";
 
 pub(crate) struct Signature {
     pub parameters: Vec<&'static str>,

@@ -45,6 +45,8 @@ pub(crate) enum Fold {
     ExistsOne,
     List,
     Map,
+    /// Each is a map, and no two have a key in common.
+    MapEntries,
     SortBy,
     OptMap,
     OptFlatMap,

@@ -35,7 +35,13 @@ fn these_hold() {
         ip('::1').isLoopback() && !isIP('01.2.3.4') && !isIP('::ffff:1.2.3.4') && !ip.isCanonical('2001:DB8::1') && ip('10.0.0.1').family() == 4
         cidr('10.0.0.1/8').containsIP('10.2.3.4') && string(cidr('10.0.0.1/8').masked()) == '10.0.0.0/8' && !isCIDR('10.0.0.0/33')
         quantity('1Gi').isGreaterThan(quantity('1G')) && quantity('500m').add(1) == quantity('1.5') && quantity('2k').asInteger() == 2000 && !isQuantity('x')
-        format.dns1123Label().validate('a-').hasValue() && !format.dns1123LabelPrefix().validate('a-').hasValue()"#;
+        format.dns1123Label().validate('a-').hasValue() && !format.dns1123LabelPrefix().validate('a-').hasValue()
+        format.named('uuid').value().validate('x').value() == ['does not match the UUID format'] && !format.named('poem').hasValue()
+        !format.date().validate('2020-02-29').hasValue() && format.datetime().validate('noon').hasValue() && format.byte().validate('!').hasValue() && format.uri().validate('a').hasValue()
+        semver('1.2.3').minor() == 2 && semver('1.0.0-rc.1').isLessThan(semver('1.0.0')) && semver('1.0.0+a') == semver('1.0.0+b') && semver('1.10.0').compareTo(semver('1.9.0')) == 1
+        !isSemver('v1.0') && isSemver('v1.0', true) && semver('01.00.03-0a', true) == semver('1.0.3-0a') && !isSemver('1-rc', true) && !isSemver('', true)
+        {'a': 'x', 'b': 'y'}.transformMapEntry(k, v, k != 'b', {v: k}) == {'x': 'a'} && [5].transformMapEntry(i, v, {v: i})[5] == 0
+        optional.unwrap([optional.of(1), optional.none()]) == [1] && [optional.none()].unwrapOpt() == []"#;
     let wrong: Vec<_> = all
         .lines()
         .map(|line| (line, run(line)))
@@ -60,6 +66,12 @@ fn these_fail() {
         ("duration('1hour')", "invalid duration argument"),
         ("A{b: 1}", "cannot be constructed"),
         ("{'a': 1}['b']", "no such key: b"),
+        (
+            "[1, 1].transformMapEntry(i, v, {v: i})",
+            "key 1 already exists",
+        ),
+        ("[1].transformMapEntry(i, v, v)", "expected type 'map'"),
+        ("semver('1').major()", "unexpected end of input"),
         ("[1][-1]", "index out of bounds: -1"),
         ("9223372036854775807 + 1", "verflow"),
         ("dyn(1) + 'a'", "no such overload"),

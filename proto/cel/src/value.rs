@@ -39,6 +39,7 @@ pub enum Value {
     Cidr(IpNet),
     Quantity(Arc<Quantity>),
     Format(Arc<str>),
+    Semver(Arc<semver::Version>),
 }
 
 /// `x-kubernetes-list-type`. Sets and maps are equal in any order, and `+` merges them.
@@ -131,6 +132,7 @@ impl Value {
         match self {
             Value::Text(text) | Value::Url(text) => text.len(),
             Value::Bytes(bytes) => bytes.len(),
+            Value::Semver(version) => version.pre.len(),
             _ => 0,
         }
     }
@@ -167,6 +169,7 @@ impl Value {
             Value::Cidr(_) => "net.CIDR",
             Value::Quantity(_) => "kubernetes.Quantity",
             Value::Format(_) => "kubernetes.NamedFormat",
+            Value::Semver(_) => "kubernetes.Semver",
         }
     }
 
@@ -234,6 +237,7 @@ impl Value {
             (Ip(a), Ip(b)) => a == b,
             (Cidr(a), Cidr(b)) => a == b,
             (Format(a), Format(b)) => a == b,
+            (Semver(a), Semver(b)) => a.cmp_precedence(b).is_eq(),
             (Quantity(a), Quantity(b)) => a.nanos() == b.nanos(),
             _ => self.order(other) == Some(Ordering::Equal),
         })

@@ -11,7 +11,6 @@ use serde_json::Value;
 
 mod defaults;
 mod field_path;
-mod formats;
 mod judge;
 mod lists;
 mod prune;
@@ -26,8 +25,8 @@ mod validations;
 mod tests;
 
 pub use caravel_cel::Pattern;
+pub use caravel_cel::formats::is_known as is_known_format;
 pub use defaults::{MAX_DEFAULTED, TooManyDefaults};
-pub use formats::is_known as is_known_format;
 pub use read::Unsupported;
 pub use rule::Rule;
 

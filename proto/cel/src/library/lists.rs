@@ -26,6 +26,13 @@ pub(super) fn call(
     Ok(Some(match (name, rest) {
         ("_+_", [List(more, _)]) => List(merge(items, more, kind, budget)?.into(), kind.clone()),
         (".distinct", []) => Value::list(merge(&[], items, &ListKind::Set, budget)?),
+        ("optional.unwrap" | ".unwrapOpt", []) => {
+            let held = items.iter().filter_map(|item| match item {
+                Optional(inner) => inner.as_deref().cloned().map(Ok),
+                _ => Some(Err(Failure::Overload)),
+            });
+            Value::list(held.collect::<Result<Vec<_>, _>>()?)
+        }
         (".reverse", []) => Value::list(items.iter().rev().cloned()),
         (".sort", []) => sort(
             items.iter().map(|it| (it.clone(), it.clone())).collect(),

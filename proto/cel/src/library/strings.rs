@@ -1,6 +1,4 @@
-//! Regular expressions, named formats, and durations as Go reads them.
-
-use caravel_api::names;
+//! Regular expressions, and durations as Go reads them.
 
 use crate::budget::{Budget, Failure, UNIT};
 use crate::pattern;
@@ -29,28 +27,6 @@ pub(super) fn call(
             Failure::of("type conversion error from 'string' to 'google.protobuf.Duration'")
         })?,
         ("string", [Bool(it)]) => Value::text(it.to_string()),
-        (_, []) if name.starts_with("format.") => Format(name.trim_start_matches("format.").into()),
-        (".validate", [Format(format), Text(text)]) => {
-            budget.spend(30 * UNIT)?;
-            // A prefix may end in a dash, since more follows.
-            let text = match text.strip_suffix('-') {
-                Some(start) if format.ends_with("Prefix") && !start.is_empty() => {
-                    format!("{start}a")
-                }
-                _ => text.to_string(),
-            };
-            let problems = match format.trim_end_matches("Prefix") {
-                "dns1123Label" => names::dns_label(&text),
-                "dns1123Subdomain" => names::dns_subdomain(&text),
-                "dns1035Label" => names::dns_1035_label(&text),
-                "qualifiedName" => names::qualified_name(&text),
-                "labelValue" => names::label_value(&text),
-                _ => return Ok(None),
-            };
-            Value::optional(
-                (!problems.is_empty()).then(|| Value::list(problems.into_iter().map(Value::text))),
-            )
-        }
         _ => return Ok(None),
     }))
 }

@@ -4,11 +4,12 @@
 //! an update and did not change may stay (ratcheting): the old value goes along wherever it can be told which it is.
 
 use caravel_api::{FieldError, Path};
+use caravel_cel::formats;
 use serde_json::{Map, Number, Value};
 
 use super::lists::Before;
 use super::scalars::{fits_int32, go, is_whole, length, plain_text, same};
-use super::{Additional, Limits, MAX_FAULTS, Structural, Type, formats};
+use super::{Additional, Limits, MAX_FAULTS, Structural, Type};
 
 /// Where a value stands: a chain of borrowed steps, written out only for a fault.
 #[derive(Clone, Copy)]

@@ -169,6 +169,6 @@ fn defaults_and_patterns_are_bounded() {
         .map(|n| json!({"pattern": format!("{n}(a{{1000}}){{50}}")}))
         .collect();
     assert!(
-        faults_of_spec(json!({"type": "string", "allOf": patterns})).contains("32 MiB together")
+        faults_of_spec(json!({"type": "string", "allOf": patterns})).contains("64 MiB together")
     );
 }

@@ -1,4 +1,4 @@
-//! `format` of a text: the ones that upstream checks, and how. Others are ignored.
+//! `format` of a text: the ones that upstream checks, and how. Others are ignored. Schemas and rules share them.
 //!
 //! Follows `k8s.io/kube-openapi/pkg/validation/strfmt` and `apiextensions-apiserver/pkg/apiserver/validation/formats.go`.
 
@@ -65,7 +65,7 @@ pub fn is_known(format: &str) -> bool {
 }
 
 /// Does the text have a known format?
-pub(super) fn holds(format: &str, text: &str) -> bool {
+pub fn holds(format: &str, text: &str) -> bool {
     let like = |regex: &Option<Regex>| regex.as_ref().is_some_and(|regex| regex.is_match(text));
     match format.replace('-', "").as_str() {
         "bsonobjectid" => text.len() == 24 && text.bytes().all(|byte| byte.is_ascii_hexdigit()),

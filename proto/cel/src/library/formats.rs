@@ -1,0 +1,57 @@
+//! The library for named formats: `format.dns1123Label().validate(text)`.
+
+use caravel_api::names;
+
+use crate::budget::{Budget, Failure, UNIT};
+use crate::formats::holds;
+use crate::value::Value;
+
+pub(super) fn call(
+    name: &str,
+    arguments: &[Value],
+    budget: &mut Budget,
+) -> Result<Option<Value>, Failure> {
+    use Value::*;
+    Ok(match (name, arguments) {
+        ("format.named", [Text(format)]) => Some(Value::optional(
+            problems(format, "").map(|_| Format(format.as_str().into())),
+        )),
+        (_, []) => name
+            .strip_prefix("format.")
+            .map(|format| Format(format.into())),
+        (".validate", [Format(format), Text(text)]) => {
+            budget.spend(30 * UNIT)?;
+            problems(format, text).map(|found| {
+                let found = Some(found).filter(|found| !found.is_empty());
+                Value::optional(found.map(|found| Value::list(found.into_iter().map(Value::text))))
+            })
+        }
+        _ => None,
+    })
+}
+
+/// What is wrong with a text; none if there is no such format.
+fn problems(format: &str, text: &str) -> Option<Vec<String>> {
+    let unless = |holds: bool, problem: &str| Vec::from_iter((!holds).then(|| problem.to_owned()));
+    // A prefix may end in a dash, since more follows.
+    let continued = || match text.strip_suffix('-') {
+        Some(start) if !start.is_empty() => format!("{start}a"),
+        _ => text.to_owned(),
+    };
+    Some(match format {
+        "dns1123Label" => names::dns_label(text),
+        "dns1123Subdomain" => names::dns_subdomain(text),
+        "dns1035Label" => names::dns_1035_label(text),
+        "dns1123LabelPrefix" => names::dns_label(&continued()),
+        "dns1123SubdomainPrefix" => names::dns_subdomain(&continued()),
+        "dns1035LabelPrefix" => names::dns_1035_label(&continued()),
+        "qualifiedName" => names::qualified_name(text),
+        "labelValue" => names::label_value(text),
+        "uri" => unless(holds(format, text), "invalid URI for request"),
+        "uuid" => unless(holds(format, text), "does not match the UUID format"),
+        "byte" => unless(holds(format, text), "invalid base64"),
+        "date" => unless(holds(format, text), "invalid date"),
+        "datetime" => unless(holds(format, text), "invalid datetime"),
+        _ => return None,
+    })
+}
