@@ -17,7 +17,7 @@ const HOPELESS_AT_MOST: Duration = Duration::from_secs(300);
 type Turn = (Reverse<i32>, Option<Timestamp>, ObjectName);
 
 #[derive(Debug)]
-enum Place {
+enum Standing {
     Ready,
     /// Until then.
     BackingOff(Instant),
@@ -30,7 +30,7 @@ enum Place {
 #[derive(Debug)]
 struct Waiting {
     turn: Turn,
-    place: Place,
+    standing: Standing,
     attempts: u32,
     /// Do extenders take part in its scheduling?
     extended: bool,
@@ -68,7 +68,7 @@ impl Queue {
         let turn = (Reverse(priority), created, name.clone());
         let attempts = match self.waiting.get(name) {
             Some(Waiting {
-                place: Place::Taken,
+                standing: Standing::Taken,
                 ..
             }) => return,
             Some(waiting) => waiting.attempts,
@@ -80,7 +80,7 @@ impl Queue {
             name.clone(),
             Waiting {
                 turn,
-                place: Place::Taken,
+                standing: Standing::Taken,
                 attempts,
                 extended,
                 failed,
@@ -113,7 +113,7 @@ impl Queue {
             .min_by(|a, b| a.first().cmp(&b.first()))?
             .pop_first()?;
         let waiting = self.waiting.get_mut(&name)?;
-        waiting.place = Place::Taken;
+        waiting.standing = Standing::Taken;
         waiting.attempts += 1;
         Some(name)
     }
@@ -135,7 +135,7 @@ impl Queue {
             return;
         };
         waiting.failed = Some(now);
-        waiting.place = Place::Hopeless(now);
+        waiting.standing = Standing::Hopeless(now);
         self.hopeless.insert((now, name.clone()));
     }
 
@@ -144,7 +144,7 @@ impl Queue {
         if self
             .waiting
             .get(name)
-            .is_some_and(|waiting| matches!(waiting.place, Place::Hopeless(_)))
+            .is_some_and(|waiting| matches!(waiting.standing, Standing::Hopeless(_)))
         {
             self.leave(name);
             self.ready_or_back_off(name, now);
@@ -192,7 +192,7 @@ impl Queue {
             .map(|failed| failed + self.back_off.after(waiting.attempts));
         match until.filter(|until| *until > now) {
             Some(until) => {
-                waiting.place = Place::BackingOff(until);
+                waiting.standing = Standing::BackingOff(until);
                 self.backing_off.insert((until, name.clone()));
             }
             None => self.make_ready(name),
@@ -201,7 +201,7 @@ impl Queue {
 
     fn make_ready(&mut self, name: &ObjectName) {
         if let Some(waiting) = self.waiting.get_mut(name) {
-            waiting.place = Place::Ready;
+            waiting.standing = Standing::Ready;
             self.ready[usize::from(waiting.extended)].insert(waiting.turn.clone());
         }
     }
@@ -210,17 +210,17 @@ impl Queue {
         let Some(waiting) = self.waiting.get(name) else {
             return;
         };
-        match &waiting.place {
-            Place::Ready => {
+        match &waiting.standing {
+            Standing::Ready => {
                 self.ready[usize::from(waiting.extended)].remove(&waiting.turn);
             }
-            Place::BackingOff(until) => {
+            Standing::BackingOff(until) => {
                 self.backing_off.remove(&(*until, name.clone()));
             }
-            Place::Hopeless(since) => {
+            Standing::Hopeless(since) => {
                 self.hopeless.remove(&(*since, name.clone()));
             }
-            Place::Taken => {}
+            Standing::Taken => {}
         }
     }
 }

@@ -15,10 +15,10 @@ pub struct BadPath(String);
 
 /// A path that was read.
 #[derive(Clone, Debug, PartialEq)]
-pub struct JsonPath(Vec<Step>);
+pub struct JsonPath(Vec<Segment>);
 
 #[derive(Clone, Debug, PartialEq)]
-enum Step {
+enum Segment {
     Field(String),
     Index(i64),
     Slice(Option<i64>, Option<i64>),
@@ -87,15 +87,15 @@ impl JsonPath {
     }
 }
 
-impl Step {
+impl Segment {
     fn take<'v>(&self, value: &'v Value, found: &mut Vec<&'v Value>) {
         match (self, value) {
-            (Step::Field(name), Value::Object(members)) => found.extend(members.get(name)),
+            (Segment::Field(name), Value::Object(members)) => found.extend(members.get(name)),
             // A field of a list is that of its items, as upstream reads `..name`.
-            (Step::Index(at), Value::Array(items)) => {
+            (Segment::Index(at), Value::Array(items)) => {
                 found.extend(place(*at, items.len()).and_then(|at| items.get(at)));
             }
-            (Step::Slice(from, to), Value::Array(items)) => {
+            (Segment::Slice(from, to), Value::Array(items)) => {
                 let end = |at: &Option<i64>, none| {
                     at.map_or(none, |at| {
                         place(at, items.len()).unwrap_or(if at < 0 { 0 } else { items.len() })
@@ -104,10 +104,10 @@ impl Step {
                 let (from, to) = (end(from, 0), end(to, items.len()).min(items.len()));
                 found.extend(items.get(from..to.max(from)).into_iter().flatten());
             }
-            (Step::All, Value::Array(items)) => found.extend(items),
-            (Step::All, Value::Object(members)) => found.extend(members.values()),
-            (Step::Below, _) => below(value, found),
-            (Step::Filter(filter), Value::Array(items)) => {
+            (Segment::All, Value::Array(items)) => found.extend(items),
+            (Segment::All, Value::Object(members)) => found.extend(members.values()),
+            (Segment::Below, _) => below(value, found),
+            (Segment::Filter(filter), Value::Array(items)) => {
                 found.extend(items.iter().filter(|item| filter.holds(item)));
             }
             _ => {}
@@ -160,11 +160,11 @@ impl Filter {
     }
 }
 
-fn steps(mut text: &str) -> Option<Vec<Step>> {
+fn steps(mut text: &str) -> Option<Vec<Segment>> {
     let mut steps = Vec::new();
     while let Some(first) = text.chars().next() {
         if let Some(rest) = text.strip_prefix("..") {
-            steps.push(Step::Below);
+            steps.push(Segment::Below);
             // What follows is a field or a bracket without another dot.
             text = rest;
             if !text.starts_with('[') {
@@ -189,7 +189,7 @@ fn steps(mut text: &str) -> Option<Vec<Step>> {
 }
 
 /// A plain field, in which a backslash takes the meaning from a dot.
-fn field<'t>(text: &'t str, steps: &mut Vec<Step>) -> Option<&'t str> {
+fn field<'t>(text: &'t str, steps: &mut Vec<Segment>) -> Option<&'t str> {
     let (mut name, mut escaped) = (String::new(), false);
     let mut end = text.len();
     for (at, character) in text.char_indices() {
@@ -211,9 +211,9 @@ fn field<'t>(text: &'t str, steps: &mut Vec<Step>) -> Option<&'t str> {
         return None;
     }
     steps.push(if name == "*" {
-        Step::All
+        Segment::All
     } else {
-        Step::Field(name)
+        Segment::Field(name)
     });
     Some(&text[end..])
 }
@@ -239,26 +239,26 @@ fn closing(text: &str) -> Option<usize> {
     None
 }
 
-fn bracket(text: &str) -> Option<Step> {
+fn bracket(text: &str) -> Option<Segment> {
     if let Some(filter) = text
         .strip_prefix("?(")
         .and_then(|rest| rest.strip_suffix(')'))
     {
-        return self::filter(filter.trim()).map(Step::Filter);
+        return self::filter(filter.trim()).map(Segment::Filter);
     }
     if text == "*" {
-        return Some(Step::All);
+        return Some(Segment::All);
     }
     if let Some(Value::String(name)) = literal(text) {
-        return Some(Step::Field(name));
+        return Some(Segment::Field(name));
     }
     let number = |text: &str| match text.trim() {
         "" => Some(None),
         text => text.parse().ok().map(Some),
     };
     match text.split_once(':') {
-        Some((from, to)) => Some(Step::Slice(number(from)?, number(to)?)),
-        None => number(text)?.map(Step::Index),
+        Some((from, to)) => Some(Segment::Slice(number(from)?, number(to)?)),
+        None => number(text)?.map(Segment::Index),
     }
 }
 

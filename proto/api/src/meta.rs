@@ -87,13 +87,13 @@ impl Encoded {
         let mut json = json.into();
         let (meta, place) = read(&json)?;
         let slot = match place {
-            Place::Text(range) => range,
-            Place::Other(range) => {
+            VersionSlot::Text(range) => range,
+            VersionSlot::Other(range) => {
                 let start = range.start + 1;
                 json.splice(range, *b"\"\"");
                 start..start
             }
-            Place::Missing { open, empty } => {
+            VersionSlot::Missing { open, empty } => {
                 let insert: &[u8] = if empty {
                     br#""resourceVersion":"""#
                 } else {
@@ -133,13 +133,13 @@ impl Encoded {
     }
 }
 
-enum Place {
+enum VersionSlot {
     Text(Range<usize>),
     Other(Range<usize>),
     Missing { open: usize, empty: bool },
 }
 
-fn read(json: &[u8]) -> Result<(Meta, Place), MetaError> {
+fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     let outline = Outline::deserialize(&mut deserializer)?;
     deserializer.end()?;
@@ -152,12 +152,12 @@ fn read(json: &[u8]) -> Result<(Meta, Place), MetaError> {
         Some(raw) => {
             let (start, length) = (offset(raw), raw.get().len());
             if raw.get().starts_with('"') && length >= 2 {
-                Place::Text(start + 1..start + length - 1)
+                VersionSlot::Text(start + 1..start + length - 1)
             } else {
-                Place::Other(start..start + length)
+                VersionSlot::Other(start..start + length)
             }
         }
-        None => Place::Missing {
+        None => VersionSlot::Missing {
             open: offset(metadata),
             empty: metadata.get()[1..].trim_start().starts_with('}'),
         },

@@ -27,7 +27,7 @@ pub(super) struct Page {
 }
 
 /// What one request came to.
-enum Step {
+enum Reply {
     Page(Page),
     To(String),
 }
@@ -37,8 +37,8 @@ pub(super) async fn read(target: &Target) -> Result<Page, String> {
         let mut path = target.path.clone();
         for _ in 0..=REDIRECTS {
             match get(target, &path).await? {
-                Step::Page(page) => return Ok(page),
-                Step::To(next) => path = next,
+                Reply::Page(page) => return Ok(page),
+                Reply::To(next) => path = next,
             }
         }
         Err(format!("more than {REDIRECTS} redirects"))
@@ -48,7 +48,7 @@ pub(super) async fn read(target: &Target) -> Result<Page, String> {
         .unwrap_or_else(|_| Err(format!("no whole answer within {} s", WITHIN.as_secs())))
 }
 
-async fn get(target: &Target, path: &str) -> Result<Step, String> {
+async fn get(target: &Target, path: &str) -> Result<Reply, String> {
     let authority = target.authority();
     let stream = TcpStream::connect(&authority)
         .await
@@ -63,7 +63,7 @@ async fn get(target: &Target, path: &str) -> Result<Step, String> {
     }
 }
 
-async fn ask<S>(stream: S, target: &Target, path: &str) -> Result<Step, String>
+async fn ask<S>(stream: S, target: &Target, path: &str) -> Result<Reply, String>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
@@ -93,14 +93,18 @@ where
     }
 }
 
-async fn answer(response: Response<Incoming>, target: &Target, path: &str) -> Result<Step, String> {
+async fn answer(
+    response: Response<Incoming>,
+    target: &Target,
+    path: &str,
+) -> Result<Reply, String> {
     let text = |name| {
         let value = response.headers().get(name)?;
         Some(value.to_str().ok()?.to_owned())
     };
     let status = response.status();
     if let Some(location) = text(header::LOCATION).filter(|_| status.is_redirection()) {
-        return redirect(target, path, &location).map(Step::To);
+        return redirect(target, path, &location).map(Reply::To);
     }
     if status != StatusCode::OK {
         return Err(format!("server returned HTTP status {status}"));
@@ -125,7 +129,7 @@ async fn answer(response: Response<Incoming>, target: &Target, path: &str) -> Re
             error.to_string()
         }
     })?;
-    Ok(Step::Page(Page {
+    Ok(Reply::Page(Page {
         content_type,
         body: body.to_bytes(),
         whole,

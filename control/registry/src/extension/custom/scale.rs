@@ -10,21 +10,21 @@ use crate::found::{At, Found};
 /// The paths of the scale subresource, read once.
 #[derive(Clone, Debug)]
 pub struct Replicas {
-    spec: Place,
-    status: Place,
-    selector: Option<Place>,
+    spec: FieldPath,
+    status: FieldPath,
+    selector: Option<FieldPath>,
 }
 
 #[derive(Clone, Debug)]
-struct Place {
+struct FieldPath {
     text: String,
     names: Vec<String>,
 }
 
-impl Place {
-    fn new(text: &str) -> Place {
+impl FieldPath {
+    fn new(text: &str) -> FieldPath {
         let names = text.trim_start_matches('.').split('.');
-        Place {
+        FieldPath {
             text: text.to_owned(),
             names: names.map(str::to_owned).collect(),
         }
@@ -66,9 +66,9 @@ impl Replicas {
     pub fn new(scale: &Scale) -> Replicas {
         let selector = scale.label_selector_path.as_deref();
         Replicas {
-            spec: Place::new(&scale.spec_replicas_path),
-            status: Place::new(&scale.status_replicas_path),
-            selector: selector.filter(|path| !path.is_empty()).map(Place::new),
+            spec: FieldPath::new(&scale.spec_replicas_path),
+            status: FieldPath::new(&scale.status_replicas_path),
+            selector: selector.filter(|path| !path.is_empty()).map(FieldPath::new),
         }
     }
 
@@ -122,7 +122,7 @@ impl Replicas {
     }
 }
 
-fn number(found: &mut Found, place: &Place, object: &Value) {
+fn number(found: &mut Found, place: &FieldPath, object: &Value) {
     let at = At::Root.child(&place.text);
     match place.number(object) {
         Err(why) => found.invalid(&at, 0, why),

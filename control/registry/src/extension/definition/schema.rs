@@ -60,7 +60,7 @@ pub(super) fn validate(
         let compiled = found.len() == before;
         defaults::validate(found, tree, compiled, &at);
     }
-    let place = Place {
+    let place = Surroundings {
         defaults: Ok(()),
         in_meta: false,
         root: true,
@@ -115,7 +115,7 @@ fn root(found: &mut Found, schema: &Schema, at: &At) {
 }
 
 /// What is known of where a schema stands.
-struct Place {
+struct Surroundings {
     /// Why there may be no default.
     defaults: Result<(), String>,
     /// Inside of what is the same for every object.
@@ -123,9 +123,9 @@ struct Place {
     root: bool,
 }
 
-fn walk(found: &mut Found, schema: &Schema, above: &Place, at: &At) {
+fn walk(found: &mut Found, schema: &Schema, above: &Surroundings, at: &At) {
     unsupported(found, schema, above, at);
-    let below = |defaults: Result<(), String>, in_meta| Place {
+    let below = |defaults: Result<(), String>, in_meta| Surroundings {
         defaults,
         in_meta,
         root: false,
@@ -191,7 +191,7 @@ fn walk(found: &mut Found, schema: &Schema, above: &Place, at: &At) {
     }
 }
 
-fn unsupported(found: &mut Found, schema: &Schema, place: &Place, at: &At) {
+fn unsupported(found: &mut Found, schema: &Schema, place: &Surroundings, at: &At) {
     if let Some(kind) = text(&schema.type_) {
         if kind == "null" {
             let said = "type cannot be set to null, use nullable as an alternative";
