@@ -72,3 +72,16 @@ ok "a UDP flow moves on when its endpoint goes"
 k exec filler -- sh -c 'head -c 3000000 /dev/zero > /v/file'
 eventually 60 shows Evicted k get pod filler -o jsonpath='{.status.reason}'
 ok "a pod that overfills its emptyDir is evicted"
+
+balancer() { # NAME NODE-PORT
+  k create -f - <<< "{\"apiVersion\": \"v1\", \"kind\": \"Service\", \"metadata\": {\"name\": \"$1\"}, \"spec\": {\"type\": \"LoadBalancer\",
+    \"allocateLoadBalancerNodePorts\": false, \"ports\": [{\"name\": \"a\", \"port\": 80, \"nodePort\": $2}, {\"name\": \"b\", \"port\": 81}]}}"
+}
+balancer named 31946
+is "$(k get service named -o jsonpath='{..nodePort}')" 31946
+shows 'already allocated' balancer second 31946
+shows 'not in the valid range' balancer low 10250
+shows 'IPv6 is not configured' k create service clusterip six --tcp=80 --clusterip=fd00::5
+shows 'ports[0].hostIP: Forbidden' k run local --image=busybox:1.36 --override-type=strategic \
+  --overrides='{"spec":{"containers":[{"name":"local","ports":[{"containerPort":80,"hostPort":8046,"hostIP":"127.0.0.1"}]}]}}'
+ok "named node ports are reserved; IPv6 and loopback host ports are refused"

@@ -62,6 +62,7 @@ pub fn refused(row: &Row, new: &dyn Object, old: Option<&dyn Object>) -> FieldEr
         let mut found = Found::new();
         let value = object.to_value();
         apparmor_annotations(&value, pod, &mut found);
+        loopback_ports(&value, pod, &mut found);
         walk(&value, crate::fields::types(row), &At::Root, &mut found);
         found.into_errors()
     };
@@ -93,6 +94,41 @@ fn apparmor_annotations(object: &Value, pod: &str, found: &mut Found) {
                 &At::Root.child(&field).key(key),
                 "Caravel does not support AppArmor profiles",
             );
+        }
+    }
+}
+
+/// Packets from the loopback range reach a pod only if the node gives up the kernel's guard of that range.
+fn loopback_ports(object: &Value, pod: &str, found: &mut Found) {
+    let Some(spec) = object
+        .pointer(&format!("{pod}/spec"))
+        .filter(|spec| spec["hostNetwork"] != true)
+    else {
+        return;
+    };
+    fn items(list: &Value) -> impl Iterator<Item = (usize, &Value)> {
+        list.as_array().into_iter().flatten().enumerate()
+    }
+    for list in ["containers", "initContainers"] {
+        let field = format!("{pod}/spec/{list}")[1..].replace('/', ".");
+        for (container, one) in items(&spec[list]) {
+            for (index, port) in items(&one["ports"]) {
+                if port["hostPort"].is_number()
+                    && port["hostIP"]
+                        .as_str()
+                        .is_some_and(|ip| ip.starts_with("127."))
+                {
+                    found.forbidden(
+                        &At::Root
+                            .child(&field)
+                            .index(container)
+                            .child("ports")
+                            .index(index)
+                            .child("hostIP"),
+                        "Caravel does not support host ports on a loopback address",
+                    );
+                }
+            }
         }
     }
 }

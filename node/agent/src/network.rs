@@ -247,11 +247,12 @@ fn of_pod(pod: &Pod, pod_ip: Ipv4Addr) -> Vec<HostPort> {
         .filter_map(|port| {
             Some(HostPort {
                 protocol: port.protocol.clone().unwrap_or_else(|| "TCP".into()),
-                host_ip: port
-                    .host_ip
-                    .as_deref()
-                    .and_then(|ip| ip.parse::<Ipv4Addr>().ok())
-                    .filter(|ip| !ip.is_unspecified()),
+                host_ip: match port.host_ip.as_deref().and_then(|ip| ip.parse().ok()) {
+                    Some(IpAddr::V4(ip)) => Some(ip).filter(|ip| !ip.is_unspecified()),
+                    // The pod has no IPv6 address to lead to, and all IPv4 addresses are not what was meant.
+                    Some(IpAddr::V6(ip)) if !ip.is_unspecified() => return None,
+                    _ => None,
+                },
                 host_port: u16::try_from(port.host_port?).ok().filter(|p| *p > 0)?,
                 pod_ip,
                 container_port: u16::try_from(port.container_port).ok()?,

@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use rand::Rng;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 fn port_key(port: u16) -> Key {
     Key::from(format!("/registry/caravel/nodeports/{port}"))
@@ -83,6 +83,10 @@ pub(crate) fn admit(
         return Ok(());
     }
     let mut errors = Vec::new();
+    // What an earlier release stored can still be changed and deleted.
+    if old.is_none_or(|old| needs_ipv6(old).is_none()) {
+        errors.extend(needs_ipv6(service));
+    }
     allocate_address(write, service, old, &mut errors);
     allocate_ports(write, service, old, &mut errors);
     if errors.is_empty() {
@@ -93,6 +97,41 @@ pub(crate) fn admit(
         &write.target.name,
         &FieldErrors(errors),
     ))
+}
+
+/// The refusal of a Service that IPv4 alone cannot serve, in the words of a single-stack Kubernetes.
+fn needs_ipv6(service: &Service) -> Option<FieldError> {
+    let (spec, at) = (service.spec.as_ref()?, Path::new("spec"));
+    // No address is given out for these, so any family will do.
+    let is_headless = spec.cluster_ip.as_deref() == Some("None");
+    if spec.type_.as_deref() == Some("ExternalName") || is_headless && spec.selector.is_none() {
+        return None;
+    }
+    let mut addresses = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
+    let mut families = spec.ip_families.iter().flatten();
+    if spec.ip_family_policy.as_deref() == Some("RequireDualStack") {
+        let why = "this cluster is not configured for dual-stack services";
+        Some(FieldError::invalid(
+            &at.child("ipFamilyPolicy"),
+            "RequireDualStack",
+            why,
+        ))
+    } else if let Some(index) = families.position(|family| family == "IPv6") {
+        let at = at.child("ipFamilies").index(index);
+        Some(FieldError::invalid(
+            &at,
+            "IPv6",
+            "not configured on this cluster",
+        ))
+    } else {
+        let six = addresses.find(|one| one.parse::<Ipv6Addr>().is_ok())?;
+        let why = "IPv6 is not configured on this cluster";
+        Some(FieldError::invalid(
+            &at.child("clusterIPs"),
+            six.as_str(),
+            why,
+        ))
+    }
 }
 
 fn allocate_address(
@@ -226,15 +265,9 @@ fn allocate_address(
     }
 }
 
-fn needs_ports(service: &Service) -> bool {
-    let Some(spec) = service.spec.as_ref() else {
-        return false;
-    };
-    match spec.type_.as_deref() {
-        Some("NodePort") => true,
-        Some("LoadBalancer") => spec.allocate_load_balancer_node_ports.unwrap_or(true),
-        _ => false,
-    }
+fn may_have_ports(service: &Service) -> bool {
+    let kind = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
+    matches!(kind, Some("NodePort" | "LoadBalancer"))
 }
 
 /// A port whose node port an update leaves out keeps the one it has: by its name, whatever else of it changed. One that the update gives
@@ -259,12 +292,17 @@ fn allocate_ports(
         .and_then(|old| old.spec.as_ref()?.ports.clone())
         .unwrap_or_default();
     let mut taken = Vec::new();
-    if needs_ports(service) {
+    if may_have_ports(service) {
         let range = write.api.node_ports.clone();
         let spec = service.spec.get_or_insert_default();
         let path = Path::new("spec").child("ports");
+        // Without it the numbers that the writer names are reserved all the same, and one is given up by leaving it out.
+        let chooses = spec.type_.as_deref() == Some("NodePort")
+            || spec.allocate_load_balancer_node_ports != Some(false);
         let ports = spec.ports.get_or_insert_default();
-        keep_numbers(ports, &old_ports);
+        if chooses {
+            keep_numbers(ports, &old_ports);
+        }
         // TCP and UDP of one port share a number, as upstream has it for a new service.
         let mut of_port: BTreeMap<i32, i32> = BTreeMap::new();
         for port in ports.iter().filter(|_| old.is_none()) {
@@ -303,6 +341,7 @@ fn allocate_ports(
                     ));
                 }
                 Some(_) => {}
+                None if !chooses => {}
                 None if of_port.contains_key(&port.port) => {
                     port.node_port = of_port.get(&port.port).copied();
                 }
@@ -395,6 +434,34 @@ fn free_port(write: &Admission<'_>, taken: &[u16]) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_needs_ipv6_is_refused_by_name() {
+        for (spec, field) in [
+            (
+                json!({"ipFamilies": ["IPv4"], "ipFamilyPolicy": "PreferDualStack"}),
+                None,
+            ),
+            (json!({"ipFamilies": ["IPv6"], "clusterIP": "None"}), None),
+            (
+                json!({"ipFamilies": ["IPv4", "IPv6"]}),
+                Some("spec.ipFamilies[1]"),
+            ),
+            (
+                json!({"ipFamilyPolicy": "RequireDualStack"}),
+                Some("spec.ipFamilyPolicy"),
+            ),
+            (json!({"clusterIP": "fd00::5"}), Some("spec.clusterIPs")),
+            (
+                json!({"clusterIPs": ["10.43.0.9", "fd00::5"]}),
+                Some("spec.clusterIPs"),
+            ),
+        ] {
+            let service = serde_json::from_value(json!({"spec": spec})).unwrap();
+            let refused = needs_ipv6(&service).map(|error| error.path);
+            assert_eq!(refused.as_deref(), field, "{spec}");
+        }
+    }
 
     #[test]
     fn node_ports_stay_with_the_names_of_their_ports() {

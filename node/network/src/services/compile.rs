@@ -78,10 +78,8 @@ fn add_service(
 ) {
     let Some(spec) = &service.spec else { return };
     let cluster_ip = spec.cluster_ip.as_deref().unwrap_or("");
-    if spec.type_.as_deref() == Some("ExternalName")
-        || cluster_ip.is_empty()
-        || cluster_ip == "None"
-    {
+    // One address of another family would have nft refuse the rules of all Services.
+    if spec.type_.as_deref() == Some("ExternalName") || cluster_ip.parse::<Ipv4Addr>().is_err() {
         return;
     }
     if cluster_ip == cluster.dns_ip.to_string() {

@@ -364,3 +364,12 @@ fn source_ranges_nearness_health_and_other_ports() {
     assert_eq!(rules.clusterips["10.43.0.5"], "goto no-endpoint");
     assert_eq!(balanced().health_checks()[&31000].ready, 1);
 }
+
+#[test]
+fn a_stored_ipv6_service_makes_no_rules() {
+    let six = service(
+        "six",
+        json!({"clusterIP": "fd00::5", "ports": [{"port": 80}]}),
+    );
+    assert_eq!(compile(&cluster(&[six], &[])), compile(&cluster(&[], &[])));
+}
