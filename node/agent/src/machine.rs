@@ -21,6 +21,11 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
+    /// Bytes that pods may use: a tenth is kept free.
+    pub fn allocatable_storage(&self) -> i64 {
+        self.storage / 10 * 9
+    }
+
     pub fn read(storage: &std::path::Path) -> Self {
         let text = |path: &str| {
             fs::read_to_string(path)

@@ -80,7 +80,7 @@ pub(crate) fn status(
         allocatable: Some(amounts(
             machine.cpu_milli - config.reserved_cpu_milli,
             machine.memory - config.reserved_memory,
-            machine.storage / 10 * 9,
+            machine.allocatable_storage(),
         )),
         addresses: Some(vec![
             address("InternalIP", config.node_ip.to_string()),

@@ -50,6 +50,7 @@ impl World {
             pod_ips: ip.into_iter().map(|ip| ip.to_string()).collect(),
             allocatable_cpu_milli: self.machine.cpu_milli - self.config.reserved_cpu_milli,
             allocatable_memory: self.machine.memory - self.config.reserved_memory,
+            allocatable_storage: self.machine.allocatable_storage(),
         }
     }
 

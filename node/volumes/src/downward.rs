@@ -3,7 +3,7 @@
 //! Follows upstream's `pkg/fieldpath` and `pkg/api/v1/resource`.
 
 use caravel_api::quantity::Quantity;
-use k8s_openapi::api::core::v1::{Container, Pod, ResourceFieldSelector};
+use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector, ResourceRequirements};
 
 /// What the Pod object itself does not (yet) say.
 #[derive(Debug, Clone, Default)]
@@ -18,6 +18,8 @@ pub struct Facts {
     pub allocatable_cpu_milli: i64,
     /// The same of memory, in bytes.
     pub allocatable_memory: i64,
+    /// The same of ephemeral storage, in bytes.
+    pub allocatable_storage: i64,
 }
 
 /// The value of a `fieldRef`.
@@ -104,7 +106,11 @@ pub fn resource(
         Some(other) => other,
     };
     let divisor = Quantity::parse(divisor).map_err(|e| e.to_string())?;
-    let found = amount(container, kind, resource);
+    let of_pod = spec
+        .and_then(|spec| spec.resources.as_ref())
+        .filter(|_| kind == "limits");
+    let found = amount(container.resources.as_ref(), kind, resource)
+        .or_else(|| amount(of_pod, kind, resource));
     let limit = |fallback: i64| {
         found.as_ref().map_or(fallback, |q| {
             if resource == "cpu" {
@@ -129,7 +135,10 @@ pub fn resource(
         ("limits", "memory") => {
             Ok(up(limit(facts.allocatable_memory), divisor.value()).to_string())
         }
-        ("requests" | "limits", "memory" | "ephemeral-storage") => {
+        ("limits", "ephemeral-storage") => {
+            Ok(up(limit(facts.allocatable_storage), divisor.value()).to_string())
+        }
+        ("requests", "memory" | "ephemeral-storage") => {
             Ok(up(limit(0), divisor.value()).to_string())
         }
         ("requests" | "limits", r) if r.starts_with("hugepages-") => {
@@ -142,8 +151,12 @@ pub fn resource(
     }
 }
 
-fn amount(container: &Container, kind: &str, resource: &str) -> Option<Quantity> {
-    let resources = container.resources.as_ref()?;
+fn amount(
+    resources: Option<&ResourceRequirements>,
+    kind: &str,
+    resource: &str,
+) -> Option<Quantity> {
+    let resources = resources?;
     let map = if kind == "limits" {
         &resources.limits
     } else {
@@ -175,6 +188,7 @@ mod tests {
             pod_ips: vec!["10.42.0.2".into()],
             allocatable_cpu_milli: 1900,
             allocatable_memory: 1 << 30,
+            allocatable_storage: 1 << 40,
         };
         for (path, expected) in [
             ("metadata.name", "p"),
@@ -196,6 +210,7 @@ mod tests {
             ("c", "requests.memory", "", "33554432"),
             ("bare", "limits.cpu", "1m", "1900"),
             ("bare", "limits.memory", "1Mi", "1024"),
+            ("bare", "limits.ephemeral-storage", "1Gi", "1024"),
             ("bare", "requests.cpu", "", "0"),
         ] {
             let asked =

@@ -144,6 +144,11 @@ fn empty_dir(
     mounter: &mut dyn Mounter,
 ) -> Result<(), Cause> {
     let fresh = !dir.exists();
+    let unknown =
+        |medium: &&str| !matches!(*medium, "" | "Memory") && !medium.starts_with("HugePages");
+    if let Some(medium) = source.medium.as_deref().filter(unknown).filter(|_| fresh) {
+        return Err(Cause::Field(format!("unknown storage medium {medium:?}")));
+    }
     create(dir)?;
     if source.medium.as_deref() == Some("Memory") {
         let limit = source

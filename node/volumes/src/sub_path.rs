@@ -7,10 +7,12 @@
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use nix::dir::Dir;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::sys::stat::{Mode, fchmod, mkdirat};
 
 use crate::content::inside;
 use crate::error::{Cause, io as failed};
@@ -84,8 +86,10 @@ fn open_inside(volume: &Path, sub: &str) -> io::Result<OwnedFd> {
     Ok(owned)
 }
 
-/// Makes the missing directories one by one, each inside the last.
+/// Makes the missing directories one by one, each inside the last. They get the volume's own mode, so that whoever may write there
+/// may write in them.
 fn make_inside(volume: &Path, sub: &str) -> io::Result<()> {
+    let mode = Mode::from_bits_truncate(fs::metadata(volume)?.mode());
     let mut so_far = String::new();
     for part in sub.split('/') {
         let parent = if so_far.is_empty() {
@@ -93,12 +97,14 @@ fn make_inside(volume: &Path, sub: &str) -> io::Result<()> {
         } else {
             open_inside(volume, &so_far)?
         };
-        match nix::sys::stat::mkdirat(
-            Some(parent.as_raw_fd()),
-            part,
-            nix::sys::stat::Mode::from_bits_truncate(0o750),
-        ) {
-            Ok(()) | Err(nix::Error::EEXIST) => {}
+        match mkdirat(Some(parent.as_raw_fd()), part, mode) {
+            // The umask took bits away. A container may have put a link in its place by now, which is not followed.
+            Ok(()) => {
+                let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+                let made = Dir::openat(Some(parent.as_raw_fd()), part, flags, Mode::empty())?;
+                fchmod(made.as_raw_fd(), mode)?;
+            }
+            Err(nix::Error::EEXIST) => {}
             Err(error) => return Err(error.into()),
         }
         so_far = if so_far.is_empty() {
@@ -112,10 +118,21 @@ fn make_inside(volume: &Path, sub: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::os::unix::fs::{PermissionsExt, symlink};
 
     use super::*;
     use crate::mounter::FakeMounter;
+
+    #[test]
+    fn new_directories_have_the_volumes_mode() {
+        let volume = tempfile::tempdir().unwrap();
+        fs::set_permissions(&volume, PermissionsExt::from_mode(0o2777)).unwrap();
+        make_inside(volume.path(), "a/b").unwrap();
+        for made in ["a", "a/b"] {
+            let mode = fs::metadata(volume.path().join(made)).unwrap().mode();
+            assert_eq!(mode & 0o7777, 0o2777, "{made}");
+        }
+    }
 
     #[test]
     fn a_part_stays_inside() {

@@ -118,11 +118,11 @@ pub(crate) fn signal_number(text: &str) -> i32 {
     } else {
         format!("SIG{text}")
     };
-    if let Some(offset) = name
-        .strip_prefix("SIGRTMIN+")
-        .and_then(|n| n.parse::<i32>().ok())
-    {
-        return 34 + offset;
+    // As glibc numbers them, which most images use.
+    for (base, number) in [("SIGRTMIN", 34), ("SIGRTMAX", 64)] {
+        if let Some(offset) = name.strip_prefix(base) {
+            return number + i32::from(offset.parse::<i8>().unwrap_or(0));
+        }
     }
     name.parse::<nix::sys::signal::Signal>()
         .map_or(libc::SIGTERM, |s| s as i32)
@@ -140,6 +140,8 @@ mod tests {
             ("QUIT", 3),
             ("9", 9),
             ("SIGRTMIN+3", 37),
+            ("SIGRTMIN", 34),
+            ("SIGRTMAX-2", 62),
             ("NONSENSE", 15),
         ] {
             assert_eq!(signal_number(text), want, "{text}");
