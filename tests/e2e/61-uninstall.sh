@@ -32,6 +32,11 @@ kubectl wait --for=condition=Ready pod/stays --timeout=90s > /dev/null
 [[ -n $(traces) ]] || die 'a node that runs has no traces: the test looks at the wrong places'
 has "$(on_node "$CARAVEL" uninstall --dry-run)" 'nothing was done'
 kubectl exec stays -- true
+on_node sh -c 'mkdir -p /var/lib/caravel/node/volumes/one && echo kept > /var/lib/caravel/node/volumes/one/file'
+has "$(on_node "$CARAVEL" uninstall --yes --keep-data)" 'Caravel is gone from this machine'
+is "$(on_node ls /var/lib/caravel/node)" volumes
+is "$(on_node cat /var/lib/caravel/node/volumes/one/file)" kept
+ok '--keep-data keeps the volumes, and nothing else of the node'
 has "$(on_node "$CARAVEL" uninstall --yes)" 'Caravel is gone from this machine'
 is "$(traces)" '' 'what an uninstalled node leaves'
 has "$(on_node "$CARAVEL" uninstall --yes)" 'Caravel is gone from this machine'

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Every caravel and kubectl command of docs/install.md and docs/operate.md, as written, on three emptied hosts of a lab.
+# Every caravel and kubectl command of docs/install.md and docs/operate.md, as written, with the Debian package's program on three emptied hosts of a lab.
 # These have no systemd, so the daemons are started as `caravel install` says for that case.
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 kubectl delete namespace "$NS" --wait=false > /dev/null
@@ -8,7 +8,11 @@ work=$(mktemp -d)
 LAB=$work/lab
 trap '(($? == 0)) || tail -n 15 "$work"/*.log || true; lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
 mkdir "$work/bin" "$work/no-images"
-cp "$CARAVEL" "$work/bin/caravel"
+# The program of the Debian package, with nothing of the checkout around it.
+DPKG_DEB_COMPRESSOR_TYPE=none "$docs/../deploy/package/make-deb" "$CARAVEL" "$work/package" > /dev/null
+dpkg-deb --extract "$work"/package/caravel_*.deb "$work/package"
+(cd "$work/package" && ls lib/systemd/system/caravel{,-server,-node}.service usr/share/man/man1/caravel.1.gz usr/share/bash-completion/completions/caravel) > /dev/null
+mv "$work/package/usr/bin/caravel" "$work/bin/caravel"
 grep -ohP '(`|^# )\K(caravel|kubectl) [^`]+' "$docs"/{install,operate}.md | sort -u > "$work/documented"
 lab up --servers 1 --nodes 2 --images "$work/no-images"
 eval "$(lab env)"

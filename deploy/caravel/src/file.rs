@@ -33,7 +33,7 @@ pub enum FileError {
     },
 }
 
-const DEFAULT: &str = "/etc/caravel/config.yaml";
+pub const DEFAULT: &str = "/etc/caravel/config.yaml";
 const DAEMONS: [&str; 3] = ["server", "node", "up"];
 
 type Reader<'a> = &'a dyn Fn(&str) -> std::io::Result<String>;

@@ -6,7 +6,7 @@
 pub mod settings;
 
 use crate::cli::{Command, InstallArgs, Part};
-use crate::{check, joining, server, up};
+use crate::{check, file, joining, server, up};
 use anyhow::Context as _;
 use std::fs;
 use std::io::Write as _;
@@ -15,7 +15,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-const PROGRAM: &str = "/usr/local/bin/caravel";
+pub const PROGRAM: &str = "/usr/local/bin/caravel";
+/// A file beside the configuration which tells `uninstall` that the program was copied, and not put there by a person.
+pub const COPIED: &str = ".program-copied";
 pub const UNITS: &str = "/etc/systemd/system";
 /// Where a package of the distribution puts them.
 const PACKAGED_UNITS: [&str; 2] = ["/lib/systemd/system", "/usr/lib/systemd/system"];
@@ -83,6 +85,14 @@ impl std::fmt::Display for InstallAction {
     }
 }
 
+/// What the daemon must be started with to find its configuration. Quoted alike for systemd and a shell.
+fn config_flag(config: &Path) -> String {
+    if config == Path::new(file::DEFAULT) {
+        return String::new();
+    }
+    format!(" --config '{}'", config.display())
+}
+
 /// `before` and `after`: the configuration file as it is and as it shall be.
 fn plan(
     part: Part,
@@ -100,6 +110,11 @@ fn plan(
             from: machine.program.clone(),
             to: PROGRAM.into(),
         });
+        steps.push(InstallAction::Write {
+            path: config.with_file_name(COPIED),
+            text: format!("{PROGRAM}\n"),
+            mode: 0o644,
+        });
         PROGRAM.into()
     };
     if before != after {
@@ -113,12 +128,14 @@ fn plan(
     if !machine.systemd {
         return steps;
     }
-    if !machine.packaged {
+    let flag = config_flag(config);
+    if !machine.packaged || !flag.is_empty() {
         steps.push(InstallAction::Write {
             path: Path::new(UNITS).join(part.unit()),
-            text: part
-                .unit_text()
-                .replace(PROGRAM, &program.display().to_string()),
+            text: part.unit_text().replace(
+                &format!("{PROGRAM} {}", part.command()),
+                &format!("{} {}{flag}", program.display(), part.command()),
+            ),
             mode: 0o644,
         });
     }
@@ -139,6 +156,14 @@ pub async fn run(args: &InstallArgs, config: &Path) -> anyhow::Result<ExitCode> 
         args.flags.iter().partition(|flag| *flag == "--dry-run");
     let dry_run = args.dry_run || !own.is_empty();
     let command = args.part.command();
+    let config = &std::path::absolute(config)?;
+    anyhow::ensure!(
+        !config
+            .to_string_lossy()
+            .contains(['\'', '\\', '%', '$', '\n']),
+        "{} cannot be named in a unit: choose a path without ', \\, % and $",
+        config.display()
+    );
     let before = match fs::read_to_string(config) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("read {}", config.display()))?,
@@ -173,8 +198,13 @@ pub async fn run(args: &InstallArgs, config: &Path) -> anyhow::Result<ExitCode> 
         return Ok(ExitCode::SUCCESS);
     }
     if !machine.systemd {
+        if let Some(config) = server_config(&daemon)? {
+            println!("\nOnce it runs, for a token: caravel token create");
+            others(&config, "TOKEN");
+        }
         println!(
-            "\nThis machine has no systemd to start it. Run it yourself, as root:\n\n    caravel {command}"
+            "\nThis machine has no systemd to start it. Run it yourself, as root:\n\n    caravel {command}{}",
+            config_flag(config)
         );
         return Ok(ExitCode::SUCCESS);
     }
@@ -246,17 +276,22 @@ async fn answers(args: crate::cli::ServerArgs) -> bool {
     }
 }
 
-/// What a person does then.
-fn next(daemon: &Command) -> anyhow::Result<()> {
+/// None on a machine that is only a node.
+fn server_config(daemon: &Command) -> anyhow::Result<Option<caravel_server::ServerConfig>> {
     let args = match daemon {
         Command::Server(args) => args.as_ref().clone(),
         Command::Up(args) => args.server.clone(),
-        _ => {
-            println!("\nThis machine has joined. On a server: kubectl get nodes");
-            return Ok(());
-        }
+        _ => return Ok(None),
     };
-    let config = server::config(args)?;
+    server::config(args).map(Some)
+}
+
+/// What a person does then.
+fn next(daemon: &Command) -> anyhow::Result<()> {
+    let Some(config) = server_config(daemon)? else {
+        println!("\nThis machine has joined. On a server: kubectl get nodes");
+        return Ok(());
+    };
     println!(
         "\nThe cluster answers:\n\n    kubectl --kubeconfig {} get nodes",
         config.kubeconfig_path().display()
@@ -265,16 +300,34 @@ fn next(daemon: &Command) -> anyhow::Result<()> {
         Ok(token) => token.trim().to_owned(),
         Err(_) => "$(caravel token create)".to_owned(),
     };
+    others(&config, &token);
+    Ok(())
+}
+
+fn others(config: &caravel_server::ServerConfig, token: &str) {
     println!(
         "\nOn a machine that shall run pods:\n\n    caravel install node --server={} --token={token}\n\nFor another server, first here: caravel member add",
         config.node_url()
     );
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_unit_names_a_configuration_that_lies_elsewhere() {
+        let machine = Machine {
+            program: "/usr/bin/caravel".into(),
+            systemd: true,
+            packaged: true,
+        };
+        let steps = plan(Part::Node, &machine, (Path::new("/srv/a b.yaml"), "", ""));
+        let InstallAction::Write { text, .. } = &steps[0] else {
+            panic!("no unit: {steps:?}");
+        };
+        assert!(text.contains("\nExecStart=/usr/bin/caravel node --config '/srv/a b.yaml'\n"));
+    }
 
     #[test]
     fn what_is_done_depends_on_the_machine() {
@@ -289,7 +342,7 @@ mod tests {
                 "a download, with systemd",
                 machine("/root/caravel", true, false),
                 "a: 1\n",
-                "copy /root/caravel to /usr/local/bin/caravel; write /etc/caravel/config.yaml; write /etc/systemd/system/caravel-node.service; systemctl daemon-reload; systemctl enable caravel-node.service; systemctl restart caravel-node.service",
+                "copy /root/caravel to /usr/local/bin/caravel; write /etc/caravel/.program-copied; write /etc/caravel/config.yaml; write /etc/systemd/system/caravel-node.service; systemctl daemon-reload; systemctl enable caravel-node.service; systemctl restart caravel-node.service",
             ),
             (
                 "a package, nothing to set",

@@ -4,7 +4,7 @@
 //! touched: their hosts have network namespaces of their own.
 
 use crate::cli::{Command, Part, UninstallArgs};
-use crate::install::{UNITS, settings};
+use crate::install::{COPIED, PROGRAM, UNITS, settings};
 use crate::joining;
 use anyhow::Context as _;
 use caravel_lab::{cgroups, mounts};
@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+const DATA: &str = "/var/lib/caravel";
 const RUN: &str = "/run/caravel";
 const KUBELET: &str = "/var/lib/kubelet";
 const POD_LOGS: &str = "/var/log/pods";
 const LOG_LINKS: &str = "/var/log/containers";
-const PROGRAM: &str = "/usr/local/bin/caravel";
 /// A server hands over its leadership before it ends.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -51,20 +51,23 @@ impl Places {
         })
     }
 
-    /// What a node leaves: images, containers, pods' directories and logs.
-    fn of_the_node(&self) -> Vec<&Path> {
-        [
-            self.node.as_path(),
-            Path::new(RUN),
-            Path::new(KUBELET),
-            Path::new(POD_LOGS),
-        ]
-        .into()
+    /// What a node leaves, but for the data of its volumes: images, containers, pods' directories and logs.
+    fn of_the_node(&self) -> Vec<PathBuf> {
+        let own = fs::read_dir(&self.node).into_iter().flatten().flatten();
+        let own = own
+            .map(|entry| entry.path())
+            .filter(|path| *path != self.volumes());
+        own.chain([RUN, KUBELET, POD_LOGS].map(PathBuf::from))
+            .collect()
+    }
+
+    fn volumes(&self) -> PathBuf {
+        self.node.join("volumes")
     }
 
     /// What is lost for good.
-    fn data(&self) -> Vec<&Path> {
-        vec![&self.server, &self.etc]
+    fn data(&self) -> Vec<PathBuf> {
+        vec![self.volumes(), self.server.clone(), self.etc.clone()]
     }
 }
 
@@ -74,13 +77,9 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         "what is to be removed belongs to root: run it as root"
     );
     let places = Places::read(config)?;
-    let data: Vec<&Path> = places
-        .data()
-        .into_iter()
-        .filter(|path| path.exists())
-        .collect();
-    let mut going = places.of_the_node();
+    let (mut going, mut data) = (places.of_the_node(), places.data());
     going.retain(|path| path.exists());
+    data.retain(|path| path.exists());
     println!("This ends Caravel and all its containers on this machine, and removes:");
     for path in going.iter().chain(data.iter().filter(|_| !args.keep_data)) {
         println!("    {}", path.display());
@@ -93,31 +92,34 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         println!("nothing was done");
         return Ok(ExitCode::FAILURE);
     }
+    let copied = config.with_file_name(COPIED).exists();
     let installed = stop_units()?;
     end(&daemons(&["server", "node", "up"]), PATIENCE)?;
     end(&daemons(&["dns", "balancer"]), Duration::from_secs(2))?;
     cgroups::kill_all(&places.pods, PATIENCE)?;
     end(&shims(), Duration::from_secs(2))?;
-    for path in &going {
+    // The daemon may have made more while the person was asked.
+    let going = places.of_the_node();
+    let lost = data.iter().filter(|_| !args.keep_data);
+    for path in going
+        .iter()
+        .chain((!args.keep_data).then_some(&places.node))
+    {
         // A disk of a person's own at the very place stays mounted.
         mounts::detach_below(path)?;
     }
     cgroups::remove(&places.pods)?;
     caravel_network::leave(&places.bridge, dns_address(&places.node)).await?;
     links_to_logs()?;
-    for path in going {
+    for path in going.iter().chain(lost) {
         remove(path)?;
     }
-    if !args.keep_data {
-        for path in data {
-            remove(path)?;
-        }
+    for if_empty in [&places.node, Path::new(DATA), Path::new(LOG_LINKS)] {
+        let _ = fs::remove_dir(if_empty);
     }
-    if fs::read_dir(LOG_LINKS).is_ok_and(|mut dir| dir.next().is_none()) {
-        let _ = fs::remove_dir(LOG_LINKS);
-    }
-    if installed {
+    if installed || copied {
         remove(Path::new(PROGRAM))?;
+        remove(&config.with_file_name(COPIED))?;
     }
     println!("Caravel is gone from this machine");
     Ok(ExitCode::SUCCESS)

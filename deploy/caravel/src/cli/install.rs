@@ -37,7 +37,7 @@ pub struct UninstallArgs {
     /// Do not ask.
     #[arg(long)]
     pub yes: bool,
-    /// Leave the server's data, the keys that it is sealed with, and the configuration.
+    /// Leave the server's data, the keys that it is sealed with, the configuration and the node's local-path volumes.
     #[arg(long)]
     pub keep_data: bool,
 }

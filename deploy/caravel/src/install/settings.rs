@@ -8,7 +8,7 @@ use clap::{ArgAction, CommandFactory as _, FromArgMatches as _};
 use serde_yaml_ng::{Mapping, Value};
 use std::path::Path;
 
-/// The settings that `flags` of `caravel <command>` say.
+/// The settings that `flags` of `caravel <command>` say, and the environment, which a unit does not inherit.
 pub fn of_flags(command: &str, flags: &[&String]) -> anyhow::Result<Mapping> {
     let cli = Cli::command();
     let words = ["caravel", command]
@@ -24,7 +24,8 @@ pub fn of_flags(command: &str, flags: &[&String]) -> anyhow::Result<Mapping> {
     let mut settings = Mapping::new();
     for arg in daemon.get_arguments() {
         let id = arg.get_id().as_str();
-        let (Some(long), Some(ValueSource::CommandLine)) = (arg.get_long(), given.value_source(id))
+        let (Some(long), Some(ValueSource::CommandLine | ValueSource::EnvVariable)) =
+            (arg.get_long(), given.value_source(id))
         else {
             continue;
         };
@@ -33,7 +34,7 @@ pub fn of_flags(command: &str, flags: &[&String]) -> anyhow::Result<Mapping> {
             .map(|value| scalar(&value.to_string_lossy()))
             .collect();
         let value = match arg.get_action() {
-            ArgAction::SetTrue => Value::Bool(true),
+            ArgAction::SetTrue => Value::Bool(given.get_flag(id)),
             ArgAction::Append => Value::Sequence(values),
             _ => values.pop().unwrap_or_default(),
         };
