@@ -1,8 +1,8 @@
 //! The labels `pod-security.kubernetes.io/{enforce,audit,warn}` of a namespace. Upstream: k8s.io/pod-security-admission.
 //!
-//! Only pods are refused; the template of a workload is warned of. Every version label gets today's standards.
+//! Only pods are refused; the template of a workload is warned of.
 
-use super::standards::violations;
+use super::standards::{Level, violations};
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path};
 use caravel_pod::spec::containers;
@@ -17,7 +17,7 @@ const EXISTING: usize = 3000;
 
 #[derive(PartialEq)]
 struct Policy {
-    restricted: bool,
+    level: Level,
     /// `baseline:latest`
     name: String,
 }
@@ -31,7 +31,10 @@ fn policy(labels: &BTreeMap<String, String>, mode: &str) -> Option<Policy> {
         .get(&format!("{PREFIX}{mode}-version"))
         .map_or("latest", String::as_str);
     Some(Policy {
-        restricted: level != "baseline",
+        level: Level {
+            restricted: level != "baseline",
+            minor: minor(version).unwrap_or(u16::MAX),
+        },
         name: format!("{level}:{version}"),
     })
 }
@@ -72,7 +75,7 @@ pub(super) fn enforce(
     let value = object.to_value();
     let violated = |mode| {
         let policy = policy(labels, mode)?;
-        let found = violations(value.pointer(pointer)?, policy.restricted);
+        let found = violations(value.pointer(pointer)?, policy.level);
         let found: Vec<_> = found
             .iter()
             .map(|(what, detail)| format!("{what} ({detail})"))
@@ -122,6 +125,14 @@ pub(super) fn labels(
     let changed = new
         .iter()
         .filter(|(key, value)| old.get(*key) != Some(value));
+    let is_misspelt = |key: &&String| {
+        key.strip_prefix(PREFIX)
+            .is_some_and(|label| fault(label, "").is_none())
+    };
+    let misspelt = changed.clone().map(|(key, _)| key).filter(is_misspelt);
+    let warnings = misspelt
+        .map(|key| format!("the label {key} has no effect: the modes are enforce, audit and warn"));
+    write.warnings.extend(warnings);
     let errors = FieldErrors(
         changed
             .filter_map(|(key, value)| {
@@ -149,7 +160,7 @@ pub(super) fn labels(
     {
         let found = violations(
             &serde_json::from_slice(&pod.json).map_err(ApiError::internal)?,
-            enforced.restricted,
+            enforced.level,
         );
         if !found.is_empty() {
             offenders
@@ -179,11 +190,13 @@ pub(super) fn labels(
     Ok(())
 }
 
+/// 30 of `v1.30`.
+fn minor(version: &str) -> Option<u16> {
+    version.strip_prefix("v1.")?.parse().ok()
+}
+
 fn fault(label: &str, value: &str) -> Option<&'static str> {
-    let is_version = value == "latest"
-        || value
-            .strip_prefix("v1.")
-            .is_some_and(|minor| minor.parse::<u16>().is_ok());
+    let is_version = value == "latest" || minor(value).is_some();
     match label {
         "enforce" | "audit" | "warn" => {
             (!LEVELS.contains(&value)).then_some("must be one of privileged, baseline, restricted")

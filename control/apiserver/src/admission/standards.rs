@@ -4,42 +4,61 @@
 //! places in different kinds.
 
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 const CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE SETFCAP SETGID SETPCAP SETUID SYS_CHROOT";
-const SYSCTLS: &str = "kernel.shm_rmid_forced net.ipv4.ip_local_port_range net.ipv4.ip_local_reserved_ports \
-    net.ipv4.ip_unprivileged_port_start net.ipv4.ping_group_range net.ipv4.tcp_fin_timeout net.ipv4.tcp_keepalive_intvl \
-    net.ipv4.tcp_keepalive_probes net.ipv4.tcp_keepalive_time net.ipv4.tcp_rmem net.ipv4.tcp_syncookies net.ipv4.tcp_wmem";
-const SELINUX_TYPES: &str = "container_t container_init_t container_kvm_t container_engine_t";
+/// By the release that first allowed them.
+const SYSCTLS: &[(u16, &str)] = &[
+    (
+        0,
+        "kernel.shm_rmid_forced net.ipv4.ip_local_port_range net.ipv4.ip_unprivileged_port_start net.ipv4.ping_group_range net.ipv4.tcp_syncookies",
+    ),
+    (27, "net.ipv4.ip_local_reserved_ports"),
+    (
+        29,
+        "net.ipv4.tcp_fin_timeout net.ipv4.tcp_keepalive_intvl net.ipv4.tcp_keepalive_probes net.ipv4.tcp_keepalive_time",
+    ),
+    (32, "net.ipv4.tcp_rmem net.ipv4.tcp_wmem"),
+    (
+        37,
+        "net.ipv4.tcp_notsent_lowat net.ipv4.tcp_slow_start_after_idle",
+    ),
+];
+const SELINUX_TYPES: &str = "container_t container_init_t container_kvm_t";
 const VOLUME_FIELDS: &str = "name configMap csi downwardAPI emptyDir ephemeral image persistentVolumeClaim projected secret";
 const PROFILES: &str = "RuntimeDefault Localhost";
 
-/// What the pod breaks: each check's name as upstream has it, and what to change.
-pub(super) fn violations(pod: &Value, restricted: bool) -> Vec<(&'static str, String)> {
+/// Baseline or restricted, as Kubernetes 1.`minor` had it.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Level {
+    pub restricted: bool,
+    pub minor: u16,
+}
+
+impl Level {
+    fn restricts_since(self, minor: u16) -> bool {
+        self.restricted && self.minor >= minor
+    }
+}
+
+/// What the pod breaks, in upstream's order: each check's name, and what to change.
+pub(super) fn violations(pod: &Value, level: Level) -> Vec<(&'static str, String)> {
     let mut review = Review {
         spec: &pod["spec"],
         found: Vec::new(),
     };
-    review.baseline(&pod["metadata"]["annotations"]);
-    if restricted {
-        review.restricted();
-    } else {
-        review.contexts(
-            "non-default capabilities",
-            "must not add to the default securityContext.capabilities",
-            |own| list(&own["capabilities"]["add"]).any(|name| !is_in(name, CAPABILITIES)),
-        );
-        review.named(
-            "hostPath volumes",
-            "volume",
-            list(&pod["spec"]["volumes"]).filter(|volume| is_set(&volume["hostPath"])),
-            "",
-        );
-        review.contexts(
-            "seccompProfile",
-            "must not set securityContext.seccompProfile.type to \"Unconfined\"",
-            |own| is_other(&own["seccompProfile"]["type"], PROFILES),
-        );
+    review.apparmor(&pod["metadata"]["annotations"]);
+    review.baseline(level);
+    if level.restricted {
+        review.restricted(level);
     }
+    review.found.dedup_by(|later, earlier| {
+        let same = later.0 == earlier.0;
+        if same {
+            earlier.1 = format!("{}; {}", earlier.1, later.1);
+        }
+        same
+    });
     review.found
 }
 
@@ -49,9 +68,7 @@ struct Review<'a> {
 }
 
 impl<'a> Review<'a> {
-    /// The checks that both levels have alike.
-    fn baseline(&mut self, annotations: &Value) {
-        let spec = self.spec;
+    fn apparmor(&mut self, annotations: &Value) {
         self.contexts(
             "forbidden AppArmor profile",
             "must not set AppArmor profile type to \"Unconfined\"",
@@ -72,6 +89,14 @@ impl<'a> Review<'a> {
             "forbidden AppArmor profile",
             unconfined.map(|(key, value)| format!("{key}={value}")),
         );
+    }
+
+    /// A check is left out where a stricter one takes its place.
+    fn baseline(&mut self, level: Level) {
+        let spec = self.spec;
+        if !level.restricts_since(22) {
+            self.added_capabilities("non-default capabilities", CAPABILITIES);
+        }
         self.add(
             "host namespaces",
             ["hostNetwork", "hostPID", "hostIPC"]
@@ -79,26 +104,32 @@ impl<'a> Review<'a> {
                 .filter(|name| spec[name] == true)
                 .map(|name| format!("{name}=true")),
         );
-        self.containers("hostPort", "must not use a hostPort", |container| {
-            list(&container["ports"]).any(|port| is_set(&port["hostPort"]))
+        if !level.restricted {
+            let on_host = list(&spec["volumes"]).filter(|volume| is_set(&volume["hostPath"]));
+            self.named("hostPath volumes", "volume", on_host, "");
+        }
+        self.uses("hostPort", "container", self.all(), "hostPort", |own| {
+            let ports = list(&own["ports"]).map(|port| &port["hostPort"]);
+            ports
+                .filter(|port| is_set(port))
+                .map(Value::to_string)
+                .collect()
         });
-        self.containers(
-            "probe or lifecycle host",
-            "must not set the host of a probe or hook",
-            |own| {
-                [
-                    &own["livenessProbe"],
-                    &own["readinessProbe"],
-                    &own["startupProbe"],
-                    &own["lifecycle"]["postStart"],
-                    &own["lifecycle"]["preStop"],
-                ]
-                .iter()
-                .any(|handler| {
-                    is_set(&handler["httpGet"]["host"]) || is_set(&handler["tcpSocket"]["host"])
-                })
-            },
-        );
+        if level.minor >= 34 {
+            let check = "probe or lifecycle host";
+            self.uses(check, "container", self.all(), check, |own| {
+                let probes =
+                    ["livenessProbe", "readinessProbe", "startupProbe"].map(|name| &own[name]);
+                let hooks = ["postStart", "preStop"].map(|name| &own["lifecycle"][name]);
+                let handlers = probes.into_iter().chain(hooks);
+                let hosts =
+                    handlers.flat_map(|one| [&one["httpGet"]["host"], &one["tcpSocket"]["host"]]);
+                hosts
+                    .filter(|host| is_set(host))
+                    .map(Value::to_string)
+                    .collect()
+            });
+        }
         self.contexts(
             "privileged",
             "must not set securityContext.privileged=true",
@@ -114,15 +145,28 @@ impl<'a> Review<'a> {
             "set forbidden securityContext.seLinuxOptions",
             |own| {
                 let options = &own["seLinuxOptions"];
-                is_other(&options["type"], SELINUX_TYPES)
+                let is_engine = level.minor >= 31 && options["type"] == "container_engine_t";
+                is_other(&options["type"], SELINUX_TYPES) && !is_engine
                     || is_set(&options["user"])
                     || is_set(&options["role"])
             },
         );
+        if !level.restricts_since(19) {
+            self.contexts(
+                "seccompProfile",
+                "must not set securityContext.seccompProfile.type to \"Unconfined\"",
+                |own| is_other(&own["seccompProfile"]["type"], PROFILES),
+            );
+        }
+        let is_safe = |name: &Value| {
+            SYSCTLS
+                .iter()
+                .any(|(since, names)| level.minor >= *since && is_in(name, names))
+        };
         self.add(
             "forbidden sysctls",
             list(&spec["securityContext"]["sysctls"])
-                .filter(|one| !is_in(&one["name"], SYSCTLS))
+                .filter(|one| !is_safe(&one["name"]))
                 .filter_map(|one| one["name"].as_str().map(str::to_owned)),
         );
         self.contexts(
@@ -132,34 +176,41 @@ impl<'a> Review<'a> {
         );
     }
 
-    fn restricted(&mut self) {
-        self.containers(
-            "allowPrivilegeEscalation != false",
-            "must set securityContext.allowPrivilegeEscalation=false",
-            |own| own["securityContext"]["allowPrivilegeEscalation"] != false,
-        );
-        self.containers(
-            "unrestricted capabilities",
-            "must set securityContext.capabilities.drop=[\"ALL\"]",
-            |own| !list(&own["securityContext"]["capabilities"]["drop"]).any(|name| name == "ALL"),
-        );
-        self.contexts(
-            "unrestricted capabilities",
-            "must add nothing but \"NET_BIND_SERVICE\" in securityContext.capabilities.add",
-            |own| list(&own["capabilities"]["add"]).any(|name| name != "NET_BIND_SERVICE"),
-        );
-        let other = |volume: &&Value| {
-            volume
-                .as_object()
-                .into_iter()
-                .flatten()
-                .any(|(field, _)| !is_in(&field.as_str().into(), VOLUME_FIELDS))
-        };
-        self.named(
+    fn restricted(&mut self, level: Level) {
+        if level.minor >= 8 {
+            self.containers(
+                "allowPrivilegeEscalation != false",
+                "must set securityContext.allowPrivilegeEscalation=false",
+                |own| own["securityContext"]["allowPrivilegeEscalation"] != false,
+            );
+        }
+        if level.minor >= 22 {
+            self.containers(
+                "unrestricted capabilities",
+                "must set securityContext.capabilities.drop=[\"ALL\"]",
+                |own| {
+                    !list(&own["securityContext"]["capabilities"]["drop"]).any(|name| name == "ALL")
+                },
+            );
+            self.added_capabilities("unrestricted capabilities", "NET_BIND_SERVICE");
+        }
+        let volumes = list(&self.spec["volumes"]);
+        self.uses(
             "restricted volume types",
             "volume",
-            list(&self.spec["volumes"]).filter(other),
-            "must not be of a restricted type",
+            volumes,
+            "restricted volume type",
+            |volume| {
+                let fields = volume
+                    .as_object()
+                    .into_iter()
+                    .flatten()
+                    .map(|(field, _)| Value::from(field.as_str()));
+                fields
+                    .filter(|field| !is_in(field, VOLUME_FIELDS))
+                    .map(|field| field.to_string())
+                    .collect()
+            },
         );
         self.inherited(
             "runAsNonRoot != true",
@@ -167,15 +218,50 @@ impl<'a> Review<'a> {
             "runAsNonRoot",
             |value| *value == true,
         );
-        self.contexts("runAsUser=0", "must not set runAsUser=0", |own| {
-            own["runAsUser"] == 0
+        if level.minor >= 23 {
+            self.contexts("runAsUser=0", "must not set runAsUser=0", |own| {
+                own["runAsUser"] == 0
+            });
+        }
+        if level.minor >= 19 {
+            self.inherited(
+                "seccompProfile",
+                "must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"",
+                "seccompProfile",
+                |profile| is_in(&profile["type"], PROFILES),
+            );
+        }
+    }
+
+    fn added_capabilities(&mut self, check: &'static str, allowed: &str) {
+        let (containers, names) = offenders(self.all(), |own| {
+            let added = list(&own["securityContext"]["capabilities"]["add"]);
+            added
+                .filter(|name| !is_in(name, allowed))
+                .map(Value::to_string)
+                .collect()
         });
-        self.inherited(
-            "seccompProfile",
-            "must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"",
-            "seccompProfile",
-            |profile| is_in(&profile["type"], PROFILES),
+        let advice = format!(
+            "must not include {} in securityContext.capabilities.add",
+            names.join(", ")
         );
+        self.named(check, "container", containers.into_iter(), &advice);
+    }
+
+    /// `containers "a", "b" use hostPorts 80, 81`
+    fn uses(
+        &mut self,
+        check: &'static str,
+        noun: &str,
+        all: impl Iterator<Item = &'a Value>,
+        what: &str,
+        forbidden: fn(&Value) -> Vec<String>,
+    ) {
+        let (users, values) = offenders(all, forbidden);
+        let verb = if users.len() == 1 { "uses" } else { "use" };
+        let plural = if values.len() == 1 { "" } else { "s" };
+        let advice = format!("{verb} {what}{plural} {}", values.join(", "));
+        self.named(check, noun, users.into_iter(), &advice);
     }
 
     fn all(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
@@ -195,7 +281,7 @@ impl<'a> Review<'a> {
     }
 
     /// A check of the pod's security context and of each container's.
-    fn contexts(&mut self, check: &'static str, advice: &str, breaks: fn(&Value) -> bool) {
+    fn contexts(&mut self, check: &'static str, advice: &str, breaks: impl Fn(&Value) -> bool) {
         if breaks(&self.spec["securityContext"]) {
             self.found.push((check, format!("pod {advice}")));
         }
@@ -256,6 +342,17 @@ impl<'a> Review<'a> {
     }
 }
 
+/// Those that have forbidden values, and all these values, sorted.
+fn offenders<'a>(
+    all: impl Iterator<Item = &'a Value>,
+    forbidden: impl Fn(&Value) -> Vec<String>,
+) -> (Vec<&'a Value>, Vec<String>) {
+    let found = all.map(|one| (one, forbidden(one)));
+    let (who, values): (Vec<_>, Vec<_>) = found.filter(|(_, values)| !values.is_empty()).unzip();
+    let values: BTreeSet<String> = values.into_iter().flatten().collect();
+    (who, values.into_iter().collect())
+}
+
 fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
@@ -279,6 +376,37 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    fn an_older_version_has_fewer_checks_and_values_are_named() {
+        let context = json!({"runAsNonRoot": true, "allowPrivilegeEscalation": false, "capabilities": {"add": ["NET_ADMIN"]}});
+        let pod = json!({"spec": {"containers": [{"name": "c", "ports": [{"hostPort": 80}], "securityContext": context}]}});
+        let at = |minor| {
+            violations(
+                &pod,
+                Level {
+                    restricted: true,
+                    minor,
+                },
+            )
+        };
+        let added =
+            r#"container "c" must not include "NET_ADMIN" in securityContext.capabilities.add"#;
+        let port = ("hostPort", r#"container "c" uses hostPort 80"#.to_owned());
+        assert_eq!(
+            at(18),
+            [("non-default capabilities", added.to_owned()), port]
+        );
+        let names = |minor| at(minor).iter().map(|(what, _)| *what).collect::<Vec<_>>();
+        assert_eq!(
+            names(19),
+            ["non-default capabilities", "hostPort", "seccompProfile"]
+        );
+        assert_eq!(
+            names(22),
+            ["hostPort", "unrestricted capabilities", "seccompProfile"]
+        );
+    }
+
+    #[test]
     fn each_breach_is_found_at_its_level() {
         let context = json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
         let good = json!({"securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}}, "containers": [{"name": "c", "securityContext": context}]});
@@ -300,11 +428,17 @@ mod tests {
         for (parent, field, value, baseline, restricted) in cases {
             let mut pod = json!({"spec": good});
             pod["spec"].pointer_mut(parent).unwrap()[field] = value;
-            let found = [false, true].map(|level| {
-                violations(&pod, level)
-                    .iter()
-                    .map(|(what, _)| *what)
-                    .collect::<String>()
+            let found = [false, true].map(|restricted| {
+                violations(
+                    &pod,
+                    Level {
+                        restricted,
+                        minor: u16::MAX,
+                    },
+                )
+                .iter()
+                .map(|(what, _)| *what)
+                .collect::<String>()
             });
             assert_eq!(found, [baseline, restricted], "{field}");
         }
