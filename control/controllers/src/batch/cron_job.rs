@@ -255,10 +255,7 @@ impl Cron<'_> {
             .latest(last, self.now)
             .unwrap_or(last.min(self.now));
         let Some(next) = schedule.next(last) else {
-            let message = format!(
-                "invalid schedule: {} : time difference between two schedules is less than 1 second",
-                spec.schedule
-            );
+            let message = format!("invalid schedule: {} : it never fires", spec.schedule);
             return self.tell(true, "InvalidSchedule", message);
         };
         self.plan.again(next);

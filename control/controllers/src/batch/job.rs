@@ -82,6 +82,20 @@ fn reconcile(
         return Ok(Plan::nothing());
     }
     let selector = selector(&job);
+    let template = job
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.template.metadata.as_ref());
+    if !selector.matches(
+        &template
+            .and_then(|meta| meta.labels.clone())
+            .unwrap_or_default(),
+    ) {
+        // Stored by an earlier release. Each pod that it made would be released, and made again.
+        let message = "the selector is empty: create the Job again with one".to_owned();
+        let event = EventRecord::warning(reference(&*job), IDENTITY, "InvalidSelector", message);
+        return Ok(Plan::of(vec![Action::Emit(event)]));
+    }
     let candidates = claim::candidates::<Pod>(
         cluster,
         &key.namespace,
@@ -118,7 +132,8 @@ fn advance(work: &Work<'_>, situation: &Situation<'_>) -> Plan {
     }
     let mut status = tracking::settled(work);
     let release = tracking::track(&mut status, work, &tally, end.as_ref(), &staffing);
-    staffing.count(work, &mut status);
+    let refused = !situation.last.refused.is_empty();
+    staffing.count(work, refused, &mut status);
     let mut events = Vec::new();
     match &end {
         Some(end) => {
@@ -138,7 +153,6 @@ fn advance(work: &Work<'_>, situation: &Situation<'_>) -> Plan {
     let (stops, starts) = staffing.actions(work);
     plan.actions.extend(stops);
     // New pods first, so that the status has them. After a refusal the status goes first: another one ends the plan.
-    let refused = !situation.last.refused.is_empty();
     let (before, after) = if refused {
         (Vec::new(), starts)
     } else {

@@ -2,7 +2,7 @@
 //!
 //! Follows `pkg/registry/batch/job/strategy.go`, `pkg/apis/batch/v1/defaults.go` and `pkg/apis/batch/validation`.
 
-use caravel_api::FieldErrors;
+use caravel_api::{FieldErrors, Selector};
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::{Affinity, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
@@ -96,6 +96,16 @@ impl Strategy for Job {
         let mut found = Found::new();
         generated_selector(&mut found, self);
         whole(&mut found, self);
+        if spec_of(self).selector.as_ref().is_some_and(|selector| {
+            Selector::from_label_selector(Some(selector)).is_ok_and(|it| it.is_empty())
+        }) {
+            let at = At::Root.child("spec");
+            found.invalid(
+                &at.child("selector"),
+                json!({}),
+                "empty selector is invalid for job",
+            );
+        }
         found.into_errors()
     }
 

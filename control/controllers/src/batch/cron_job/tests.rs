@@ -75,7 +75,7 @@ async fn jobs_start_by_the_clock() {
         (
             "never",
             vec![cron("schedule: '0 0 30 2 *'", last)],
-            "event Warning InvalidSchedule: invalid schedule: 0 0 30 2 * : time difference between two schedules is less than 1 second\n".to_owned(),
+            "event Warning InvalidSchedule: invalid schedule: 0 0 30 2 * : it never fires\n".to_owned(),
         ),
         (
             "forbidden while one runs",

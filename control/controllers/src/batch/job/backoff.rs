@@ -29,7 +29,7 @@ pub fn of_job(work: &Work<'_>) -> Option<Timestamp> {
     let success = ends(&|pod| pods::phase(pod) == "Succeeded")
         .into_iter()
         .max();
-    let mut failures = ends(&|pod| work.has_failed(pod));
+    let mut failures = ends(&|pod| work.has_failed(pod) && !member::is_dismissed(pod));
     failures.retain(|at| success.is_none_or(|success| *at > success));
     let last = failures.iter().max()?;
     Some(until(

@@ -17,6 +17,8 @@ pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
+/// On a pod that its Job stopped because it was not needed.
+const DISMISSED: &str = "caravel.io/job-dismissed";
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 /// What is left of a name for the server to add to.
 const BASE_MAX: usize = 58;
@@ -33,6 +35,19 @@ pub fn release(pod: &Pod) -> Action {
         held.retain(|held| held != FINALIZER);
     }
     Action::update(&pod)
+}
+
+/// Lets a pod go that is about to be stopped, and is no failure.
+pub fn dismiss(pod: &Pod) -> Action {
+    let mut pod = pod.clone();
+    let annotations = pod.metadata.annotations.get_or_insert_default();
+    annotations.insert(DISMISSED.to_owned(), "true".to_owned());
+    release(&pod)
+}
+
+pub fn is_dismissed(pod: &Pod) -> bool {
+    let annotations = pod.metadata.annotations.as_ref();
+    !is_held(pod) && annotations.is_some_and(|all| all.contains_key(DISMISSED))
 }
 
 fn number(pod: &Pod, annotation: &str) -> Option<i32> {

@@ -46,15 +46,16 @@ impl Staffing {
         active(&work.pods).len() - self.stopped.len() + self.started.len()
     }
 
-    /// Writes down how many pods there will be.
-    pub fn count(&self, work: &Work<'_>, status: &mut JobStatus) {
+    /// Writes down how many pods there will be. After a refusal new ones do not count until they are there.
+    pub fn count(&self, work: &Work<'_>, refused: bool, status: &mut JobStatus) {
         let number = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
         let ready = work
             .pods
             .iter()
             .filter(|pod| pods::is_active(pod) && pods::is_ready(pod) && !self.stops(pod));
         status.ready = Some(number(ready.count()));
-        status.active = Some(number(self.active(work))).filter(|count| *count > 0);
+        let doubtful = if refused { self.started.len() } else { 0 };
+        status.active = Some(number(self.active(work) - doubtful)).filter(|count| *count > 0);
         status.terminating = Some(number(work.terminating().count() + self.stopped.len()));
     }
 
@@ -63,7 +64,7 @@ impl Staffing {
         let (created, deleted) = note(work.job);
         let held = self.stopped.iter().filter(|pod| member::is_held(pod));
         let mut stops: Vec<Action> = if self.uncounted {
-            held.map(|pod| member::release(pod)).collect()
+            held.map(|pod| member::dismiss(pod)).collect()
         } else {
             Vec::new()
         };

@@ -107,6 +107,23 @@ async fn a_job_goes_step_by_step() {
             "status job a/j\nupdate pod a/p\nagain at 2026-01-01T00:01:05Z\n",
         ),
         (
+            "one that the Job stopped itself, at once",
+            vec![
+                job("completions: 1\n  parallelism: 1", ""),
+                pod(
+                    "p",
+                    "Failed",
+                    "finalizers: [], annotations: {caravel.io/job-dismissed: 'true'},",
+                ),
+            ],
+            "create pod a/j-*\nstatus job a/j\n",
+        ),
+        (
+            "an empty selector makes no pod",
+            vec![job(three, "").replace("{matchLabels: {job: j}}", "{}")],
+            "event Warning InvalidSelector: the selector is empty: create the Job again with one\n",
+        ),
+        (
             "too many failures stop all",
             vec![
                 job("completions: 2\n  parallelism: 2", "failed: 6"),
