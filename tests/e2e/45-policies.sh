@@ -11,6 +11,31 @@ k rollout status deployment web --timeout=90s
 k delete quota none
 ok "a quota of zero refuses the pods in its scope, and no others"
 
+k create quota none --hard=pods=0 --scopes=BestEffort
+eventually 30 shows 'pods: 0/0' k get quota none
+k create job refused --image=pause:3.9
+eventually 30 k get job refused -o jsonpath='{.status.startTime}' --allow-missing-template-keys=false
+is "$(k get job refused -o jsonpath='{.status.active}')" '' 'pods of a Job that were refused'
+k delete job refused
+k patch quota none -p '{"spec": {"hard": {"pods": "1"}}}'
+daemon() { # NODE
+  k apply -f - 2> /dev/null << END
+apiVersion: extensions/v1beta1
+kind: DaemonSet
+metadata: {name: one}
+spec:
+  templateGeneration: 1
+  template:
+    metadata: {labels: {app: one}}
+    spec: {nodeSelector: {kubernetes.io/hostname: $1}, containers: [{name: c, image: "pause:3.9"}]}
+END
+  eventually 90 shows "$1" k get pods -l app=one -o jsonpath='{..nodeName}'
+}
+daemon node-1
+daemon node-2
+k delete daemonset/one quota/none --cascade=foreground
+ok "a Job does not count refused pods, and a DaemonSet moves under a quota of one"
+
 k create poddisruptionbudget web --selector=app=web --min-available=2
 k wait pdb/web --for=jsonpath='{.status.currentHealthy}'=2 --timeout=30s
 pod=$(k get pods -o jsonpath='{.items[0].metadata.name}')
@@ -41,3 +66,9 @@ spec:
 END
 k wait pod/modest --for=condition=Ready --timeout=60s
 ok "Pod Security warns, refuses, and admits a pod that complies"
+
+shows 'enforcee has no effect' label enforcee=baseline
+label enforce-version=v1.18
+k run older --image=pause:3.9 --dry-run=server --override-type=strategic --overrides='{"spec": {"containers": [{"name": "older",
+  "securityContext": {"runAsNonRoot": true, "allowPrivilegeEscalation": false}}]}}'
+ok "an older version of the standards asks less"

@@ -78,6 +78,7 @@ pub static CONTROLLERS: &[Row] = &[
     storage::protection::VOLUMES,
     policy::quota::CONTROLLER,
     policy::budget::CONTROLLER,
+    policy::stale_disruption::CONTROLLER,
     api_service::CONTROLLER,
     garbage::CONTROLLER,
     event_expiry::CONTROLLER,

@@ -2,3 +2,4 @@
 
 pub mod budget;
 pub mod quota;
+pub mod stale_disruption;

@@ -260,7 +260,8 @@ fn carry_out(daemon: &Daemon<'_>, moves: Moves) -> Vec<Action> {
     });
     let delete = moves.delete.iter().take(BURST);
     let delete = delete.map(|pod| Action::delete(&**pod).noted(deleted.clone()));
-    create.chain(delete).collect()
+    // A refusal ends the plan, and a quota may have room only once the misplaced pods are gone.
+    delete.chain(create).collect()
 }
 
 /// Old revisions that no pod has any more.

@@ -113,12 +113,12 @@ pub fn new_set(deployment: &Deployment, replicas: i32) -> ReplicaSet {
         .match_labels
         .get_or_insert_default()
         .insert(HASH.to_owned(), hash.clone());
+    // A name has 253 characters at most.
+    let base = deployment.metadata.name.as_deref().unwrap_or_default();
+    let base = &base[..base.floor_char_boundary(252 - hash.len())];
     let mut set = ReplicaSet {
         metadata: ObjectMeta {
-            name: Some(format!(
-                "{}-{hash}",
-                deployment.metadata.name.as_deref().unwrap_or_default()
-            )),
+            name: Some(format!("{}-{hash}", base.trim_end_matches('.'))),
             namespace: deployment.metadata.namespace.clone(),
             labels: Some(labels),
             owner_references: Some(vec![claim::controller_reference(deployment)]),

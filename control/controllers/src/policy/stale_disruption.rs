@@ -1,0 +1,102 @@
+//! Takes back the condition `DisruptionTarget` of a pod that was not deleted after all, because a leader fell between the two writes.
+//! A Job that ignores disruptions would otherwise ignore that pod's own failure.
+//!
+//! Follows `syncStalePodDisruption` of `pkg/controller/disruption`.
+
+use caravel_api::{ObjectName, time};
+use caravel_pod::status::{condition, is_active};
+use caravel_store::{Snapshot, Undecodable};
+use k8s_openapi::api::core::v1::{Pod, PodCondition};
+
+use crate::action::{Action, Plan};
+use crate::row::{Changed, Row, Situation, itself, on};
+
+pub const CONTROLLER: Row = Row {
+    name: "stale-disruption",
+    identity: "disruption-controller",
+    workers: 1,
+    wakes: &[on::<Pod>(mentions)],
+    reconcile,
+};
+
+const TARGET: &str = "DisruptionTarget";
+const STALE_SECONDS: i64 = 120;
+
+/// By its text, since every change of every pod passes here.
+fn mentions(changed: &Changed<'_>) -> Vec<ObjectName> {
+    match memchr::memmem::find(&changed.entry.json, TARGET.as_bytes()) {
+        Some(_) => itself(changed),
+        None => Vec::new(),
+    }
+}
+
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    situation: &Situation<'_>,
+) -> Result<Plan, Undecodable> {
+    let mut plan = Plan::nothing();
+    let Some(pod) = cluster.get::<Pod>(key)?.filter(|pod| is_active(pod)) else {
+        return Ok(plan);
+    };
+    // A node ends a pod without deleting it.
+    if !condition(&pod, TARGET).is_some_and(|target| {
+        target.status == "True" && target.reason.as_deref() != Some("TerminationByKubelet")
+    }) {
+        return Ok(plan);
+    }
+    let uid = pod.metadata.uid.clone().unwrap_or_default();
+    let waited = situation
+        .last
+        .waited
+        .get(&uid)
+        .map_or(0, |waited| waited.as_secs() as i64);
+    plan.waits.insert(uid);
+    if waited < STALE_SECONDS {
+        plan.again(time::after(situation.now, STALE_SECONDS - waited));
+        return Ok(plan);
+    }
+    let mut pod = (*pod).clone();
+    let conditions = pod
+        .status
+        .iter_mut()
+        .flat_map(|status| status.conditions.iter_mut().flatten());
+    for target in conditions.filter(|condition| condition.type_ == TARGET) {
+        *target = PodCondition {
+            type_: TARGET.to_owned(),
+            status: "False".to_owned(),
+            last_transition_time: Some(time::time(situation.now)),
+            ..PodCondition::default()
+        };
+    }
+    plan.push(Action::update_status(&pod));
+    Ok(plan)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::plan_waited;
+
+    const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: a, uid: p}, spec: {containers: []},
+        status: {phase: Running, conditions: [{type: DisruptionTarget, status: 'True', reason: PreemptionByScheduler}]}}";
+
+    #[tokio::test]
+    async fn a_pod_that_lives_on_is_no_target_after_two_minutes() {
+        for (seconds, (from, to), expected) in [
+            (119, ("", ""), "again at 2026-01-01T00:01:01Z\n"),
+            (120, ("", ""), "status pod a/p\n"),
+            (120, ("'True'", "'False'"), ""),
+            (120, ("Running", "Failed"), ""),
+            (120, ("PreemptionByScheduler", "TerminationByKubelet"), ""),
+            (
+                120,
+                ("uid: p", "uid: p, deletionTimestamp: 2026-01-01T00:00:00Z"),
+                "",
+            ),
+        ] {
+            let got =
+                plan_waited(seconds, &super::CONTROLLER, "a/p", &[POD.replace(from, to)]).await;
+            assert_eq!(got, expected, "{seconds} {to}");
+        }
+    }
+}
