@@ -23,6 +23,8 @@ use crate::world::World;
 const RETRY: Duration = Duration::from_secs(1);
 /// How often the machine is looked at.
 const LOOK: Duration = Duration::from_secs(10);
+/// How often the watched Node is, which costs no request.
+const GLANCE: Duration = Duration::from_secs(1);
 
 /// Creates the Node, or brings a known one's labels up to date. Goes on until it is done.
 pub(crate) async fn register(world: &World) -> Option<Node> {
@@ -175,7 +177,20 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
         tokio::select! {
             () = world.shutdown.cancelled() => return,
             _ = network.changed() => {}
+            () = called_unready(&world, &nodes, &node) => {}
             () = tokio::time::sleep(LOOK) => {}
+        }
+    }
+}
+
+/// Until a newer Node than `known` says that this one is not ready any more. Its pods are evicted while that stands.
+async fn called_unready(world: &World, nodes: &Store<Node>, known: &Node) {
+    let name = ObjectRef::new(&world.config.name);
+    let denies = |own: Arc<Node>| revision(&own) > revision(known) && !node_status::is_ready(&own);
+    loop {
+        tokio::time::sleep(GLANCE).await;
+        if nodes.get(&name).is_some_and(denies) {
+            return;
         }
     }
 }

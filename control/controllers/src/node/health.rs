@@ -99,7 +99,10 @@ fn reconcile(
             )));
         }
     }
-    if condition(&node, "Ready").is_some_and(|ready| ready.status == "Unknown") {
+    // A node that is heard of again tells of its pods itself, also before it has told of its conditions.
+    if dead_at < situation.now
+        && condition(&node, "Ready").is_some_and(|ready| ready.status == "Unknown")
+    {
         unready_pods(cluster, &key.name, situation.now, &mut plan)?;
     }
     Ok(plan)
