@@ -111,10 +111,11 @@ impl Config {
             ),
             ("delayCacheUntilActive", file.delay_cache_until_active),
         ] {
-            ensure!(
-                value.is_none(),
-                "{name}: not supported, since the scheduler runs inside the leading server; remove it"
-            );
+            if value.is_some() {
+                tracing::warn!(
+                    "scheduler-config: {name} has no effect, since the scheduler runs inside the leading server"
+                );
+            }
         }
         within(
             "percentageOfNodesToScore",

@@ -35,9 +35,15 @@ fn an_extension_point_overrides_multi_point() {
 }
 
 #[test]
+fn the_file_of_a_separate_scheduler_is_taken() {
+    let text = "{apiVersion: kubescheduler.config.k8s.io/v1, kind: KubeSchedulerConfiguration,
+        leaderElection: {leaderElect: false}, clientConnection: {kubeconfig: /etc/kubernetes/scheduler.conf}}";
+    assert_eq!(Config::parse(text).unwrap().profiles.len(), 1);
+}
+
+#[test]
 fn what_is_not_enforced_is_refused_by_name() {
     let cases = "profile: [] => unknown field `profile`
-leaderElection: {leaderElect: true} => leaderElection: not supported
 percentageOfNodesToScore: 101 => must be from 0 to 100, not 101
 podInitialBackoffSeconds: 11 => podMaxBackoffSeconds: must be from 11
 profiles: [{schedulerName: a}, {schedulerName: a}] => appears twice
