@@ -21,6 +21,7 @@ const DESCRIBED: &[(&str, &str, Describe)] = &[
     ("apps/v1", "ReplicaSet", workloads::replica_set),
     ("apps/v1", "StatefulSet", workloads::stateful_set),
     ("apps/v1", "DaemonSet", workloads::daemon_set),
+    ("policy/v1", "PodDisruptionBudget", workloads::budget),
     ("batch/v1", "Job", workloads::job),
     ("batch/v1", "CronJob", workloads::cron_job),
     (
@@ -59,6 +60,7 @@ mod tests {
                     "containerStatuses": [{"name": "c", "restartCount": 3, "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]}}),
             json!({"kind": "Node", "status": {"allocatable": {"ephemeral-storage": "1Ki"}, "conditions": [{"type": "Ready", "status": "Unknown"}]}}),
             json!({"kind": "Deployment", "spec": {"replicas": 2}}),
+            json!({"kind": "PodDisruptionBudget", "status": {"desiredHealthy": 2}}),
             json!({"kind": "Job", "status": {"conditions": [{"type": "Failed", "status": "True"}]}}),
             json!({"kind": "ResourceQuota", "status": {"hard": {"requests.cpu": "2"}}}),
         ] {
@@ -82,6 +84,7 @@ mod tests {
             r#"kube_node_status_allocatable{node="x",resource="ephemeral_storage",unit="byte"} 1024"#,
             r#"kube_node_status_condition{node="x",condition="Ready",status="unknown"} 1"#,
             r#"kube_deployment_status_replicas_available{deployment="x"} 0"#,
+            r#"kube_poddisruptionbudget_status_desired_healthy{poddisruptionbudget="x"} 2"#,
             r#"kube_job_failed{job_name="x",condition="true"} 1"#,
             r#"kube_resourcequota{resourcequota="x",resource="requests.cpu",type="hard"} 2"#,
         ] {

@@ -84,6 +84,19 @@ pub(crate) fn daemon_set(out: &mut Subject<'_>, set: &Value) {
     );
 }
 
+pub(crate) fn budget(out: &mut Subject<'_>, budget: &Value) {
+    out.counts(
+        &budget["status"],
+        &[
+            ("status_current_healthy", "currentHealthy"),
+            ("status_desired_healthy", "desiredHealthy"),
+            ("status_expected_pods", "expectedPods"),
+            ("status_pod_disruptions_allowed", "disruptionsAllowed"),
+            ("status_observed_generation", "observedGeneration"),
+        ],
+    );
+}
+
 pub(crate) fn job(out: &mut Subject<'_>, job: &Value) {
     let status = &job["status"];
     out.put("info", &[], 1);

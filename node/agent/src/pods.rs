@@ -20,6 +20,8 @@ pub struct PodView {
     pub ip: Option<std::net::IpAddr>,
     /// By container name: init, app and ephemeral containers that were started at least once.
     pub containers: BTreeMap<String, ContainerView>,
+    /// Where its volumes lie, by their names.
+    pub volumes: BTreeMap<String, PathBuf>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

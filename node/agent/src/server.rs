@@ -42,6 +42,7 @@ mod summary;
 mod tasks;
 mod tls;
 mod usage;
+mod volume_stats;
 mod volumes;
 
 pub(crate) use access::Access;
@@ -143,7 +144,7 @@ pub(crate) async fn handle(
         ["healthz"] if read_only => text(StatusCode::OK, "ok"),
         ["healthz", "ping" | "syncloop" | "log"] if read_only => text(StatusCode::OK, "ok"),
         ["pods"] if read_only => pods(&state),
-        ["metrics"] if read_only => metrics(&state),
+        ["metrics"] if read_only => metrics(&state).await,
         ["metrics", "resource"] if read_only => resource_metrics::answer(&state).await,
         ["metrics", "cadvisor"] if read_only => cadvisor::answer(&state).await,
         ["metrics", "probes"] if read_only => answer(
@@ -223,9 +224,16 @@ fn pods(state: &State) -> Response<Body> {
     )
 }
 
-fn metrics(state: &State) -> Response<Body> {
+async fn metrics(state: &State) -> Response<Body> {
     match state.metrics.text() {
-        Ok(bytes) => answer(StatusCode::OK, caravel_exporter::TEXT, bytes),
+        Ok(own) => {
+            let volumes = volume_stats::page(&state.pods).await;
+            answer(
+                StatusCode::OK,
+                caravel_exporter::TEXT,
+                [&own[..], volumes.as_bytes()].concat(),
+            )
+        }
         Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }
 }

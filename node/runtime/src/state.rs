@@ -101,6 +101,12 @@ pub struct Stats {
     pub memory_working_set: u64,
     pub memory_rss: u64,
     pub memory_cache: u64,
+    pub memory_swap: u64,
+    /// Operations and bytes, summed over block devices.
+    pub reads: u64,
+    pub read_bytes: u64,
+    pub writes: u64,
+    pub written_bytes: u64,
     /// Periods of the CPU limit, those in which it was reached, and the time lost by that.
     pub cpu_periods: u64,
     pub throttled_periods: u64,

@@ -459,6 +459,7 @@ impl Actor {
             netns: self.netns.clone(),
             ip: self.seen.ip,
             containers,
+            volumes: self.volumes.clone(),
         });
     }
 

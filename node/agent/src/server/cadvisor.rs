@@ -61,6 +61,33 @@ const CONTAINER: &[(&str, &str, &str, Of<ContainerUse>)] = &[
         "Bytes of page cache.",
         |one| one.stats.memory_cache.to_string(),
     ),
+    ("container_memory_swap", "gauge", "Bytes in swap.", |one| {
+        one.stats.memory_swap.to_string()
+    }),
+    (
+        "container_fs_reads_total",
+        "counter",
+        "Reads from all block devices.",
+        |one| one.stats.reads.to_string(),
+    ),
+    (
+        "container_fs_reads_bytes_total",
+        "counter",
+        "Bytes read from all block devices.",
+        |one| one.stats.read_bytes.to_string(),
+    ),
+    (
+        "container_fs_writes_total",
+        "counter",
+        "Writes to all block devices.",
+        |one| one.stats.writes.to_string(),
+    ),
+    (
+        "container_fs_writes_bytes_total",
+        "counter",
+        "Bytes written to all block devices.",
+        |one| one.stats.written_bytes.to_string(),
+    ),
     (
         "container_cpu_cfs_periods_total",
         "counter",
@@ -142,6 +169,16 @@ const NETWORK: &[(&str, &str, Of<NetworkUse>)] = &[
         "Cumulative count of errors encountered while transmitting",
         |network| network.transmit_errors.to_string(),
     ),
+    (
+        "container_network_receive_packets_dropped_total",
+        "Cumulative count of packets dropped while receiving",
+        |network| network.receive_dropped.to_string(),
+    ),
+    (
+        "container_network_transmit_packets_dropped_total",
+        "Cumulative count of packets dropped while transmitting",
+        |network| network.transmit_dropped.to_string(),
+    ),
 ];
 
 pub(super) fn seconds(nanos: u64) -> String {
@@ -174,9 +211,10 @@ fn render(pods: &[PodUse]) -> String {
         let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} counter");
         for pod in pods {
             if let Some(network) = &pod.network {
+                // Dashboards ask for `image!=""`, which elsewhere is that of the pause container.
                 let _ = writeln!(
                     out,
-                    "{name}{{interface=\"{INTERFACE}\",{}}} {}",
+                    "{name}{{image=\"sandbox\",interface=\"{INTERFACE}\",{}}} {}",
                     pod_labels(pod),
                     value(network)
                 );
@@ -245,7 +283,7 @@ mod tests {
         let text = render(&[pod]);
         for line in [
             "container_cpu_usage_seconds_total{container=\"c\",cpu=\"total\",id=\"id1\",image=\"i\",name=\"id1\",namespace=\"a\",pod=\"p\"} 2.500000000\n",
-            "container_network_receive_bytes_total{interface=\"eth0\",namespace=\"a\",pod=\"p\"} 9\n",
+            "container_network_receive_bytes_total{image=\"sandbox\",interface=\"eth0\",namespace=\"a\",pod=\"p\"} 9\n",
         ] {
             assert!(text.contains(line), "{text}");
         }

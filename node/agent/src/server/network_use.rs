@@ -6,9 +6,11 @@ pub(super) struct NetworkUse {
     pub receive_bytes: u64,
     pub receive_packets: u64,
     pub receive_errors: u64,
+    pub receive_dropped: u64,
     pub transmit_bytes: u64,
     pub transmit_packets: u64,
     pub transmit_errors: u64,
+    pub transmit_dropped: u64,
 }
 
 pub(super) const INTERFACE: &str = "eth0";
@@ -34,9 +36,11 @@ fn parse(dev: &str, interface: &str) -> Option<NetworkUse> {
         receive_bytes: field(0)?,
         receive_packets: field(1)?,
         receive_errors: field(2)?,
+        receive_dropped: field(3)?,
         transmit_bytes: field(8)?,
         transmit_packets: field(9)?,
         transmit_errors: field(10)?,
+        transmit_dropped: field(11)?,
     })
 }
 
@@ -46,7 +50,7 @@ mod tests {
 
     #[test]
     fn one_interface() {
-        let dev = "Inter-|   Receive\n face |bytes\n    lo:  9 1 0 0 0 0 0 0 9 1 0 0 0 0 0 0\n  eth0: 11 2 3 0 0 0 0 0 44 5 6 0 0 0 0 0\n";
+        let dev = "Inter-|   Receive\n face |bytes\n    lo:  9 1 0 0 0 0 0 0 9 1 0 0 0 0 0 0\n  eth0: 11 2 3 7 0 0 0 0 44 5 6 8 0 0 0 0\n";
         let want = NetworkUse {
             receive_bytes: 11,
             receive_packets: 2,
@@ -54,6 +58,8 @@ mod tests {
             transmit_bytes: 44,
             transmit_packets: 5,
             transmit_errors: 6,
+            receive_dropped: 7,
+            transmit_dropped: 8,
         };
         assert_eq!(parse(dev, "eth0"), Some(want));
         assert_eq!(parse(dev, "eth1"), None);
