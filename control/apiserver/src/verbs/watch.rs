@@ -22,6 +22,7 @@ use caravel_exporter::prometheus::IntCounter;
 use caravel_exporter::{Guard, Observation};
 use caravel_store::{Entry, Event, EventKind, Snapshot, Watch, WatchError, WatchItem};
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::{Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
@@ -31,9 +32,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 mod definition;
+mod pause;
 
 use definition::Definition;
 
@@ -72,19 +73,18 @@ pub(crate) async fn watch(
         form,
         selection,
         bookmarks,
-        deadline: Instant::now() + timeout(&ask.query)?,
+        ended: ended(api, timeout(&ask.query)?),
         initial: VecDeque::new(),
         end_mark: None,
         ready: VecDeque::new(),
         waiting: 0,
         source: None,
         definition: Definition::behind(row, &api.store).await,
-        ending: api.ending.clone(),
-        contact: api.store.contact(),
+        not_before: None,
         sent: api
             .metrics
             .watch_events(&row.group, &row.version, &row.kind),
-        _counted: counted(api, row, ask),
+        counted: counted(api, row, ask),
     };
     match api.store.watch(range.clone(), start.after).await {
         Ok(source) => stream.source = Some(source),
@@ -108,6 +108,21 @@ pub(crate) async fn watch(
         stream.end_mark = (start.mark_end && bookmarks).then(|| snapshot.revision());
     }
     Ok(stream.response())
+}
+
+/// Until the clock or the server ends a watch. Made once, since a new timer for each event is a large part of a delivery.
+fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()> {
+    let (ending, mut contact) = (api.ending.clone(), api.store.contact());
+    let deadline = tokio::time::sleep(timeout);
+    async move {
+        tokio::select! {
+            () = deadline => {}
+            () = ending.cancelled() => {}
+            // Clients go on from the same revision at a server that is in touch.
+            _ = contact.wait_for(|in_touch| !in_touch) => {}
+        }
+    }
+    .boxed()
 }
 
 fn counted(api: &ApiServer, row: &Row, ask: &Ask) -> Guard {
@@ -309,7 +324,7 @@ struct Stream {
     form: Form,
     selection: Selection,
     bookmarks: bool,
-    deadline: Instant,
+    ended: BoxFuture<'static, ()>,
     /// Objects that are shown first; made into frames as they are taken.
     initial: VecDeque<Arc<Entry>>,
     /// Their revision, where their end is marked.
@@ -320,10 +335,10 @@ struct Stream {
     /// None once the watch has ended: what is ready is still sent.
     source: Option<Watch>,
     definition: Option<Definition>,
-    ending: CancellationToken,
-    contact: tokio::sync::watch::Receiver<bool>,
+    /// The end of the pause after the last write.
+    not_before: Option<Instant>,
     sent: IntCounter,
-    _counted: Guard,
+    counted: Guard,
 }
 
 impl Stream {
@@ -396,26 +411,31 @@ impl Stream {
                 tokio::select! {
                     biased;
                     () = redefined => return None,
-                    () = tokio::time::sleep_until(self.deadline) => return None,
-                    () = self.ending.cancelled() => return None,
-                    // Clients go on from the same revision at a server that is in touch.
-                    _ = self.contact.wait_for(|in_touch| !in_touch) => return None,
+                    () = &mut self.ended => return None,
                     item = source.next() => item,
                 }
             };
             self.take(item);
+            if self.ready.is_empty() {
+                continue;
+            }
+            if let Some(until) = self.not_before.filter(|until| *until > Instant::now()) {
+                tokio::time::sleep_until(until).await;
+            }
             while self.waiting < BATCH
                 && !self
                     .definition
                     .as_mut()
                     .is_some_and(Definition::has_changed)
-                && let Some(item) = self
+                && let Some(event) = self
                     .source
                     .as_mut()
-                    .and_then(|source| source.next().now_or_never())
+                    .and_then(|source| source.try_next().transpose())
             {
-                self.take(item);
+                self.take(event.map(WatchItem::Event));
             }
+            self.not_before = pause::after(self.waiting, self.counted.holders())
+                .map(|pause| Instant::now() + pause);
         }
     }
 
