@@ -81,6 +81,16 @@ k wait ship/nina --for 'jsonpath={.status.crew}=3' --timeout=60s > /dev/null
 is "$(k get ship nina -o jsonpath='{.spec.crew} {.metadata.generation}')" '3 3'
 ok 'apply, get, explain, patch, scale and wait'
 
+is "$(k get ship nina --subresource scale | xargs | cut -d' ' -f1-3,5-7)" 'NAME DESIRED AVAILABLE nina 3 3'
+apply_scale() { # REPLICAS [FLAG]
+  k apply --server-side --subresource scale --field-manager pilot "${@:2}" -f - <<< "{\"apiVersion\": \"$group/v1\", \"kind\": \"Ship\", \"metadata\": {\"name\": \"nina\"}, \"spec\": {\"replicas\": $1}}"
+}
+refused '.spec.crew' apply_scale 2
+apply_scale 2 --force-conflicts > /dev/null
+is "$(k get ship nina -o jsonpath='{.spec.crew} {.spec.port}')" '2 Palos'
+apply_scale 3 > /dev/null
+ok 'a scale has columns, and applying one meets the other owners of the replicas'
+
 refused 'spec.crew: Forbidden: there are only 5 berths' apply Ship pinta '{"crew": 6}'
 refused 'some validation rules were not checked' apply Ship pinta '{"crew": "six"}'
 refused 'there are only 4 berths' k scale ship nina --replicas 9
@@ -105,6 +115,12 @@ served deeps
 apply Deep one "$(repeat 110 '[')$(repeat 110 ']')" > /dev/null
 define larges Large "{\"type\": \"string\", \"description\": \"$(printf '%01000000d' 0)\"}" > /dev/null
 served larges
+define tags Tag '{"type": "object", "properties": {"key": {"type": "string", "pattern": "^\\Qa.\\E[\\p{L}\\p{N}]{1,256}$"},
+  "of": {"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true}}}' > /dev/null
+served tags
+apply Tag one '{"key": "a.été"}' > /dev/null
+refused 'should match' apply Tag two '{"key": "abété"}'
+refused 'spec.of.metadata.colour' apply Tag two '{"of": {"apiVersion": "v1", "kind": "Pod", "metadata": {"colour": "red"}}}'
 kubectl delete crd "deeps.$group" "larges.$group" --timeout=60s > /dev/null
 ok 'bad definitions are refused; a deep one and one of 1 MB are served'
 

@@ -19,7 +19,10 @@ server {
   ssl_client_certificate conf.d/proxy.crt;
   ssl_verify_client on;
   default_type application/json;
-  location = $root { return 200 '{"resources":[{"name":"wishes","shortNames":["ws"],"namespaced":true,"kind":"Wish","verbs":["list"]}]}'; }
+  location = $root { return 200 '{"resources":[{"name":"wishes","shortNames":["ws"],"namespaced":true,"kind":"Wish","verbs":["list","delete"]}]}'; }
+  location = /openapi/v2 { return 200 '{"paths":{"$root/wishes":{}}}'; }
+  location = $root/namespaces/$NS-doomed/wishes { return 200 '{"items":[{"metadata":{"name":"stubborn"}}]}'; }
+  location ~ ^$root/namespaces/(?!$NS(-doomed)?/) { return 200 '{"items":[]}'; }
   location = /openapi/v3$root { return 200 '{"openapi":"3.0.0","info":{"title":"wishes"}}'; }
   location $root/ { return 200 'user=\$http_x_remote_user extra=\$http_x_remote_extra_x token=\$http_authorization.'; }
 }
@@ -51,7 +54,15 @@ eventually 90 shows True state
 shows ' ws ' kubectl api-resources --api-group=wishes.example.com
 shows "${root#/}" kubectl get --raw /openapi/v3
 shows '"title":"wishes"' kubectl get --raw "/openapi/v3$root"
+shows "$root/wishes" kubectl get --raw /openapi/v2
 ok "an extension server's kinds are in discovery and OpenAPI"
+
+kubectl create namespace "$NS-doomed"
+kubectl create namespace "$NS-empty"
+kubectl delete namespace "$NS-doomed" --wait=false
+eventually 30 shows 'wishes.wishes.example.com: some objects remain' kubectl get namespace "$NS-doomed" -o json
+kubectl delete namespace "$NS-empty" --timeout=60s
+ok "a namespace stays while the extension server has objects in it"
 
 token=$(k create token default)
 server=$(kubectl config view --minify -o jsonpath='{.clusters[0].cluster.server}')
@@ -69,3 +80,8 @@ eventually 30 shows 'False (FailedDiscoveryCheck)' state
 shows ServiceUnavailable ask wishes
 eventually 60 shows Local kubectl get apiservice v1beta1.metrics.k8s.io
 ok "a server with the wrong certificate is unavailable, and the built-in APIs are Local"
+
+eventually 90 shows 'v1.wishes.example.com is unavailable' kubectl get namespace "$NS-doomed" -o json
+kubectl delete apiservice v1.wishes.example.com
+eventually 30 shows NotFound kubectl get namespace "$NS-doomed"
+ok "an unavailable server keeps the namespace until its APIService is deleted"

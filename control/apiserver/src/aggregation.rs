@@ -1,16 +1,17 @@
 //! API groups that other servers serve, registered by APIService objects. Upstream: k8s.io/kube-aggregator.
 //!
 //! `proxy` passes requests on, `backend` finds the way, `availability` checks each backend and keeps what it serves, and
-//! `discovery` merges that with our own.
+//! `discovery` merges that with our own. `emptying` deletes what they hold in a namespace.
 
 pub(crate) mod availability;
 mod backend;
 pub(crate) mod discovery;
+mod emptying;
 pub(crate) mod proxy;
 
 use caravel_api::ObjectName;
 use caravel_registry::aggregation::{group_version, service};
-use caravel_schema::openapi::Document;
+use caravel_schema::openapi::{Document, Extension};
 use caravel_store::Snapshot;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use parking_lot::Mutex;
@@ -25,6 +26,7 @@ pub(crate) type Backends = Mutex<BTreeMap<String, Served>>;
 pub(crate) struct Served {
     resources: Arc<[Value]>,
     openapi: Option<Document>,
+    swagger: Option<Extension>,
 }
 
 /// Stored kinds come first: only what the catalog lacks can be served elsewhere.

@@ -58,6 +58,7 @@ impl ApiServer {
             metrics: RequestMetrics::new(&config.metrics)?,
             flow: Flow::new(&config.metrics)?,
             registry: config.metrics,
+            documents: Default::default(),
             pages: Pages::default(),
             outbox: Outbox::new(),
             advertise: config.advertise,

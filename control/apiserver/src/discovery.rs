@@ -55,18 +55,18 @@ pub(crate) async fn page(
                 .await
                 .ok_or_else(ApiError::no_such_resource)?,
         },
-        ["openapi", "v2"] => return Ok(openapi_v2(catalog, ask)),
+        ["openapi", "v2"] => return openapi_v2(api, catalog, ask).await,
         ["openapi", "v3"] => {
             let more = documents(api);
             let index = openapi::v3_index(catalog, &more);
-            return Ok(tagged(ask, &index, "application/json"));
+            return tagged(api, ask, &index, "application/json").await;
         }
         ["openapi", "v3", rest @ ..] => {
             let path = rest.join("/");
             let found = openapi::v3_document(catalog, &path)
                 .or_else(|| documents(api).get(&path).cloned())
                 .ok_or_else(ApiError::no_such_resource)?;
-            return Ok(tagged(ask, &found, "application/json"));
+            return tagged(api, ask, &found, "application/json").await;
         }
         _ => return Err(ApiError::no_such_resource()),
     };
@@ -128,7 +128,12 @@ async fn aggregated_page(
 }
 
 /// A document that clients keep by its hash.
-fn tagged(ask: &Ask, document: &openapi::Document, media: &'static str) -> Response<Body> {
+async fn tagged(
+    api: &ApiServer,
+    ask: &Ask,
+    document: &openapi::Document,
+    media: &'static str,
+) -> Result<Response<Body>, ApiError> {
     let etag = format!("\"{}\"", document.etag);
     let known = ask
         .headers
@@ -142,7 +147,7 @@ fn tagged(ask: &Ask, document: &openapi::Document, media: &'static str) -> Respo
     let mut response = if unchanged {
         respond::plain(StatusCode::NOT_MODIFIED, media, Bytes::new())
     } else {
-        respond::plain(StatusCode::OK, media, document.body())
+        respond::plain(StatusCode::OK, media, api.documents.body(document).await?)
     };
     if let Ok(value) = HeaderValue::from_str(&etag) {
         response.headers_mut().insert(header::ETAG, value);
@@ -161,10 +166,14 @@ fn tagged(ask: &Ask, document: &openapi::Document, media: &'static str) -> Respo
     response
         .headers_mut()
         .insert(header::VARY, HeaderValue::from_static("Accept"));
-    response
+    Ok(response)
 }
 
-fn openapi_v2(catalog: &Catalog, ask: &Ask) -> Response<Body> {
+async fn openapi_v2(
+    api: &ApiServer,
+    catalog: &Catalog,
+    ask: &Ask,
+) -> Result<Response<Body>, ApiError> {
     let accepts = ask
         .headers
         .get(header::ACCEPT)
@@ -174,14 +183,16 @@ fn openapi_v2(catalog: &Catalog, ask: &Ask) -> Response<Body> {
         openapi::V2_PROTOBUF_ACCEPTED.contains(&media.split(';').next().unwrap_or_default().trim())
     });
     tagged(
+        api,
         ask,
-        &openapi::v2_document(catalog, protobuf),
+        &openapi::v2_document(catalog, aggregation::discovery::swagger(api), protobuf),
         if protobuf {
             openapi::V2_PROTOBUF
         } else {
             "application/json"
         },
     )
+    .await
 }
 
 fn paths(api: &ApiServer, catalog: &Catalog) -> Value {

@@ -13,11 +13,14 @@ use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_store::Epoch;
 use http::{Method, Request, header};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use serde_json::Value;
 use std::sync::Arc;
+
+/// Of an answer, which may come from an extension server.
+const MOST_BYTES: usize = 256 << 20;
 
 /// In-process verbs under one identity.
 #[derive(Clone)]
@@ -93,6 +96,10 @@ impl Internal {
             .await
     }
 
+    pub(crate) async fn remove(&self, target: &str) -> Result<Bytes, ApiError> {
+        self.send(Method::DELETE, target, empty()).await
+    }
+
     async fn send(&self, method: Method, target: &str, body: Body) -> Result<Bytes, ApiError> {
         let mut request = Request::builder()
             .method(method)
@@ -108,7 +115,8 @@ impl Internal {
         }
         let response = self.api.handle(request).await;
         let code = response.status();
-        let body = response.into_body().collect().await;
+        let body: Body = Limited::new(response.into_body(), MOST_BYTES).boxed_unsync();
+        let body = body.collect().await;
         let body = body.map_err(ApiError::internal)?.to_bytes();
         if code.is_success() {
             return Ok(body);

@@ -5,7 +5,7 @@ use crate::ask::Ask;
 use crate::body::{Body, empty};
 use crate::kubelet::{self, Endpoint, KubeletError};
 use crate::outbox::Pace;
-use crate::query::Query;
+use crate::query::{Query, escape};
 use crate::respond;
 use crate::respond::text;
 use crate::rights;
@@ -216,18 +216,6 @@ pub(crate) async fn log(
     })
 }
 
-fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~') {
-            out.push(byte as char);
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
-}
-
 /// pods/exec, pods/attach, pods/portforward
 pub(crate) async fn stream(
     api: &ApiServer,
@@ -320,19 +308,13 @@ pub(crate) async fn stream(
         .map_err(unreachable)
 }
 
-/// nodes/proxy. Pods and services are reached through their node, which is not offered yet.
+/// nodes/proxy
 pub(crate) async fn proxy(
     api: &ApiServer,
     ask: &Ask,
     target: &Target,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    if target.row.plural != "nodes" {
-        return Err(ApiError::not_implemented(format!(
-            "proxying to {} is not offered yet",
-            target.row.plural
-        )));
-    }
     if kubelet::wants_upgrade(request.headers()) {
         // Commands in containers are begun this way, with a GET as well.
         rights::also(api, ask, "create")?;

@@ -10,7 +10,8 @@ use crate::rights;
 use crate::server::ApiServer;
 use crate::target::Target;
 use crate::{
-    aggregation, answered, discovery, freshness, health, node_proxy, reviews, subresource, verbs,
+    aggregation, answered, discovery, freshness, health, node_proxy, pod_proxy, reviews,
+    subresource, verbs,
 };
 use caravel_api::{ApiError, RowRef, Subresource, versions};
 use http::{Method, Request, Response};
@@ -169,7 +170,10 @@ async fn part_of(
             rights::also(api, ask, "create")?;
             node_proxy::stream(api, ask, &target, request).await
         }
-        ("proxy", _) => node_proxy::proxy(api, ask, &target, request).await,
+        ("proxy", _) if row.plural == "nodes" => {
+            node_proxy::proxy(api, ask, &target, request).await
+        }
+        ("proxy", _) => pod_proxy::proxy(api, ask, &target, request).await,
         ("status", "get") => verbs::read::get(api, ask, &target).await,
         ("status", "update") => {
             verbs::change::replace(api, ask, &target, request.into_body()).await

@@ -4,6 +4,7 @@ use crate::aggregation::Backends;
 use crate::answered::Groups;
 use crate::audit;
 use crate::config::AdmissionSettings;
+use crate::documents::Documents;
 use crate::flow::Flow;
 use crate::leader::Leader;
 use crate::outbox::Outbox;
@@ -32,6 +33,7 @@ pub struct ApiServer {
     pub(crate) metrics: RequestMetrics,
     pub(crate) flow: Flow,
     pub(crate) pages: Pages,
+    pub(crate) documents: Documents,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) advertise: String,
     pub(crate) audit: Option<audit::Log>,

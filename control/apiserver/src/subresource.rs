@@ -1,8 +1,10 @@
 //! Parts of objects with a URL of their own that are not the status: binding, finalize, eviction, scale, token.
 //! Upstream: pkg/registry/core/{pod,namespace}/storage, pkg/registry/apps/deployment/storage.
 
+mod scale;
 mod token;
 
+pub(crate) use scale::scale;
 pub(crate) use token::token;
 
 use crate::ask::Ask;
@@ -10,11 +12,9 @@ use crate::body::Body;
 use crate::negotiate::{self, Shape};
 use crate::respond;
 use crate::server::ApiServer;
-use crate::verbs::patch::Patch;
 use crate::verbs::{check_depth, json_body, writer};
 use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
 use bytes::Bytes;
-use caravel_api::selector::Selector;
 use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path, Row, time};
 use http::{Response, StatusCode};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Pod, PodCondition};
@@ -275,154 +275,6 @@ pub(crate) async fn evict(
     writer.options.dry_run |= options.dry_run;
     writer.delete(target, &options).await?;
     Ok(success(ask, StatusCode::CREATED))
-}
-
-/// The scale of a workload, as `autoscaling/v1 Scale`. A custom resource that does not say how many replicas it wants has a null
-/// there.
-fn scale_of(row: &Row, value: &Value) -> Result<Value, String> {
-    let number = |pointer: &str| value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
-    let (wanted, found, selector) = match caravel_registry::replicas(row) {
-        Some(replicas) => {
-            let (found, selector) = replicas.found(value)?;
-            (replicas.wanted(value)?, found, selector)
-        }
-        None => {
-            let selector = value
-                .pointer("/spec/selector")
-                .and_then(|selector| Selector::from_written(selector).ok())
-                .map(|selector| selector.to_string());
-            let found = number("/status/replicas");
-            let selector = selector.unwrap_or_default();
-            (Some(number("/spec/replicas")), found, selector)
-        }
-    };
-    let mut metadata = serde_json::Map::new();
-    for name in [
-        "name",
-        "namespace",
-        "uid",
-        "resourceVersion",
-        "creationTimestamp",
-    ] {
-        if let Some(member) = value.pointer(&format!("/metadata/{name}")) {
-            metadata.insert(name.to_owned(), member.clone());
-        }
-    }
-    let mut status = json!({ "replicas": found });
-    if !selector.is_empty() {
-        status["selector"] = selector.into();
-    }
-    Ok(json!({
-        "kind": "Scale",
-        "apiVersion": "autoscaling/v1",
-        "metadata": metadata,
-        "spec": { "replicas": wanted },
-        "status": status,
-    }))
-}
-
-/// The path at which a custom resource should say how many replicas it wants.
-fn replicas_path(row: &Row) -> &str {
-    caravel_registry::replicas(row).map_or("", |replicas| replicas.path())
-}
-
-/// From the scale there is to the one that is wanted.
-type Change = Box<dyn Fn(&Value) -> Result<Value, ApiError> + Send + Sync>;
-
-/// Reads, replaces or patches a scale.
-pub(crate) async fn scale(
-    api: &ApiServer,
-    ask: &Ask,
-    target: &Target,
-    verb: &str,
-    body: Body,
-) -> Result<Response<Body>, ApiError> {
-    if verb == "get" {
-        let entry = crate::verbs::read::snapshot(api, ask)
-            .await?
-            .entry(&target.key())
-            .ok_or_else(|| {
-                let scale = format!("{}/scale", target.row.plural);
-                ApiError::not_found_in(&target.row.group, &scale, &target.name)
-            })?;
-        let value: Value = serde_json::from_slice(&entry.json).map_err(ApiError::internal)?;
-        let scale = scale_of(&target.row, &value).map_err(ApiError::internal)?;
-        if scale["spec"]["replicas"].is_null() {
-            let path = replicas_path(&target.row);
-            return Err(ApiError::internal(format!(
-                "the spec replicas field {path:?} does not exist"
-            )));
-        }
-        return shown(ask, StatusCode::OK, &scale);
-    }
-    let writer = writer(
-        api,
-        ask,
-        if verb == "patch" {
-            "PatchOptions"
-        } else {
-            "UpdateOptions"
-        },
-    )?;
-    let change: Change = if verb == "patch" {
-        let patch = Patch::read(ask, &target.row, body).await?;
-        let ty = api.schema.of("io.k8s.api.autoscaling.v1.Scale");
-        Box::new(move |old| patch.apply(old, ty))
-    } else {
-        let wanted: Value = decoded(ask, body, "Scale").await?;
-        same_value(target, "Scale", &wanted)?;
-        Box::new(move |_| Ok(wanted.clone()))
-    };
-    let done = writer
-        .update(target, Part::Main, |current: &Current<'_>| {
-            let mut value = current.old.to_value();
-            let wanted = change(&scale_of(&target.row, &value).map_err(ApiError::internal)?)?;
-            let replicas = match wanted.pointer("/spec/replicas") {
-                Some(Value::Null) if verb == "patch" => {
-                    let path = replicas_path(&target.row);
-                    return Err(ApiError::bad_request(format!(
-                        "the spec replicas field {path:?} cannot be empty"
-                    )));
-                }
-                None | Some(Value::Null) => Value::from(0),
-                Some(replicas) => replicas.clone(),
-            };
-            let number = replicas
-                .as_i64()
-                .and_then(|number| i32::try_from(number).ok());
-            match number {
-                Some(0..) => {}
-                _ => {
-                    let errors = vec![FieldError::invalid(
-                        &Path::new("spec").child("replicas"),
-                        replicas,
-                        "must be greater than or equal to 0",
-                    )];
-                    return Err(ApiError::invalid_kind(
-                        "autoscaling",
-                        "Scale",
-                        &target.name,
-                        &FieldErrors(errors),
-                    ));
-                }
-            }
-            match (caravel_registry::replicas(&target.row), number) {
-                (Some(place), Some(number)) => place.set(&mut value, number.into()),
-                _ => value["spec"]["replicas"] = replicas,
-            }
-            value["metadata"]["resourceVersion"] = wanted
-                .pointer("/metadata/resourceVersion")
-                .cloned()
-                .unwrap_or(Value::Null);
-            target
-                .resource()
-                .from_value(value)
-                .map_err(|error| ApiError::bad_request(error.to_string()))
-        })
-        .await?;
-    let value: Value = serde_json::from_slice(&done.json).map_err(ApiError::internal)?;
-    let scale = scale_of(&target.row, &value).map_err(ApiError::bad_request)?;
-    shown(ask, StatusCode::OK, &scale)
 }
 
 /// The row of pods.

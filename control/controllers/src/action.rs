@@ -68,6 +68,8 @@ pub enum Action {
         how: Deletion,
         note: Option<Note>,
     },
+    /// Deletes what extension servers hold in a namespace; refused while anything remains.
+    EmptyExtensions { namespace: String },
     /// Takes finalizers out of a namespace's spec (`namespaces/<name>/finalize`).
     Finalize { namespace: String, object: Value },
     /// `uid`: only the pod that was looked at.
@@ -200,6 +202,7 @@ impl fmt::Display for Action {
                     None => Ok(()),
                 }
             }
+            Action::EmptyExtensions { namespace } => write!(f, "empty extensions of {namespace}"),
             Action::Finalize { namespace, .. } => write!(f, "finalize namespace {namespace}"),
             Action::Bind { pod, node, .. } => write!(f, "bind {pod} to {node}"),
             Action::Provision { node, volume } => {

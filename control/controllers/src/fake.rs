@@ -284,10 +284,12 @@ impl Hand for FakeHand {
                 };
                 self.apply(epoch, identity, create).await
             }
-            Action::Discard { path, .. } => Ok(Applied {
-                revision: Revision(0),
-                name: path,
-            }),
+            Action::Discard { path: name, .. } | Action::EmptyExtensions { namespace: name } => {
+                Ok(Applied {
+                    revision: Revision(0),
+                    name,
+                })
+            }
             Action::Emit(_) => Err(ApiError::internal("the recorder writes events")),
         }
     }

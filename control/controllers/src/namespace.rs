@@ -1,14 +1,16 @@
 //! Empties a namespace that is being deleted, then lets it go.
 //!
-//! Follows `pkg/controller/namespace/deletion`: pods first, then everything else, the finalizer `kubernetes` last, and
+//! Follows `pkg/controller/namespace/deletion`: pods first, then everything else, extension servers' objects included, the finalizer `kubernetes` last, and
 //! conditions that say what is still there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, RowRef, time};
+use caravel_api::{ApiError, Kind, ObjectName, RowRef, time};
+use caravel_registry::aggregation::service;
 use caravel_store::{Entry, Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
 use crate::action::{Action, Deletion, Plan, Propagation};
 use crate::row::{Changed, Row, Situation, itself, on, on_any};
@@ -17,13 +19,23 @@ pub const CONTROLLER: Row = Row {
     name: "namespace",
     identity: "namespace-controller",
     workers: 2,
-    wakes: &[on::<Namespace>(itself), on_any(content_of_dying)],
+    wakes: &[
+        on::<Namespace>(itself),
+        on::<APIService>(all_dying),
+        on_any(content_of_dying),
+    ],
     reconcile,
 };
 
 const FINALIZER: &str = "kubernetes";
 /// Objects deleted by one plan.
 const BATCH: usize = 500;
+
+fn all_dying(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let all = changed.cluster.list(&Namespace::row().prefix(None));
+    let dying = all.filter(|entry| entry.meta.is_terminating());
+    dying.map(|entry| entry.key.object()).collect()
+}
 
 fn content_of_dying(changed: &Changed<'_>) -> Vec<ObjectName> {
     let namespace = &changed.meta().namespace;
@@ -63,32 +75,31 @@ fn reconcile(
             content.push((row, entries));
         }
     }
-    if content.is_empty() {
-        let mut object = (*namespace).clone();
-        if let Some(spec) = &mut object.spec {
-            spec.finalizers
-                .get_or_insert_default()
-                .retain(|finalizer| finalizer != FINALIZER);
-        }
-        let Action::Update { object, .. } = Action::update(&object) else {
-            return Ok(Plan::nothing());
-        };
-        return Ok(Plan::of(vec![Action::Finalize {
+    let mut apis = cluster.all::<APIService>(None).flatten();
+    let extensions = apis
+        .any(|api| service(&api).is_some())
+        .then(|| Action::EmptyExtensions {
             namespace: key.name.clone(),
-            object,
-        }]));
-    }
+        });
+    let failure = situation
+        .last
+        .refusal("empty extensions")
+        .filter(|_| extensions.is_some());
     let mut plan = Plan::nothing();
-    let conditions = conditions(&namespace, &content, situation);
-    if namespace
+    let conditions = conditions(&namespace, &content, failure, situation);
+    let known = namespace
         .status
         .as_ref()
-        .and_then(|status| status.conditions.as_ref())
-        != Some(&conditions)
-    {
+        .and_then(|status| status.conditions.as_ref());
+    if (!content.is_empty() || failure.is_some()) && known != Some(&conditions) {
         let mut object = (*namespace).clone();
         object.status.get_or_insert_default().conditions = Some(conditions);
         plan.push(Action::update_status(&object));
+    }
+    if content.is_empty() {
+        plan.actions.extend(extensions);
+        plan.actions.extend(finalize(&namespace, &key.name));
+        return Ok(plan);
     }
     // What runs may still need its configuration while it ends.
     let is_pod = |row: &RowRef| **row == *Pod::row();
@@ -104,7 +115,19 @@ fn reconcile(
             .take(BATCH)
             .map(|(row, entry)| delete(row, entry)),
     );
+    // Already now, since a finalizer here may wait for an object there.
+    plan.actions.extend(extensions);
     Ok(plan)
+}
+
+fn finalize(namespace: &Namespace, name: &str) -> Option<Action> {
+    let mut object = namespace.clone();
+    let finalizers = object.spec.as_mut()?.finalizers.as_mut()?;
+    finalizers.retain(|finalizer| finalizer != FINALIZER);
+    Some(Action::Finalize {
+        namespace: name.to_owned(),
+        object: serde_json::to_value(object).ok()?,
+    })
 }
 
 fn delete(row: &RowRef, entry: &Entry) -> Action {
@@ -125,6 +148,7 @@ type Content<'a> = [(&'a RowRef, Vec<&'a Arc<Entry>>)];
 fn conditions(
     namespace: &Namespace,
     content: &Content<'_>,
+    failure: Option<&ApiError>,
     situation: &Situation<'_>,
 ) -> Vec<NamespaceCondition> {
     let remaining: Vec<String> = content
@@ -163,18 +187,35 @@ fn conditions(
             "ParsedGroupVersions",
             "All legacy kube types successfully parsed".to_owned(),
         ),
-        (
-            "NamespaceDeletionContentFailure",
-            false,
-            "ContentDeleted",
-            "All content successfully deleted, may be waiting on finalization".to_owned(),
-        ),
-        (
-            "NamespaceContentRemaining",
-            true,
-            "SomeResourcesRemain",
-            format!("Some resources are remaining: {}", remaining.join(", ")),
-        ),
+        match failure {
+            None => (
+                "NamespaceDeletionContentFailure",
+                false,
+                "ContentDeleted",
+                "All content successfully deleted, may be waiting on finalization".to_owned(),
+            ),
+            Some(error) => (
+                "NamespaceDeletionContentFailure",
+                true,
+                "ContentDeletionFailed",
+                format!("Failed to delete all resource types: {}", error.message),
+            ),
+        },
+        if remaining.is_empty() {
+            (
+                "NamespaceContentRemaining",
+                false,
+                "ContentRemoved",
+                "All content successfully removed".to_owned(),
+            )
+        } else {
+            (
+                "NamespaceContentRemaining",
+                true,
+                "SomeResourcesRemain",
+                format!("Some resources are remaining: {}", remaining.join(", ")),
+            )
+        },
         if held.is_empty() {
             (
                 "NamespaceFinalizersRemaining",
@@ -228,6 +269,8 @@ mod tests {
     const ELSEWHERE: &str =
         "{apiVersion: v1, kind: ConfigMap, metadata: {name: m, namespace: ab, uid: m2}}";
 
+    const EXTENSION: &str = "{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.e.io, uid: e}, spec: {group: e.io, version: v1, groupPriorityMinimum: 1, versionPriority: 1, service: {name: e, namespace: e}}}";
+
     #[tokio::test]
     async fn a_namespace_is_emptied_before_it_goes() {
         let alive = NAMESPACE.replace(", deletionTimestamp: 2026-01-01T00:00:00Z", "");
@@ -240,6 +283,10 @@ mod tests {
             (
                 vec![NAMESPACE, MAP],
                 "status namespace a\ndelete configmap a/m background\n",
+            ),
+            (
+                vec![NAMESPACE, EXTENSION],
+                "empty extensions of a\nfinalize namespace a\n",
             ),
             (vec![alive.as_str(), MAP], ""),
         ] {

@@ -113,6 +113,13 @@ impl Hand for ApiHand {
                     name: path,
                 });
             }
+            Action::EmptyExtensions { namespace } => {
+                Box::pin(verbs.empty_extensions(&namespace)).await?;
+                return Ok(Applied {
+                    revision: Revision(0),
+                    name: namespace,
+                });
+            }
             Action::Emit(_) => {
                 return Err(ApiError::internal(
                     "events are written by the recorder, not by a hand",

@@ -117,6 +117,23 @@ pub fn cells(row: &Row, object: &Value, now: Timestamp) -> Vec<Value> {
     }
 }
 
+/// The columns and cells of a Scale, which is no kind of its own.
+pub fn of_scale(scale: &Value, now: Timestamp) -> (Vec<Value>, Vec<Value>) {
+    let columns = [
+        NAME,
+        Column::number("Desired", "The number of replicas that are wanted."),
+        Column::number("Available", "The number of replicas that there are."),
+        AGE,
+    ];
+    let cells = vec![
+        name(scale),
+        number(scale, "spec.replicas").into(),
+        number(scale, "status.replicas").into(),
+        age(scale, now),
+    ];
+    (columns.iter().map(Column::definition).collect(), cells)
+}
+
 pub(crate) fn at<'a>(object: &'a Value, path: &str) -> &'a Value {
     path.split('.').fold(object, |value, name| &value[name])
 }
@@ -142,7 +159,7 @@ pub(crate) fn name(object: &Value) -> Value {
     Value::from(text(object, "metadata.name"))
 }
 
-fn created_at(object: &Value) -> Value {
+pub(crate) fn created_at(object: &Value) -> Value {
     at(object, "metadata.creationTimestamp").clone()
 }
 

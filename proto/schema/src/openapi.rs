@@ -4,7 +4,7 @@
 //! All of v3 is made at the first request for any of it, since the index carries every document's hash.
 //! Upstream: `k8s.io/kube-openapi/pkg/handler{,3}`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use bytes::Bytes;
@@ -14,9 +14,11 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
 
 use definitions::{Dialect, Source};
+pub use extension::{Extension, references};
 
 mod custom;
 mod definitions;
+mod extension;
 mod gnostic;
 mod paths;
 mod v2;
@@ -37,9 +39,9 @@ pub struct Document {
 #[derive(Clone, Debug)]
 enum Body {
     Kept(Bytes),
-    /// To be written for who does not have it yet: the documents of a state's own kinds are large, and are asked for once.
+    /// To be written for who does not have it yet: the documents of a state's own kinds are large.
     V3(Catalog, String),
-    V2(Catalog, bool),
+    V2(Catalog, Vec<Extension>, bool),
 }
 
 impl Document {
@@ -51,11 +53,16 @@ impl Document {
         }
     }
 
+    /// Whether [`body`](Self::body) costs nothing.
+    pub fn is_written(&self) -> bool {
+        matches!(self.body, Body::Kept(_))
+    }
+
     pub fn body(&self) -> Bytes {
         let value = match &self.body {
             Body::Kept(body) => return body.clone(),
             Body::V3(catalog, path) => made_v3(catalog, path),
-            Body::V2(catalog, protobuf) => return made_v2(catalog, *protobuf),
+            Body::V2(catalog, more, protobuf) => return made_v2(catalog, more, *protobuf),
         };
         value.to_string().into()
     }
@@ -184,16 +191,19 @@ pub const V2_PROTOBUF_ACCEPTED: &[&str] = &[
 pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
 /// `/openapi/v2` as JSON, or as protobuf for who accepts one of [`V2_PROTOBUF_ACCEPTED`].
-pub fn v2_document(catalog: &Catalog, protobuf: bool) -> Document {
+pub fn v2_document(catalog: &Catalog, more: Vec<Extension>, protobuf: bool) -> Document {
     let built_in = v2(protobuf);
     let made = made(catalog);
-    if made.is_empty() {
+    if made.is_empty() && more.is_empty() {
         return built_in.clone();
     }
     let rows: Vec<&Row> = made.into_iter().flat_map(|(_, _, rows)| rows).collect();
+    let others = more
+        .iter()
+        .fold(built_in.etag.clone(), |all, one| all + &one.hash);
     Document {
-        etag: fingerprint(Some(&built_in.etag), &rows),
-        body: Body::V2(catalog.clone(), protobuf),
+        etag: fingerprint(Some(&others), &rows),
+        body: Body::V2(catalog.clone(), more, protobuf),
     }
 }
 
@@ -208,15 +218,30 @@ fn v2(protobuf: bool) -> &'static Document {
     }
 }
 
-fn made_v2(catalog: &Catalog, protobuf: bool) -> Bytes {
+fn made_v2(catalog: &Catalog, more: &[Extension], protobuf: bool) -> Bytes {
     let built_in = v2(protobuf).body();
-    let addition = v2::addition(&made(catalog));
+    let mut addition = v2::addition(&made(catalog));
+    for (section, name, part) in more.iter().flat_map(Extension::parts) {
+        // An extension server repeats the built-in types that it uses, maybe of another release: ours stay.
+        if !built_in_definitions().contains(name) && addition[section].get(name).is_none() {
+            addition[section][name] = part.clone();
+        }
+    }
     if protobuf {
         return [&built_in[..], &gnostic::encode(&addition)].concat().into();
     }
     let mut whole = serde_json::from_slice(&built_in).unwrap_or_default();
     join(&mut whole, addition);
     whole.to_string().into()
+}
+
+fn built_in_definitions() -> &'static BTreeSet<String> {
+    static NAMES: OnceLock<BTreeSet<String>> = OnceLock::new();
+    NAMES.get_or_init(|| {
+        let document: Value = serde_json::from_slice(&v2(false).body()).unwrap_or_default();
+        let definitions = document["definitions"].as_object().into_iter().flatten();
+        definitions.map(|(name, _)| name.clone()).collect()
+    })
 }
 
 /// The rows that definitions made, by group and version.

@@ -9,7 +9,7 @@ use caravel_api::Kind;
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_registry::aggregation::{group_version, set_available};
-use caravel_schema::openapi::Document;
+use caravel_schema::openapi::{Document, Extension};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::Request;
@@ -51,7 +51,8 @@ pub(crate) async fn follow(server: &Arc<ApiServer>) {
 async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
     let (group, version) = group_version(&first);
     let name = name(&first).to_owned();
-    let (mut due, mut openapi_due, mut openapi) = (Instant::now(), Instant::now(), None);
+    let (mut due, mut openapi_due) = (Instant::now(), Instant::now());
+    let (mut openapi, mut swagger) = (None, None);
     while let Some(api) = super::remote(&server.store.snapshot(), group, version)
         .filter(|now| now.spec == first.spec && now.metadata.uid == first.metadata.uid)
     {
@@ -66,6 +67,10 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
                 .ok()
                 .filter(|json| serde_json::from_slice::<serde::de::IgnoredAny>(json).is_ok())
                 .map(|json| Document::new(json.into()));
+            let document = get(server, &api, "/openapi/v2".to_owned()).await;
+            swagger = document
+                .ok()
+                .and_then(|json| Extension::read(&json, group, version));
             openapi_due = Instant::now() + OPENAPI;
         }
         let mut checked = (*api).clone();
@@ -77,6 +82,7 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
                     Served {
                         resources,
                         openapi: openapi.clone(),
+                        swagger: swagger.clone(),
                     },
                 );
                 set_available(&mut checked, true, "Passed", "all checks passed");

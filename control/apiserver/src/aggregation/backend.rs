@@ -1,18 +1,15 @@
 //! The way to an APIService's server: to a ready endpoint of its Service, through that endpoint's node, then TLS.
 
-use crate::body::{BoxError, empty};
+use crate::body::BoxError;
+use crate::pod_network::{self, Address};
 use crate::server::ApiServer;
-use crate::{kubelet, node_proxy};
-use caravel_api::{Kind, ObjectName};
+use caravel_api::ObjectName;
 use caravel_auth::{certificate, tls};
 use caravel_registry::aggregation::service;
 use caravel_store::Snapshot;
-use http::Request;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
-use rand::seq::SliceRandom;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,11 +24,6 @@ const CONNECT: Duration = Duration::from_secs(4);
 pub(super) type Unavailable = (&'static str, String);
 
 type Stream = tokio_rustls::client::TlsStream<Either<TokioIo<hyper::upgrade::Upgraded>, TcpStream>>;
-
-struct Address {
-    host_port: String,
-    node: Option<String>,
-}
 
 /// The name in the backend's certificate.
 pub(super) fn host(api: &APIService) -> String {
@@ -94,36 +86,13 @@ fn addresses(snapshot: &Snapshot, api: &APIService) -> Result<Vec<Address>, Unav
             format!("{shown} is not listening on port {port}"),
         ))?;
     let port = port.name.as_deref().unwrap_or_default();
-    let slices = snapshot
-        .list(&EndpointSlice::row().prefix(Some(&name.namespace)))
-        .filter(|slice| slice.meta.labels.get("kubernetes.io/service-name") == Some(&name.name));
-    let mut found = Vec::new();
-    for slice in slices.filter_map(|slice| slice.decode::<EndpointSlice>().ok()) {
-        let number = slice
-            .ports
-            .iter()
-            .flatten()
-            .find(|own| own.name.as_deref().unwrap_or_default() == port)
-            .and_then(|own| own.port);
-        let ready = slice
-            .endpoints
-            .iter()
-            .flatten()
-            .filter(|one| one.conditions.as_ref().and_then(|said| said.ready) != Some(false));
-        found.extend(ready.filter_map(|one| {
-            Some(Address {
-                host_port: format!("{}:{}", one.addresses.first()?, number?),
-                node: one.node_name.clone(),
-            })
-        }));
-    }
+    let found = pod_network::endpoints(snapshot, &name, port);
     if found.is_empty() {
         return Err((
             "MissingEndpoints",
             format!("endpoints for {shown} have no addresses with port name {port:?}"),
         ));
     }
-    found.shuffle(&mut rand::rng());
     Ok(found)
 }
 
@@ -131,26 +100,7 @@ async fn dial(server: &ApiServer, api: &APIService, to: &Address) -> Result<Stre
     let connector = tokio_rustls::TlsConnector::from(front_proxy(server, api)?);
     let stream = match &to.node {
         None => Either::Right(TcpStream::connect(&to.host_port).await?),
-        Some(node) => {
-            let request = Request::connect(&to.host_port)
-                .header("host", &to.host_port)
-                .body(empty())?;
-            let response = kubelet::send(
-                server.kubelet_tls.clone(),
-                &node_proxy::node(server, node)?,
-                request,
-            )
-            .await?;
-            if !response.status().is_success() {
-                return Err(format!(
-                    "node {node} did not reach {}: {}",
-                    to.host_port,
-                    response.status()
-                )
-                .into());
-            }
-            Either::Left(TokioIo::new(hyper::upgrade::on(response).await?))
-        }
+        Some(node) => Either::Left(pod_network::through(server, node, &to.host_port).await?),
     };
     Ok(connector.connect(host(api).try_into()?, stream).await?)
 }

@@ -1,11 +1,11 @@
-//! Merges what other servers serve into discovery and OpenAPI v3.
+//! Merges what other servers serve into discovery and OpenAPI.
 
 use super::{name, remotes};
 use crate::answered::discovery::nested;
 use crate::server::ApiServer;
 use caravel_api::{KINDS, definition};
 use caravel_registry::aggregation::group_version;
-use caravel_schema::openapi::Document;
+use caravel_schema::openapi::{Document, Extension};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
@@ -121,4 +121,13 @@ pub(crate) fn openapi(
         };
     }
     documents
+}
+
+/// What the backends add to OpenAPI v2.
+pub(crate) fn swagger(server: &ApiServer) -> Vec<Extension> {
+    let backends = server.backends.lock();
+    let parts = backends
+        .values()
+        .filter_map(|served| served.swagger.clone());
+    parts.collect()
 }

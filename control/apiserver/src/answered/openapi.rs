@@ -68,20 +68,11 @@ fn of_version(group: &dyn AnsweredApi, version: &str, known: &Value) -> Option<V
 }
 
 /// The definitions that a schema refers to.
-fn references(value: &Value, found: &mut Vec<String>) {
-    match value {
-        Value::Object(members) => {
-            let target = members.get("$ref").and_then(Value::as_str);
-            found.extend(
-                target
-                    .and_then(|target| target.strip_prefix(SCHEMAS))
-                    .map(str::to_owned),
-            );
-            members
-                .values()
-                .for_each(|member| references(member, found));
-        }
-        Value::Array(items) => items.iter().for_each(|item| references(item, found)),
-        _ => {}
-    }
+fn references(schema: &Value, found: &mut Vec<String>) {
+    let mut targets = Vec::new();
+    openapi::references(schema, &mut targets);
+    let names = targets
+        .into_iter()
+        .filter_map(|to| to.strip_prefix(SCHEMAS));
+    found.extend(names.map(str::to_owned));
 }

@@ -198,7 +198,7 @@ fn from_patched(row: &Row, patched: Value) -> Result<Box<dyn Object>, ApiError> 
         .map_err(|error| invalid_patch(&patched, error.to_string()))
 }
 
-fn check_options(options: &WriteOptions, form: Form) -> Result<(), ApiError> {
+pub(crate) fn check_options(options: &WriteOptions, form: Form) -> Result<(), ApiError> {
     let mut errors = Vec::new();
     if form == Form::Apply {
         if !options.manager_given {
@@ -278,7 +278,7 @@ async fn apply(
     Err(ApiError::stale(row, &target.name))
 }
 
-fn merged(
+pub(crate) fn merged(
     writer: &Writer<'_>,
     target: &Target,
     live: Option<&Value>,

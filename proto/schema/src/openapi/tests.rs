@@ -104,7 +104,8 @@ fn every_reference_leads_somewhere() {
         check(&document, &document);
     }
     let v2: Value =
-        serde_json::from_slice(&v2_document(&Catalog::built_in(), false).body()).unwrap();
+        serde_json::from_slice(&v2_document(&Catalog::built_in(), Vec::new(), false).body())
+            .unwrap();
     check(&v2, &v2);
     assert!(
         v2["definitions"]
@@ -115,7 +116,7 @@ fn every_reference_leads_somewhere() {
 
 #[test]
 fn the_protobuf_begins_as_a_document_does() {
-    let body = v2_document(&Catalog::built_in(), true).body();
+    let body = v2_document(&Catalog::built_in(), Vec::new(), true).body();
     // Field 1, "2.0"; then field 2, the info.
     assert_eq!(&body[..6], b"\x0a\x032.0\x12");
 }

@@ -8,6 +8,7 @@ use super::{Additional, META_FIELDS, Structural};
 
 /// Unknown fields that are named at most.
 const MAX_NAMED: usize = 100;
+const OBJECT_META: &str = "annotations creationTimestamp deletionGracePeriodSeconds deletionTimestamp finalizers generateName generation labels managedFields name namespace ownerReferences resourceVersion selfLink uid";
 
 impl Structural {
     /// Prunes a whole object and says what went, sorted: `spec.foo`, `spec.list[0].bar`.
@@ -41,6 +42,7 @@ impl Pruning {
         match value {
             Value::Object(members) => members.retain(|key, value| {
                 if embedded && META_FIELDS.contains(&key.as_str()) {
+                    self.metadata(key, value);
                     return true;
                 }
                 let known = schema.is_some_and(|schema| {
@@ -78,6 +80,7 @@ impl Pruning {
             Value::Object(members) => {
                 for (key, value) in members {
                     if embedded && META_FIELDS.contains(&key.as_str()) {
+                        self.metadata(key, value);
                         continue;
                     }
                     if let Some(below) = schema.child(key) {
@@ -95,6 +98,19 @@ impl Pruning {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Of an embedded object. That of the whole object is decoded, not pruned.
+    fn metadata(&mut self, key: &str, value: &mut Value) {
+        if let ("metadata", Value::Object(members), false) = (key, value, self.path.is_empty()) {
+            members.retain(|name, _| {
+                let known = OBJECT_META.split(' ').any(|known| known == name);
+                if !known {
+                    self.name(&format!("metadata.{name}"));
+                }
+                known
+            });
         }
     }
 

@@ -50,12 +50,12 @@ impl Structural {
                     };
                 }
                 let open = self.preserve || matches!(self.additional, Some(Additional::Any(true)));
+                let object = object || self.embedded;
                 if self.properties.is_empty() && open && !object {
                     return Shape::Untyped {
                         atomic: self.atomic,
                     };
                 }
-                let object = object || self.embedded;
                 let mut fields: Vec<Field> = self
                     .properties
                     .iter()

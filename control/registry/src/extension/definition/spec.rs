@@ -4,7 +4,6 @@
 //! fault in the schema of a definition's only version lies at `spec.validation`; messages here say the same.
 
 use caravel_api::Path;
-use caravel_api::jsonpath::JsonPath;
 use caravel_cel::Patterns;
 use caravel_schema::Structural;
 use caravel_schema::structural::Type;
@@ -246,14 +245,8 @@ fn column(found: &mut Found, column: &CustomResourceColumnDefinition, at: &At) {
     let path_at = at.child("JSONPath");
     if column.json_path.is_empty() {
         found.required(&path_at, "");
-    } else if simple_path(found, &column.json_path, &path_at)
-        && JsonPath::parse(&column.json_path).is_err()
-    {
-        found.invalid(
-            &path_at,
-            column.json_path.as_str(),
-            "unrecognized column definition",
-        );
+    } else {
+        simple_path(found, &column.json_path, &path_at);
     }
 }
 

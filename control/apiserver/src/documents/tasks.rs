@@ -1,0 +1,11 @@
+//! Where documents are written.
+
+use bytes::Bytes;
+use caravel_api::ApiError;
+use caravel_schema::openapi::Document;
+
+/// On a thread of its own, since it would hold up other requests.
+pub(super) async fn write(document: Document) -> Result<Bytes, ApiError> {
+    let written = tokio::task::spawn_blocking(move || document.body()).await;
+    written.map_err(ApiError::internal)
+}
