@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # Monitors feed custom metrics; Debian's Prometheus scrapes the lab by deploy/monitoring, and every panel has data.
-# MONITOR_CRDS names a directory with the operator's published definitions; without it, minimal ones are used.
 # PROMETHEUS names a build with Kubernetes discovery; Debian's has none, and gets its targets in files.
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 shipped=$(dirname "${BASH_SOURCE[0]}")/../../deploy/monitoring
@@ -28,11 +27,7 @@ spec:
 END
 }
 for kind in ServiceMonitor PodMonitor; do
-  if [[ -n ${MONITOR_CRDS:-} ]]; then
-    kubectl apply --server-side -f "$MONITOR_CRDS/monitoring.coreos.com_${kind,,}s.yaml" > /dev/null
-  else
-    define "$kind" monitoring.coreos.com
-  fi
+  kubectl apply --server-side -f "$DEFINITIONS/${kind,,}s.monitoring.coreos.com.yaml" > /dev/null
 done
 define Queue monitored.example.com
 eventually 60 kubectl wait --for=condition=Established "${definitions[@]}"

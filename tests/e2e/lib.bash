@@ -5,6 +5,7 @@ set -Eeuo pipefail
 trap 'echo "failed at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
 
 NS=e2e-$(basename "${BASH_SOURCE[1]}" .sh)
+: "${DEFINITIONS:=/var/lib/caravel-tests/definitions}" # Published ones, as deploy/setup/install-packages leaves them.
 kubectl get --raw /readyz > /dev/null
 kubectl delete namespace "$NS" --ignore-not-found --timeout=60s > /dev/null
 kubectl create namespace "$NS" > /dev/null
