@@ -60,7 +60,7 @@ ok "an extension server's kinds are in discovery and OpenAPI"
 kubectl create namespace "$NS-doomed"
 kubectl create namespace "$NS-empty"
 kubectl delete namespace "$NS-doomed" --wait=false
-eventually 30 shows 'wishes.wishes.example.com: some objects remain' kubectl get namespace "$NS-doomed" -o json
+eventually 30 shows 'wishes of wishes.example.com/v1: some objects remain' kubectl get namespace "$NS-doomed" -o json
 kubectl delete namespace "$NS-empty" --timeout=60s
 ok "a namespace stays while the extension server has objects in it"
 

@@ -1,13 +1,16 @@
 //! API groups that other servers serve, registered by APIService objects. Upstream: k8s.io/kube-aggregator.
 //!
 //! `proxy` passes requests on, `backend` finds the way, `availability` checks each backend and keeps what it serves, and
-//! `discovery` merges that with our own. `emptying` deletes what they hold in a namespace.
+//! `discovery` merges that with our own. `stock` lists what they hold, for `emptying` a namespace and collecting `garbage`.
 
 pub(crate) mod availability;
 mod backend;
 pub(crate) mod discovery;
 mod emptying;
+mod garbage;
+mod owners;
 pub(crate) mod proxy;
+mod stock;
 
 use caravel_api::ObjectName;
 use caravel_registry::aggregation::{group_version, service};

@@ -16,7 +16,7 @@ use http::{Method, Request, header};
 use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// Of an answer, which may come from an extension server.
@@ -96,16 +96,33 @@ impl Internal {
             .await
     }
 
-    pub(crate) async fn remove(&self, target: &str) -> Result<Bytes, ApiError> {
-        self.send(Method::DELETE, target, empty()).await
+    /// A DELETE at `target`. What is gone already is no error.
+    pub(crate) async fn remove(&self, target: &str, preconditions: Value) -> Result<(), ApiError> {
+        let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background", "preconditions": preconditions});
+        unless_gone(
+            self.send(Method::DELETE, target, full(options.to_string()))
+                .await,
+        )
+    }
+
+    /// A JSON merge patch at `target`. What is gone is no error.
+    pub(crate) async fn merge_at(&self, target: &str, patch: &Value) -> Result<(), ApiError> {
+        unless_gone(
+            self.send(Method::PATCH, target, full(patch.to_string()))
+                .await,
+        )
     }
 
     async fn send(&self, method: Method, target: &str, body: Body) -> Result<Bytes, ApiError> {
+        let sent = match method {
+            Method::PATCH => "application/merge-patch+json",
+            _ => "application/json",
+        };
         let mut request = Request::builder()
             .method(method)
             .uri(target)
             .header(header::ACCEPT, "application/json")
-            .header(header::CONTENT_TYPE, "application/json")
+            .header(header::CONTENT_TYPE, sent)
             .header(header::USER_AGENT, self.manager.as_str())
             .extension(self.user.clone())
             .body(body)
@@ -272,6 +289,13 @@ impl Internal {
     }
 }
 
+fn unless_gone(answer: Result<Bytes, ApiError>) -> Result<(), ApiError> {
+    match answer {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// The error that an answer came from.
 fn refusal(code: u16, body: &[u8]) -> ApiError {
     let Ok(status) = serde_json::from_slice::<Status>(body) else {
@@ -283,6 +307,7 @@ fn refusal(code: u16, body: &[u8]) -> ApiError {
         403 => "Forbidden",
         404 => "NotFound",
         405 => "MethodNotAllowed",
+        409 => "Conflict",
         429 => "TooManyRequests",
         503 => "ServiceUnavailable",
         504 => "Timeout",

@@ -43,6 +43,16 @@ pub struct Note {
 }
 
 #[derive(Clone, Debug, PartialEq)]
+pub enum Errand {
+    /// Deletes what they hold in a namespace; refused while anything remains.
+    Empty { namespace: String },
+    /// Takes an owner off its dependents there; refused unless all were reached.
+    Orphan { owner: Uid },
+    /// Deletes what has no owner any more.
+    Collect,
+}
+
+#[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// `object` has metadata.name or metadata.generateName.
     Create {
@@ -68,8 +78,8 @@ pub enum Action {
         how: Deletion,
         note: Option<Note>,
     },
-    /// Deletes what extension servers hold in a namespace; refused while anything remains.
-    EmptyExtensions { namespace: String },
+    /// Work on the objects of extension servers, which no snapshot shows.
+    Extensions(Errand),
     /// Takes finalizers out of a namespace's spec (`namespaces/<name>/finalize`).
     Finalize { namespace: String, object: Value },
     /// `uid`: only the pod that was looked at.
@@ -202,7 +212,13 @@ impl fmt::Display for Action {
                     None => Ok(()),
                 }
             }
-            Action::EmptyExtensions { namespace } => write!(f, "empty extensions of {namespace}"),
+            Action::Extensions(Errand::Empty { namespace }) => {
+                write!(f, "empty extensions of {namespace}")
+            }
+            Action::Extensions(Errand::Orphan { owner }) => {
+                write!(f, "orphan extensions of {owner}")
+            }
+            Action::Extensions(Errand::Collect) => write!(f, "collect extensions"),
             Action::Finalize { namespace, .. } => write!(f, "finalize namespace {namespace}"),
             Action::Bind { pod, node, .. } => write!(f, "bind {pod} to {node}"),
             Action::Provision { node, volume } => {

@@ -284,12 +284,10 @@ impl Hand for FakeHand {
                 };
                 self.apply(epoch, identity, create).await
             }
-            Action::Discard { path: name, .. } | Action::EmptyExtensions { namespace: name } => {
-                Ok(Applied {
-                    revision: Revision(0),
-                    name,
-                })
-            }
+            Action::Discard { .. } | Action::Extensions(_) => Ok(Applied {
+                revision: Revision(0),
+                name: String::new(),
+            }),
             Action::Emit(_) => Err(ApiError::internal("the recorder writes events")),
         }
     }

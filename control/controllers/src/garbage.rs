@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Owner, time};
 use caravel_store::{Entry, Snapshot, Undecodable};
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, ObjectReference};
 use serde_json::Value;
 
-use crate::action::{Action, Deletion, Plan, Propagation};
+use crate::action::{Action, Deletion, Errand, Plan, Propagation};
 use crate::events::EventRecord;
+use crate::extension_servers;
 use crate::row::{Changed, Row, Situation, on_any};
 
 pub const CONTROLLER: Row = Row {
@@ -84,7 +84,7 @@ fn reconcile(
             }
         }
         Some(entry) if entry.meta.is_terminating() && holds(&entry, ORPHAN) => {
-            let_go(cluster, &entry, situation.now, &mut plan)
+            let_go(cluster, &entry, situation, &mut plan)
         }
         Some(entry) if entry.meta.is_terminating() && holds(&entry, FOREGROUND) => {
             wait_for_dependents(cluster, &entry, &mut plan)
@@ -210,7 +210,7 @@ fn collect(cluster: &Snapshot, entry: &Arc<Entry>, plan: &mut Plan) {
 }
 
 /// Takes the owner off each dependent, then lets the owner go: a refusal before that ends the plan.
-fn let_go(cluster: &Snapshot, owner: &Arc<Entry>, now: Timestamp, plan: &mut Plan) {
+fn let_go(cluster: &Snapshot, owner: &Arc<Entry>, situation: &Situation<'_>, plan: &mut Plan) {
     let uid = owner.meta.uid.as_str();
     let dependents = cluster.owned_by(uid).take(BATCH);
     plan.actions.extend(dependents.filter_map(|dependent| {
@@ -219,11 +219,16 @@ fn let_go(cluster: &Snapshot, owner: &Arc<Entry>, now: Timestamp, plan: &mut Pla
         })
     }));
     if plan.actions.len() < BATCH {
+        let orphan = Errand::Orphan {
+            owner: owner.meta.uid.clone(),
+        };
+        plan.actions
+            .extend(extension_servers::errand(cluster, situation, orphan));
         plan.actions.extend(edit(cluster, owner, |metadata| {
             without_finalizer(metadata, ORPHAN)
         }));
     } else {
-        plan.again(time::after(now, 1));
+        plan.again(time::after(situation.now, 1));
     }
 }
 

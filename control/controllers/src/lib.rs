@@ -13,6 +13,7 @@ mod carry_out;
 pub mod event_expiry;
 pub mod events;
 pub mod extension;
+pub mod extension_servers;
 pub mod fake;
 pub mod garbage;
 pub mod hand;
@@ -35,7 +36,7 @@ mod testing;
 mod wakes;
 pub mod workload;
 
-pub use action::{Action, Deletion, Note, Outcomes, Plan, Propagation};
+pub use action::{Action, Deletion, Errand, Note, Outcomes, Plan, Propagation};
 pub use events::EventRecord;
 pub use hand::{Applied, Hand};
 pub use identity::account_token::Signer;
@@ -81,5 +82,6 @@ pub static CONTROLLERS: &[Row] = &[
     policy::stale_disruption::CONTROLLER,
     api_service::CONTROLLER,
     garbage::CONTROLLER,
+    extension_servers::CONTROLLER,
     event_expiry::CONTROLLER,
 ];

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::{ApiError, Kind, ObjectName, RowRef, time};
-use caravel_registry::aggregation::service;
 use caravel_store::{Entry, Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
-use crate::action::{Action, Deletion, Plan, Propagation};
+use crate::action::{Action, Deletion, Errand, Plan, Propagation};
+use crate::extension_servers;
 use crate::row::{Changed, Row, Situation, itself, on, on_any};
 
 pub const CONTROLLER: Row = Row {
@@ -75,12 +75,10 @@ fn reconcile(
             content.push((row, entries));
         }
     }
-    let mut apis = cluster.all::<APIService>(None).flatten();
-    let extensions = apis
-        .any(|api| service(&api).is_some())
-        .then(|| Action::EmptyExtensions {
-            namespace: key.name.clone(),
-        });
+    let empty = Errand::Empty {
+        namespace: key.name.clone(),
+    };
+    let extensions = extension_servers::errand(cluster, situation, empty);
     let failure = situation
         .last
         .refusal("empty extensions")

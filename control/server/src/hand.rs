@@ -6,7 +6,7 @@ use caravel_api::{ApiError, Kind, Revision};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal, Propagation};
 use caravel_auth::UserInfo;
 use caravel_controllers::autoscaling::{self, Api};
-use caravel_controllers::{Action, Applied, Deletion, Hand};
+use caravel_controllers::{Action, Applied, Deletion, Errand, Hand};
 use caravel_store::Epoch;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
@@ -113,11 +113,17 @@ impl Hand for ApiHand {
                     name: path,
                 });
             }
-            Action::EmptyExtensions { namespace } => {
-                Box::pin(verbs.empty_extensions(&namespace)).await?;
+            Action::Extensions(errand) => {
+                match errand {
+                    Errand::Empty { namespace } => {
+                        Box::pin(verbs.empty_extensions(&namespace)).await?
+                    }
+                    Errand::Orphan { owner } => Box::pin(verbs.orphan_extensions(&owner)).await?,
+                    Errand::Collect => Box::pin(verbs.collect_extensions()).await?,
+                }
                 return Ok(Applied {
                     revision: Revision(0),
-                    name: namespace,
+                    name: String::new(),
                 });
             }
             Action::Emit(_) => {
