@@ -169,12 +169,6 @@ impl Guard {
         gauge.inc();
         Self(gauge)
     }
-
-    /// How many hold it now, this one included.
-    #[must_use]
-    pub fn holders(&self) -> u32 {
-        u32::try_from(self.0.get()).unwrap_or_default()
-    }
 }
 
 impl Drop for Guard {

@@ -31,10 +31,8 @@ use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
 mod definition;
-mod pause;
 
 use definition::Definition;
 
@@ -80,11 +78,10 @@ pub(crate) async fn watch(
         waiting: 0,
         source: None,
         definition: Definition::behind(row, &api.store).await,
-        not_before: None,
         sent: api
             .metrics
             .watch_events(&row.group, &row.version, &row.kind),
-        counted: counted(api, row, ask),
+        _counted: counted(api, row, ask),
     };
     match api.store.watch(range.clone(), start.after).await {
         Ok(source) => stream.source = Some(source),
@@ -110,7 +107,7 @@ pub(crate) async fn watch(
     Ok(stream.response())
 }
 
-/// Until the clock or the server ends a watch. Made once, since a new timer for each event is a large part of a delivery.
+/// Until the clock or the server ends a watch. Made once, so that no timer is set for each event.
 fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()> {
     let (ending, mut contact) = (api.ending.clone(), api.store.contact());
     let deadline = tokio::time::sleep(timeout);
@@ -335,10 +332,8 @@ struct Stream {
     /// None once the watch has ended: what is ready is still sent.
     source: Option<Watch>,
     definition: Option<Definition>,
-    /// The end of the pause after the last write.
-    not_before: Option<Instant>,
     sent: IntCounter,
-    counted: Guard,
+    _counted: Guard,
 }
 
 impl Stream {
@@ -416,12 +411,6 @@ impl Stream {
                 }
             };
             self.take(item);
-            if self.ready.is_empty() {
-                continue;
-            }
-            if let Some(until) = self.not_before.filter(|until| *until > Instant::now()) {
-                tokio::time::sleep_until(until).await;
-            }
             while self.waiting < BATCH
                 && !self
                     .definition
@@ -434,8 +423,6 @@ impl Stream {
             {
                 self.take(event.map(WatchItem::Event));
             }
-            self.not_before = pause::after(self.waiting, self.counted.holders())
-                .map(|pause| Instant::now() + pause);
         }
     }
 
