@@ -16,6 +16,7 @@ mod pod_preset;
 mod pod_security;
 mod priority;
 mod quota;
+mod runtime_class;
 mod service_account;
 mod standards;
 mod storage;

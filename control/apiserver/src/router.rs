@@ -174,11 +174,13 @@ async fn part_of(
             node_proxy::proxy(api, ask, &target, request).await
         }
         ("proxy", _) => pod_proxy::proxy(api, ask, &target, request).await,
-        ("status", "get") => verbs::read::get(api, ask, &target).await,
-        ("status", "update") => {
+        ("status" | "ephemeralcontainers", "get") => verbs::read::get(api, ask, &target).await,
+        ("status" | "ephemeralcontainers", "update") => {
             verbs::change::replace(api, ask, &target, request.into_body()).await
         }
-        ("status", "patch") => verbs::patch::patch(api, ask, &target, request.into_body()).await,
+        ("status" | "ephemeralcontainers", "patch") => {
+            verbs::patch::patch(api, ask, &target, request.into_body()).await
+        }
         ("finalize", _) => subresource::finalize(api, ask, &target, request.into_body()).await,
         ("binding", _) => subresource::binding(api, ask, target, request.into_body()).await,
         ("eviction", _) => subresource::evict(api, ask, &target, request.into_body()).await,

@@ -2,6 +2,7 @@
 
 use caravel_api::pod_preset::PodPreset;
 use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
+use k8s_openapi::api::node::v1::RuntimeClass;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
@@ -12,6 +13,7 @@ mod limit_range;
 mod pod_preset;
 pub mod priority_class;
 mod resource_quota;
+mod runtime_class;
 pub mod usage;
 
 /// The kinds that have rules here.
@@ -21,4 +23,5 @@ pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<PodPreset>::NEW,
     &Typed::<PriorityClass>::NEW,
     &Typed::<ResourceQuota>::NEW,
+    &Typed::<RuntimeClass>::NEW,
 ];

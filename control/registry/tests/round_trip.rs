@@ -61,6 +61,11 @@ fn samples() -> Vec<(&'static str, &'static str, Value)> {
             json!({"metadata": meta, "spec": {"minAvailable": "50%", "selector": {}}}),
         ),
         (
+            "node.k8s.io/v1",
+            "RuntimeClass",
+            json!({"metadata": cluster, "handler": "runc", "overhead": {"podFixed": {"cpu": "0.25"}}}),
+        ),
+        (
             "scheduling.k8s.io/v1",
             "PriorityClass",
             json!({"metadata": cluster, "value": 5, "globalDefault": false}),

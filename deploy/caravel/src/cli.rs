@@ -376,6 +376,25 @@ pub struct NodeSettings {
     /// Port through which this node's programs and pods reach whichever server is ready.
     #[arg(long, env = "CARAVEL_BALANCER_PORT", default_value_t = 6444)]
     pub balancer_port: u16,
+    /// A directory whose manifests this node runs as static pods.
+    #[arg(
+        long,
+        env = "CARAVEL_POD_MANIFEST_PATH",
+        value_name = "DIR",
+        default_value = "/etc/caravel/static-pods"
+    )]
+    pub pod_manifest_path: PathBuf,
+    /// A URL that serves manifests of static pods; it is asked every 20 seconds.
+    #[arg(
+        long,
+        env = "CARAVEL_MANIFEST_URL",
+        value_name = "URL",
+        hide_env_values = true
+    )]
+    pub manifest_url: Option<url::Url>,
+    /// Pods are evicted while less memory is available than this amount, or this share in per cent.
+    #[arg(long, env = "CARAVEL_EVICTION_HARD", value_name = "THRESHOLD", default_value = "memory.available<100Mi", value_parser = caravel_agent::Threshold::of_memory)]
+    pub eviction_hard: caravel_agent::Threshold,
     /// Pods that may run here at once.
     #[arg(long, env = "CARAVEL_MAX_PODS", default_value_t = 110)]
     pub max_pods: u32,

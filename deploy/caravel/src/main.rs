@@ -18,6 +18,7 @@ mod install;
 mod joining;
 mod kubeconfig;
 mod lab;
+mod manifests;
 mod member;
 mod metrics;
 mod node;
@@ -41,7 +42,7 @@ use std::process::ExitCode;
 /// Small machines run this beside their work; blocking work has threads of its own.
 const WORKERS: usize = 2;
 
-/// glibc's takes a sixth of the processor time of a write (`docs/benchmarks.md`).
+/// glibc's takes a sixth of the processor time of a write.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -254,6 +254,12 @@ fn config(
         serving_cert: identity.server_cert,
         serving_key: identity.server_key,
         client_ca: identity.ca,
+        manifests: caravel_agent::Manifests {
+            directory: settings.pod_manifest_path,
+            url: settings.manifest_url,
+            decode: crate::manifests::decode,
+        },
+        least_memory: settings.eviction_hard,
         max_pods: settings.max_pods,
         sysctls: Sysctls::allowing(&settings.allowed_unsafe_sysctls)
             .context("--allowed-unsafe-sysctls")?,

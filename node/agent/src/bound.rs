@@ -3,6 +3,8 @@
 //! Keyed by UID: two pods of one name are two pods. A pod that the API server no longer knows is ended, never kept. One
 //! that is new is taken or refused here, one after the other, so that no two are counted against the same room.
 
+mod statics;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +23,8 @@ use crate::events::Kind;
 use crate::pod::actor::{Actor, Handed, Taken};
 use crate::pod::observed::label;
 use crate::pod::status::pod_format;
+use crate::static_pods::mirror::{self, Mirrors};
+use crate::static_pods::{Wanted, is_static};
 use crate::tasks;
 use crate::world::World;
 
@@ -39,6 +43,8 @@ pub(crate) struct Bound {
     /// What the runtime had when this daemon began, by pod UID, until an actor takes it.
     containers: BTreeMap<String, Vec<Container>>,
     sandboxes: BTreeMap<String, Sandbox>,
+    statics: watch::Receiver<Wanted>,
+    mirrors: watch::Sender<Mirrors>,
 }
 
 impl Bound {
@@ -46,6 +52,8 @@ impl Bound {
         world: Arc<World>,
         nodes: Store<Node>,
         registered: Node,
+        statics: watch::Receiver<Wanted>,
+        mirrors: watch::Sender<Mirrors>,
     ) -> Result<Self, caravel_runtime::RuntimeError> {
         let mut containers: BTreeMap<String, Vec<Container>> = BTreeMap::new();
         for container in world.runtime.list().await? {
@@ -70,6 +78,8 @@ impl Bound {
             refused: BTreeSet::new(),
             containers,
             sandboxes,
+            statics,
+            mirrors,
         })
     }
 
@@ -90,7 +100,9 @@ impl Bound {
                             self.actors.remove(&uid);
                             self.refused.remove(&uid);
                         }
+                        Box::pin(self.follow_statics()).await;
                     }
+                    Ok(()) = self.statics.changed() => Box::pin(self.follow_statics()).await,
                     event = events.next() => match event {
                         Some(Ok(event)) => Box::pin(self.heard(event, &mut listed)).await,
                         Some(Err(error)) => {
@@ -124,6 +136,8 @@ impl Bound {
                 }
             }
             Event::InitDone => self.all_listed(std::mem::take(listed)).await,
+            Event::Apply(pod) if mirror::shows(&pod).is_some() => self.mirrored(pod, true).await,
+            Event::Delete(pod) if mirror::shows(&pod).is_some() => self.mirrored(pod, false).await,
             Event::Apply(pod) => self.apply(pod).await,
             Event::Delete(pod) => {
                 if let Some(actor) = pod
@@ -225,9 +239,12 @@ impl Bound {
 
     /// After a full list: whoever is not on it is gone, which makes room; then the others, the oldest first; and what the
     /// runtime has of unknown pods is taken down.
-    async fn all_listed(&mut self, listed: BTreeMap<String, Pod>) {
+    async fn all_listed(&mut self, mut listed: BTreeMap<String, Pod>) {
+        let mirrors = listed.extract_if(.., |_, pod| mirror::shows(pod).is_some());
+        let mirrors = mirrors.map(|(uid, pod)| (uid, Arc::new(pod))).collect();
+        self.mirrors.send_replace(Some(mirrors));
         for (uid, actor) in &self.actors {
-            if !listed.contains_key(uid) {
+            if !listed.contains_key(uid) && !is_static(uid) {
                 actor.send_if_modified(|handed| !std::mem::replace(&mut handed.gone, true));
             }
         }
@@ -239,10 +256,17 @@ impl Bound {
         for pod in pods {
             self.apply(pod).await;
         }
+        self.end_orphans(|uid| !is_static(uid));
+        self.follow_statics().await;
+    }
+
+    /// Takes down what the runtime has, and no actor has taken.
+    fn end_orphans(&mut self, of: impl Fn(&str) -> bool) {
         let orphans: BTreeSet<String> = self
             .containers
             .keys()
             .chain(self.sandboxes.keys())
+            .filter(|uid| of(uid))
             .cloned()
             .collect();
         for uid in orphans {

@@ -58,6 +58,10 @@ pub struct NodeConfig {
     pub serving_key: String,
     pub client_ca: String,
 
+    /// Of static pods.
+    pub manifests: crate::Manifests,
+    /// With less available than this the machine is under memory pressure, and pods are evicted.
+    pub least_memory: crate::Threshold,
     pub max_pods: u32,
     /// Kernel settings that pods may have beside the safe ones.
     pub sysctls: crate::Sysctls,

@@ -65,7 +65,17 @@ impl Events {
             .iter()
             .flat_map(|s| s.init_containers.iter().flatten())
             .any(|c| c.name == container);
-        let list = if init { "initContainers" } else { "containers" };
+        let mut added = pod
+            .spec
+            .iter()
+            .flat_map(|s| s.ephemeral_containers.iter().flatten());
+        let list = if init {
+            "initContainers"
+        } else if added.any(|c| c.name == container) {
+            "ephemeralContainers"
+        } else {
+            "containers"
+        };
         let about = ObjectReference {
             field_path: Some(format!("spec.{list}{{{container}}}")),
             ..reference(pod)

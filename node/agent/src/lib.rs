@@ -1,7 +1,7 @@
 //! The node daemon: runs the pods that are bound to this machine and tells the API server how they fare.
 //!
 //! One actor per pod: observe, decide (`pod::plan`, pure), do. Containers outlive this daemon; a restarted one finds
-//! them in the runtime's state directory and goes on. Never runs a pod that the API server did not hand it.
+//! them in the runtime's state directory and goes on. Runs no pod but those of the API server and of its own manifests.
 //! Behaviour, reasons and messages follow the kubelet's.
 
 mod admission;
@@ -14,6 +14,7 @@ mod config;
 mod credentials;
 mod env;
 mod events;
+mod eviction;
 mod expand;
 mod followed;
 mod grpc_health;
@@ -36,6 +37,7 @@ mod scraping;
 mod server;
 mod service_health;
 mod spec;
+mod static_pods;
 mod tasks;
 mod trusting;
 mod world;
@@ -45,4 +47,6 @@ pub use closed::close_directories;
 pub use config::NodeConfig;
 pub use image_collection::ImageThresholds;
 pub use pods::{ContainerView, PodView, Pods};
+pub use pressure::Threshold;
 pub use run::{run, run_with};
+pub use static_pods::Manifests;

@@ -200,7 +200,11 @@ fn revision(node: &Node) -> Option<u64> {
 }
 
 fn health(world: &World, lately: &mut Lately) -> Health {
-    let signals = pressure::signals(&world.config.kubelet_dir, &world.config.data_dir);
+    let signals = pressure::signals(
+        &world.config.kubelet_dir,
+        &world.config.data_dir,
+        world.config.least_memory.of(world.machine.memory),
+    );
     Health {
         network: world.network.borrow().is_some(),
         pressures: lately.see(signals, Instant::now()),

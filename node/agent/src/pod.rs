@@ -13,7 +13,7 @@ pub(crate) mod plan;
 mod probe;
 mod start;
 pub(crate) mod status;
-mod steps;
+pub(crate) mod steps;
 mod stop;
 mod storage;
 

@@ -6,17 +6,56 @@
 use std::path::Path;
 use std::time::Duration;
 
+use caravel_api::Quantity;
 use tokio::time::Instant;
 
 use crate::machine::{self, Disk};
 
-const LEAST_MEMORY: i64 = 100 << 20;
 /// Never short of disk while this is free.
 const ROOMY: i64 = 10 << 30;
 /// A twentieth of the ids, and of the inodes.
 const TWENTIETH: u64 = 20;
 /// How long a condition stays after it was last seen, so that it does not flap.
 const OUTLASTS: Duration = Duration::from_secs(300);
+
+/// How much of something must be left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Threshold {
+    Bytes(i64),
+    Percent(u8),
+}
+
+impl Threshold {
+    /// As the kubelet's `--eviction-hard` has it: `memory.available<500Mi` or `memory.available<5%`.
+    ///
+    /// # Errors
+    /// A sentence.
+    pub fn of_memory(text: &str) -> Result<Threshold, String> {
+        let amount = text
+            .strip_prefix("memory.available<")
+            .ok_or("only memory.available<AMOUNT is supported")?;
+        let threshold = match amount.strip_suffix('%') {
+            Some(percent) => percent
+                .parse()
+                .ok()
+                .filter(|it| *it <= 100)
+                .map(Threshold::Percent),
+            None => Quantity::parse(amount)
+                .ok()
+                .map(|it| it.value())
+                .filter(|it| *it >= 0)
+                .map(Threshold::Bytes),
+        };
+        threshold.ok_or_else(|| format!("{amount:?} is no amount such as 500Mi or 5%"))
+    }
+
+    pub(crate) fn of(self, total: i64) -> i64 {
+        match self {
+            Threshold::Bytes(bytes) => bytes,
+            Threshold::Percent(percent) => total / 100 * i64::from(percent),
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pressures {
@@ -29,6 +68,8 @@ pub(crate) struct Pressures {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Signals {
     pub memory_available: Option<i64>,
+    /// Bytes of it that must be left.
+    pub least_memory: i64,
     /// The file systems of pods' files and of images.
     pub pods: Option<Disk>,
     pub images: Option<Disk>,
@@ -48,7 +89,7 @@ impl Signals {
         Pressures {
             memory: self
                 .memory_available
-                .is_some_and(|free| free < LEAST_MEMORY),
+                .is_some_and(|free| free < self.least_memory),
             disk: short(self.pods, 10) || short(self.images, 15),
             pids: self
                 .tasks
@@ -83,7 +124,7 @@ impl Lately {
 }
 
 /// Reads small files of /proc and two file systems.
-pub(crate) fn signals(pods: &Path, images: &Path) -> Signals {
+pub(crate) fn signals(pods: &Path, images: &Path, least_memory: i64) -> Signals {
     let number = |path: &str| {
         std::fs::read_to_string(path)
             .ok()?
@@ -100,6 +141,7 @@ pub(crate) fn signals(pods: &Path, images: &Path) -> Signals {
         .and_then(|text| tasks(&text));
     Signals {
         memory_available: machine::meminfo("MemAvailable:"),
+        least_memory,
         pods: machine::disk(pods),
         images: machine::disk(images),
         tasks: tasks.zip(most),
@@ -138,7 +180,10 @@ mod tests {
             inodes_free: 0,
             ..disk(100, 50)
         };
-        let none = Signals::default();
+        let none = Signals {
+            least_memory: 100 << 20,
+            ..Signals::default()
+        };
         for (signals, memory, disk_short, pids) in [
             (none, false, false, false),
             (
@@ -242,6 +287,23 @@ mod tests {
     }
 
     #[test]
+    fn thresholds_are_written_as_for_the_kubelet() {
+        for (text, expected) in [
+            ("memory.available<1Ki", Some(1024)),
+            ("memory.available<5%", Some(50)),
+            ("memory.available<101%", None),
+            ("memory.available<-1", None),
+            ("nodefs.available<10%", None),
+        ] {
+            assert_eq!(
+                Threshold::of_memory(text).ok().map(|it| it.of(1000)),
+                expected,
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
     fn a_condition_outlasts_its_cause() {
         let mut lately = Lately::default();
         let begun = Instant::now();
@@ -258,7 +320,7 @@ mod tests {
     #[test]
     fn this_machine_can_be_read() {
         assert_eq!(tasks("0.03 0.03 0.04 2/413 12345\n"), Some(413));
-        let seen = signals(Path::new("/"), Path::new("/"));
+        let seen = signals(Path::new("/"), Path::new("/"), 0);
         assert!(seen.memory_available.is_some() && seen.pods.is_some());
         assert!(seen.tasks.is_some_and(|(now, most)| 0 < now && now < most));
     }

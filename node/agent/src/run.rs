@@ -21,7 +21,7 @@ use crate::scraping::{self, Scraped};
 use crate::server::{self, Certificates};
 use crate::tasks::{Tasks, blocking};
 use crate::world::World;
-use crate::{NodeConfig, Pods, image_collection, lease, node};
+use crate::{NodeConfig, Pods, eviction, image_collection, lease, node, static_pods};
 
 /// Runs a node until `shutdown`. Its containers go on after that.
 ///
@@ -87,6 +87,7 @@ pub async fn run_with(
         services: services.clone(),
         services_known,
         rules_changed: changed.clone(),
+        evicted: watch::Sender::new(None),
         shutdown: shutdown.clone(),
         config,
     });
@@ -159,7 +160,21 @@ pub async fn run_with(
     tasks.start(scraping::keep(world.clone(), scraped.clone()));
 
     // 5. Pods last.
-    let bound = Bound::open(world.clone(), nodes, registered)
+    let (wanted, statics) = watch::channel(Default::default());
+    let (listed, mirrors) = watch::channel(None);
+    tasks.start(static_pods::follow(
+        world.clone(),
+        registered.clone(),
+        wanted,
+    ));
+    tasks.start(static_pods::mirror::keep(
+        world.clone(),
+        nodes.clone(),
+        statics.clone(),
+        mirrors,
+    ));
+    tasks.start(eviction::keep(world.clone(), registered.clone()));
+    let bound = Bound::open(world.clone(), nodes, registered, statics, listed)
         .await
         .context("read what the container runtime has")?;
     tasks.start(bound.run());

@@ -11,7 +11,7 @@ use caravel_runtime::{
 };
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{
-    Container, PersistentVolumeClaimVolumeSource, Pod, PodSpec, SeccompProfile, VolumeMount,
+    Container, PersistentVolumeClaimVolumeSource, Pod, PodSpec, SeccompProfile, Volume, VolumeMount,
 };
 
 use crate::admission::sysctls::dotted;
@@ -225,12 +225,24 @@ fn is_only_read(spec: &PodSpec, volume: &str) -> bool {
     let reads = |claim: &PersistentVolumeClaimVolumeSource| claim.read_only == Some(true);
     volumes.any(|v| {
         v.name == volume
-            && (v.config_map.is_some()
-                || v.secret.is_some()
-                || v.downward_api.is_some()
-                || v.projected.is_some()
-                || v.persistent_volume_claim.as_ref().is_some_and(reads))
+            && (has_written_files(v) || v.persistent_volume_claim.as_ref().is_some_and(reads))
     })
+}
+
+/// Whether the node writes the files of the pod's volume of this name.
+pub(crate) fn is_written_here(pod: &Pod, volume: &str) -> bool {
+    let mut volumes = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.any(|v| v.name == volume && has_written_files(v))
+}
+
+fn has_written_files(v: &Volume) -> bool {
+    v.config_map.is_some()
+        || v.secret.is_some()
+        || v.downward_api.is_some()
+        || v.projected.is_some()
 }
 
 fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {

@@ -39,6 +39,8 @@ pub(crate) struct World {
     pub services_known: watch::Receiver<bool>,
     /// Host ports and the like are compiled from the pods: this asks for it.
     pub rules_changed: Arc<tokio::sync::Notify>,
+    /// The UID of the pod that has to make room, and why.
+    pub evicted: tokio::sync::watch::Sender<Option<(String, String)>>,
     pub shutdown: CancellationToken,
 }
 

@@ -47,6 +47,8 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
         let visible = dir.join(name);
         let to = Path::new(DATA).join(name);
         if fs::read_link(&visible).ok().as_deref() != Some(to.as_path()) {
+            // A mount point of a pod's file may lie here.
+            let _ = fs::remove_file(&visible);
             symlink(&to, &visible).map_err(failed("link", &visible))?;
         }
     }
@@ -61,7 +63,7 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
             fs::remove_dir_all(&path)
                 .or_else(|_| fs::remove_file(&path))
                 .map_err(failed("remove", &path))?;
-        } else if !wanted.contains(name) {
+        } else if !wanted.contains(name) && path.is_symlink() {
             fs::remove_file(&path).map_err(failed("remove", &path))?;
         }
     }

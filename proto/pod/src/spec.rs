@@ -1,6 +1,6 @@
 //! A pod's containers and priority.
 
-use k8s_openapi::api::core::v1::{Container, PodSpec};
+use k8s_openapi::api::core::v1::{Container, EphemeralContainer, PodSpec};
 
 /// Priorities from here up belong to the built-in classes `system-*-critical`.
 pub const CRITICAL: i32 = 2_000_000_000;
@@ -18,6 +18,30 @@ pub fn containers_mut(spec: &mut PodSpec) -> impl Iterator<Item = &mut Container
         .iter_mut()
         .flatten()
         .chain(&mut spec.containers)
+}
+
+/// An ephemeral container as an ordinary one, with the fields that it may have.
+pub fn of_ephemeral(container: &EphemeralContainer) -> Container {
+    let container = container.clone();
+    Container {
+        name: container.name,
+        image: container.image,
+        image_pull_policy: container.image_pull_policy,
+        command: container.command,
+        args: container.args,
+        working_dir: container.working_dir,
+        env: container.env,
+        env_from: container.env_from,
+        volume_mounts: container.volume_mounts,
+        volume_devices: container.volume_devices,
+        security_context: container.security_context,
+        stdin: container.stdin,
+        stdin_once: container.stdin_once,
+        tty: container.tty,
+        termination_message_path: container.termination_message_path,
+        termination_message_policy: container.termination_message_policy,
+        ..Container::default()
+    }
 }
 
 /// Whether an init container keeps running beside the main ones.

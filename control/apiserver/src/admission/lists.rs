@@ -2,7 +2,8 @@
 
 use super::{
     Admission, New, Old, access, allocate, budget, definition, legacy_token, limit_range,
-    namespace, node, pod, pod_preset, pod_security, priority, quota, service_account, storage,
+    namespace, node, pod, pod_preset, pod_security, priority, quota, runtime_class,
+    service_account, storage,
 };
 use Plugin::{Now, Waits};
 use caravel_api::ApiError;
@@ -35,6 +36,7 @@ const CHANGE: &[(&str, Plugin)] = &[
     ("PodPreset", Now(pod_preset::apply)),
     ("Priority", Now(priority::resolve)),
     ("DefaultTolerationSeconds", Now(pod::tolerations)),
+    ("RuntimeClass", Now(runtime_class::apply)),
     ("DefaultStorageClass", Now(storage::class)),
     ("StorageObjectInUseProtection", Now(storage::protection)),
     ("PersistentVolumePhaseTime", Now(storage::phase_time)),

@@ -59,7 +59,10 @@ pub(super) fn supported(
     old: Old<'_>,
 ) -> Result<(), ApiError> {
     let target = write.target;
-    let Some(object) = object.as_deref().filter(|_| target.subresource.is_empty()) else {
+    let Some(object) = object
+        .as_deref()
+        .filter(|_| matches!(target.subresource, "" | "ephemeralcontainers"))
+    else {
         return Ok(());
     };
     // A controller copies a template that was accepted, perhaps by an earlier release. Its workload must go on.

@@ -45,7 +45,7 @@ pub(super) fn enforce(
     old: Old<'_>,
 ) -> Result<(), ApiError> {
     let target = write.target;
-    let (Some(object), Some(pointer), "") = (
+    let (Some(object), Some(pointer), "" | "ephemeralcontainers") = (
         object.as_deref(),
         caravel_registry::support::pod_in(&target.row),
         target.subresource,
@@ -68,7 +68,9 @@ pub(super) fn enforce(
         )
     };
     if !labels.keys().any(|key| key.starts_with(PREFIX))
-        || pointer.is_empty() && old.and_then(images) == images(object)
+        || pointer.is_empty()
+            && target.subresource.is_empty()
+            && old.and_then(images) == images(object)
     {
         return Ok(());
     }

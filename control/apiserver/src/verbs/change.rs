@@ -53,11 +53,7 @@ pub(crate) async fn replace(
             target.name
         )));
     }
-    let part = if target.subresource == "status" {
-        Part::Status
-    } else {
-        Part::Main
-    };
+    let part = Part::at(target);
     let resource = target.resource();
     let creates = resource.created_by_put() && target.subresource.is_empty();
     for _ in 0..2 {

@@ -124,7 +124,7 @@ pub(crate) async fn patch(
     }
     let mut warnings = Vec::new();
     let validation = std::mem::take(&mut writer.options.validation);
-    let done = writer.update(target, part(target), |current: &Current<'_>| {
+    let done = writer.update(target, Part::at(target), |current: &Current<'_>| {
         let patched = patch.apply(
             &version::shown(&target.version, current.old),
             caravel_registry::types(&target.version),
@@ -138,14 +138,6 @@ pub(crate) async fn patch(
     });
     let done = done.await?;
     written(ask, target, done, warnings)
-}
-
-fn part(target: &Target) -> Part {
-    if target.subresource == "status" {
-        Part::Status
-    } else {
-        Part::Main
-    }
 }
 
 fn invalid_patch(value: &Value, why: impl Into<String>) -> ApiError {
@@ -244,7 +236,7 @@ async fn apply(
         let exists = writer.api.store.snapshot().entry(&target.key()).is_some();
         let done = if exists {
             writer
-                .update(target, part(target), |current: &Current<'_>| {
+                .update(target, Part::at(target), |current: &Current<'_>| {
                     let merged = merged(writer, target, Some(&current.old.to_value()), applied)?;
                     Ok(crate::write::Edited {
                         object: from_patched(row, merged)?,

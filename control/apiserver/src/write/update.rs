@@ -6,6 +6,7 @@ use super::{ATTEMPTS, Target, Writer, Written, place};
 use crate::admission::{Operation, allocate, lists};
 use caravel_api::{ApiError, Revision};
 use caravel_registry::Object;
+use caravel_registry::core::pod::ephemeral;
 use caravel_store::{Change, Entry, Expect, Snapshot};
 
 /// What part of the object the writer may change.
@@ -15,8 +16,21 @@ pub(crate) enum Part {
     Main,
     /// The status.
     Status,
+    /// A pod's ephemeral containers.
+    Ephemeral,
     /// Exactly what the edit did (binding, finalize): the rules of replace do not apply.
     Raw,
+}
+
+impl Part {
+    /// What a PUT or a PATCH at this target changes.
+    pub(crate) fn at(target: &Target) -> Part {
+        match target.subresource {
+            "status" => Part::Status,
+            "ephemeralcontainers" => Part::Ephemeral,
+            _ => Part::Main,
+        }
+    }
 }
 
 /// The object as an edit finds it.
@@ -111,6 +125,11 @@ impl Writer<'_> {
         match part {
             Part::Main => resource.prepare_update(&mut *new, &*old),
             Part::Status => resource.prepare_status(&mut *new, &*old),
+            Part::Ephemeral => {
+                if let Some((new, old)) = new.typed_mut().zip(old.typed()) {
+                    ephemeral::prepare(new, old);
+                }
+            }
             Part::Raw => {}
         }
         let mut admission = self.admission(snapshot, target, Operation::Update);
@@ -127,6 +146,10 @@ impl Writer<'_> {
                 let errors = match part {
                     Part::Main => resource.validate_update(&*new, &*old),
                     Part::Status => resource.validate_status(&*new, &*old),
+                    Part::Ephemeral => match new.typed().zip(old.typed()) {
+                        Some((new, old)) => ephemeral::validate(new, old),
+                        None => return Err(ApiError::no_such_resource()),
+                    },
                     Part::Raw => resource.validate_meta_update(&*new, &*old),
                 };
                 if !errors.is_empty() {

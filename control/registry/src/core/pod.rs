@@ -6,6 +6,7 @@
 pub mod container;
 pub mod defaults;
 pub mod env;
+pub mod ephemeral;
 pub mod image;
 pub mod label_keys;
 pub mod normalise;

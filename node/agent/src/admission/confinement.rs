@@ -5,6 +5,8 @@ use k8s_openapi::api::core::v1::{Pod, SELinuxOptions};
 
 use super::Refusal;
 
+const NOT_APPLIED: &str = "Cannot enforce SELinux: this node does not apply seLinuxOptions";
+
 /// On a machine without SELinux its options mean nothing, as upstream.
 pub(crate) fn admit(pod: &Pod, has_selinux: bool) -> Result<(), Refusal> {
     let of_pod = pod
@@ -25,10 +27,29 @@ pub(crate) fn admit(pod: &Pod, has_selinux: bool) -> Result<(), Refusal> {
     {
         return Err(Refusal {
             reason: "SELinux".into(),
-            message: "Cannot enforce SELinux: this node does not apply seLinuxOptions".into(),
+            message: NOT_APPLIED.into(),
         });
     }
     Ok(())
+}
+
+/// The same for a container, if it is an ephemeral one: those come after the pod was admitted.
+pub(crate) fn admit_ephemeral(
+    pod: &Pod,
+    name: &str,
+    has_selinux: bool,
+) -> Result<(), &'static str> {
+    let all = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    let mut options = all
+        .filter(|own| own.name == name)
+        .filter_map(|own| own.security_context.as_ref()?.se_linux_options.as_ref());
+    match has_selinux && options.any(|options| *options != SELinuxOptions::default()) {
+        true => Err(NOT_APPLIED),
+        false => Ok(()),
+    }
 }
 
 #[cfg(test)]

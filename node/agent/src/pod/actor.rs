@@ -30,6 +30,7 @@ use crate::admission::Refusal;
 use crate::api::code;
 use crate::events::Kind;
 use crate::pods::{ContainerView, PodView};
+use crate::static_pods::is_static;
 use crate::tasks;
 use crate::world::World;
 
@@ -69,7 +70,7 @@ enum Done {
     Wrote(Box<PodStatus>, Result<(), kube::Error>),
     Refreshed(Result<(), String>),
     Probed,
-    OverLimit(Option<String>),
+    OverLimit(String),
     Removed,
 }
 
@@ -85,8 +86,8 @@ pub(crate) struct Actor {
     last: Option<PodStatus>,
     written: Option<PodStatus>,
     writing: bool,
-    /// The API shows a ready pod as not ready: the node controller does that while a node is out of reach.
-    marked_unready: bool,
+    /// The API does not show what was written: the node controller calls pods unready while their node is out of reach.
+    misrepresented: bool,
     tokens: u32,
     token_at: Instant,
     jobs: JoinSet<Done>,
@@ -183,7 +184,7 @@ impl Actor {
             volumes: BTreeMap::new(),
             last: None,
             writing: false,
-            marked_unready: false,
+            misrepresented: false,
             tokens: BURST,
             token_at: now,
             jobs: JoinSet::new(),
@@ -207,7 +208,7 @@ impl Actor {
         let uid = self.uid().to_owned();
         let outdated = self.world.objects.waker(&uid);
         self.adopt_probes();
-        self.watch_storage();
+        self.watch_limits();
         loop {
             self.look().await;
             let now = caravel_api::time::now_micro();
@@ -332,10 +333,11 @@ impl Actor {
         }
     }
 
-    fn container(&self, name: &str) -> Option<&Container> {
-        order::containers(self.pod.spec.as_ref()?)
-            .map(|(c, _)| c)
-            .find(|c| c.name == name)
+    fn container(&self, name: &str) -> Option<Container> {
+        let spec = self.pod.spec.as_ref()?;
+        let own = caravel_pod::spec::containers(spec).find(|c| c.name == name);
+        own.cloned()
+            .or_else(|| order::ephemeral(spec).find(|c| c.name == name))
     }
 
     /// Computes the status and sends it if it changed. When to look again for its sake.
@@ -348,7 +350,7 @@ impl Actor {
             self.tokens = self.tokens.saturating_add(earned).min(BURST);
             self.token_at = Instant::now();
         }
-        if !self.writing && std::mem::take(&mut self.marked_unready) {
+        if !self.writing && std::mem::take(&mut self.misrepresented) {
             self.written = None;
         }
         self.seen.written = self
@@ -393,7 +395,7 @@ impl Actor {
             } else if self.told.insert(format!("pull {container} {failures}")) {
                 let image = self
                     .container(container)
-                    .map(plan::image)
+                    .and_then(|container| container.image)
                     .unwrap_or_default();
                 self.world.events.container(
                     &self.pod,
@@ -439,6 +441,7 @@ impl Actor {
                 .iter()
                 .flatten()
                 .chain(s.init_container_statuses.iter().flatten())
+                .chain(s.ephemeral_container_statuses.iter().flatten())
         });
         for known in statuses.filter(|s| s.container_id.is_some()) {
             let restart = u32::try_from(known.restart_count).unwrap_or(0);
@@ -474,7 +477,15 @@ impl Actor {
             let mut all = status.iter().flat_map(|s| s.conditions.iter().flatten());
             all.any(|c| c.type_ == "Ready" && c.status == "True")
         };
-        self.marked_unready = ready(&self.last) && !ready(&new.pod.status);
+        self.misrepresented = ready(&self.last) && !ready(&new.pod.status);
+        if is_static(self.uid()) {
+            // Its mirror is gone or new, and knows nothing.
+            self.misrepresented |= new
+                .pod
+                .status
+                .as_ref()
+                .is_none_or(|it| it.start_time.is_none());
+        }
         self.pod = new.pod;
         // A harsher delete brings the deadlines nearer.
         if self.pod.metadata.deletion_timestamp.is_some() {

@@ -15,6 +15,8 @@ pub(crate) enum Role {
     /// An init container that stays (restartPolicy Always).
     Sidecar,
     Main,
+    /// Added later, to look into the pod. Runs once, and has no part in the pod's phase.
+    Ephemeral,
 }
 
 /// Every container of the pod with its role, in order of their start.
@@ -30,6 +32,22 @@ pub(crate) fn containers(spec: &PodSpec) -> impl Iterator<Item = (&Container, Ro
         )
     });
     init.chain(spec.containers.iter().map(|c| (c, Role::Main)))
+}
+
+/// The ephemeral containers, as ordinary ones.
+pub(crate) fn ephemeral(spec: &PodSpec) -> impl Iterator<Item = Container> {
+    let all = spec.ephemeral_containers.iter().flatten();
+    all.map(caravel_pod::spec::of_ephemeral)
+}
+
+/// The container whose processes this ephemeral one is to see.
+pub(crate) fn target<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
+    let mut all = pod.spec.as_ref()?.ephemeral_containers.iter().flatten();
+    let target = all
+        .find(|own| own.name == name)?
+        .target_container_name
+        .as_deref();
+    target.filter(|target| !target.is_empty())
 }
 
 /// Whether every init container has done its part: ended well, or, of a sidecar, started.

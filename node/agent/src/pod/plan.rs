@@ -78,7 +78,7 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     for (container, role) in order::containers(spec) {
         let waits_for_earlier = match role {
             Role::Main => !initialized,
-            Role::Init | Role::Sidecar => !earlier_done,
+            _ => !earlier_done,
         };
         if !waits_for_earlier {
             // An init container that is past (its record may be gone) is not run again.
@@ -102,6 +102,18 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
                 id: old.id.clone(),
             });
         }
+    }
+    // One that ran before the machine restarted is not run again.
+    for container in order::ephemeral(spec).filter(|one| known_restarts(pod, &one.name) == 0) {
+        one(
+            pod,
+            spec,
+            &container,
+            Role::Ephemeral,
+            seen,
+            now,
+            &mut steps,
+        );
     }
     steps
 }
@@ -312,6 +324,7 @@ pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: 
         .unwrap_or("Always");
     match role {
         Role::Sidecar => true,
+        Role::Ephemeral => false,
         Role::Init => failed && policy != "Never",
         Role::Main => match policy {
             "Never" => false,
@@ -342,6 +355,7 @@ fn known_restarts(pod: &Pod, container: &str) -> u32 {
             .iter()
             .flatten()
             .chain(s.init_container_statuses.iter().flatten())
+            .chain(s.ephemeral_container_statuses.iter().flatten())
     });
     let known = all.into_iter().find(|s| {
         s.name == container && s.container_id.as_deref().is_some_and(|id| !id.is_empty())

@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_runtime::{ContainerState, RuntimeError, Started};
+use caravel_runtime::{ContainerState, PidMode, RuntimeError, Started};
 use caravel_volumes::{KernelMounter, sub_path};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::logs::{links, log_path};
 use super::observed::label;
 use super::steps::pod_directory;
+use crate::admission::confinement;
 use crate::env;
 use crate::events::Kind;
 use crate::expand::expand;
@@ -35,6 +36,8 @@ pub(crate) struct Start {
     pub streak: u32,
     pub ip: Option<IpAddr>,
     pub volumes: BTreeMap<String, PathBuf>,
+    /// Whose processes it is to see: that container's id, or its name if it does not run.
+    pub target: Option<Result<String, String>>,
 }
 
 pub(crate) enum StartError {
@@ -117,6 +120,12 @@ pub(crate) async fn start(world: &World, order: &Start) -> Result<Running, Start
 
 async fn build(world: &World, order: &Start) -> Result<caravel_runtime::ContainerSpec, SpecError> {
     let (pod, container) = (&order.pod, &order.container);
+    let target =
+        order.target.clone().transpose().map_err(|name| {
+            SpecError::config(format!("the target container {name} is not running"))
+        })?;
+    confinement::admit_ephemeral(pod, &container.name, world.machine.has_selinux)
+        .map_err(SpecError::config)?;
     let mut known = world.services_known.clone();
     if !matches!(
         tokio::time::timeout(SERVICES, known.wait_for(|known| *known)).await,
@@ -195,6 +204,17 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
         reason: "CreateContainerError",
         message: format!("write the pod's files in {}: {e}", directory.display()),
     })?;
+    for (mount, source) in container.volume_mounts.iter().flatten().zip(&sources) {
+        // The runtime cannot make mount points in a volume that it has mounted read-only.
+        if source.starts_with(directory.join("volumes")) && spec::is_written_here(pod, &mount.name)
+        {
+            for (_, target) in &files.0 {
+                if let Ok(name) = Path::new(target).strip_prefix(&mount.mount_path) {
+                    let _ = std::fs::File::create_new(source.join(name));
+                }
+            }
+        }
+    }
     let parts = Parts {
         id: order.id.clone(),
         restart: order.restart,
@@ -208,7 +228,11 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
         machine_memory: world.machine.memory,
         seccomp_root: world.config.kubelet_dir.join("seccomp"),
     };
-    spec::container(pod, container, parts)
+    let mut spec = spec::container(pod, container, parts)?;
+    if let Some(id) = target {
+        spec.pid = PidMode::Container(id);
+    }
+    Ok(spec)
 }
 
 type Files = (Vec<(PathBuf, &'static str)>, PathBuf);

@@ -183,6 +183,11 @@ pub(crate) fn status(
         &mut order::containers(spec).filter(|(_, role)| *role == Role::Main),
         previous.and_then(|p| p.container_statuses.as_ref()),
     );
+    let added: Vec<Container> = order::ephemeral(spec).collect();
+    let ephemeral = of(
+        &mut added.iter().map(|container| (container, Role::Ephemeral)),
+        previous.and_then(|p| p.ephemeral_container_statuses.as_ref()),
+    );
     let unready = main
         .iter()
         .flatten()
@@ -232,6 +237,7 @@ pub(crate) fn status(
         observed_generation: pod.metadata.generation,
         init_container_statuses: init,
         container_statuses: main,
+        ephemeral_container_statuses: ephemeral,
         ..PodStatus::default()
     }
 }
@@ -247,6 +253,11 @@ fn container(
 ) -> ContainerStatus {
     let attempts = seen.attempts.get(&spec.name).map_or(&[][..], Vec::as_slice);
     let last = attempts.last();
+    if let (Role::Ephemeral, None, Some(before)) = (role, last, before)
+        && before.container_id.is_some()
+    {
+        return lost(before);
+    }
     // Records may be gone (a reboot, a finished pod cleaned up) while the API server still knows.
     if last.is_none()
         && let Some(before) = before
@@ -308,6 +319,7 @@ fn container(
         Role::Init => last
             .and_then(Attempt::exit)
             .is_some_and(|exit| exit.code == 0),
+        Role::Ephemeral => false,
         Role::Sidecar | Role::Main => started && probes.is_some_and(|p| p.ready),
     };
     ContainerStatus {
@@ -333,6 +345,21 @@ fn container(
         volume_mounts: mounts(spec),
         ..ContainerStatus::default()
     }
+}
+
+/// A container that is not started again, and that the runtime knows no more.
+fn lost(before: &ContainerStatus) -> ContainerStatus {
+    let mut kept = before.clone();
+    let state = kept.state.get_or_insert_default();
+    (state.running, state.waiting, kept.started) = (None, None, Some(false));
+    state
+        .terminated
+        .get_or_insert_with(|| ContainerStateTerminated {
+            exit_code: 137,
+            reason: Some("ContainerStatusUnknown".into()),
+            ..ContainerStateTerminated::default()
+        });
+    kept
 }
 
 fn mounts(spec: &Container) -> Option<Vec<VolumeMountStatus>> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use caravel_images::{Image, Reason, StoreError};
 use caravel_volumes::KernelMounter;
 use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::api::{DeleteParams, Preconditions};
 use tokio::time::Instant;
 
@@ -27,6 +28,9 @@ const NETWORK: Duration = Duration::from_secs(20);
 /// Between two tries to give things back.
 const RETRY: Duration = Duration::from_secs(2);
 
+/// Names for ordinary Linux containers, which is what this node runs.
+const HANDLERS: [&str; 4] = ["caravel", "crun", "runc", "youki"];
+
 pub(crate) struct Made {
     pub netns: Option<PathBuf>,
     pub ip: Option<IpAddr>,
@@ -41,6 +45,7 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
                 .into(),
         );
     }
+    has_runtime(world, pod).await?;
     let hostname = {
         let files = world.machine_files();
         hosts::hostname(pod, &world.surroundings(&files))
@@ -80,6 +85,29 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
         netns: Some(netns),
         ip: Some(IpAddr::V4(attached.ip)),
     })
+}
+
+/// A pod that asks for a sandbox such as Kata's must not run as an ordinary container.
+async fn has_runtime(world: &World, pod: &Pod) -> Result<(), String> {
+    let name = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.runtime_class_name.as_deref());
+    let Some(name) = name.filter(|name| !name.is_empty()) else {
+        return Ok(());
+    };
+    let classes = kube::Api::<RuntimeClass>::all(world.api.client());
+    let class = world.api.request(classes.get(name)).await;
+    let handler = class
+        .map_err(|error| format!("read RuntimeClass {name:?}: {error}"))?
+        .handler;
+    if HANDLERS.contains(&handler.as_str()) {
+        return Ok(());
+    }
+    Err(format!(
+        "no runtime for {handler:?} is configured: this node has {}",
+        HANDLERS.join(", ")
+    ))
 }
 
 pub(crate) fn pod_directory(world: &World, pod: &Pod) -> PathBuf {

@@ -1,4 +1,4 @@
-//! Columns of quotas, budgets and priorities.
+//! Columns of quotas, budgets, runtimes and priorities.
 
 use serde_json::Value;
 
@@ -7,6 +7,7 @@ use crate::table::{AGE, Column, NAME, Printer, Printers, age, at, name, number, 
 pub(crate) const PRINTERS: Printers = &[
     ("", "ResourceQuota", &QUOTA),
     ("policy", "PodDisruptionBudget", &BUDGET),
+    ("node.k8s.io", "RuntimeClass", &RUNTIME),
     ("scheduling.k8s.io", "PriorityClass", &PRIORITY),
 ];
 
@@ -60,6 +61,15 @@ const BUDGET: Printer = Printer {
             age(budget, now),
         ]
     },
+};
+
+const RUNTIME: Printer = Printer {
+    columns: &[
+        NAME,
+        Column::text("Handler", "The runtime that runs its pods."),
+        AGE,
+    ],
+    cells: |class, now| vec![name(class), text(class, "handler").into(), age(class, now)],
 };
 
 const PRIORITY: Printer = Printer {

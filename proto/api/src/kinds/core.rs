@@ -16,7 +16,7 @@ kinds! {
             other "proxy" PROXY ("", "v1", "NodeProxyOptions");
         }
         kind Pod "pods" "pod" Namespaced ["po"] ["all"] ALL stored("core", "pods") {
-            own "log" GET own "status" GPU
+            own "ephemeralcontainers" GPU own "log" GET own "status" GPU
             other "attach" CONNECT ("", "v1", "PodAttachOptions");
             other "binding" CREATE ("", "v1", "Binding");
             other "eviction" CREATE ("policy", "v1", "Eviction");

@@ -420,7 +420,12 @@ fn validate_ephemeral(
     others: &BTreeSet<&str>,
     at: &At,
 ) {
-    validate_common(found, &as_container(container), around, at);
+    validate_common(
+        found,
+        &caravel_pod::spec::of_ephemeral(container),
+        around,
+        at,
+    );
     image_spaces(found, container.image.as_deref(), at);
     if let Some(target) =
         text(&container.target_container_name).filter(|target| !others.contains(target))
@@ -445,6 +450,11 @@ fn validate_ephemeral(
         ("startupProbe", container.startup_probe.is_some()),
         ("lifecycle", container.lifecycle.is_some()),
         ("restartPolicy", container.restart_policy.is_some()),
+        (
+            "restartPolicyRules",
+            container.restart_policy_rules.is_some(),
+        ),
+        ("resizePolicy", container.resize_policy.is_some()),
     ] {
         if there {
             found.forbidden(&at.child(name), "cannot be set for an Ephemeral Container");
@@ -462,22 +472,6 @@ fn validate_ephemeral(
                 );
             }
         }
-    }
-}
-
-/// What an ephemeral container has in common with the others.
-fn as_container(container: &EphemeralContainer) -> Container {
-    Container {
-        name: container.name.clone(),
-        image: container.image.clone(),
-        image_pull_policy: container.image_pull_policy.clone(),
-        termination_message_policy: container.termination_message_policy.clone(),
-        env: container.env.clone(),
-        env_from: container.env_from.clone(),
-        volume_mounts: container.volume_mounts.clone(),
-        volume_devices: container.volume_devices.clone(),
-        security_context: container.security_context.clone(),
-        ..Container::default()
     }
 }
 

@@ -15,9 +15,11 @@ use super::{Actor, Done, REFRESH};
 use crate::admission::Refusal;
 use crate::api::code;
 use crate::events::Kind;
+use crate::eviction;
 use crate::handler;
 use crate::pod::backoff;
 use crate::pod::observed::{Attempt, Condemned, ImageState, Probes, Stage, StartFailure, label};
+use crate::pod::order;
 use crate::pod::patch::patch;
 use crate::pod::probe::{self, Verdict, Watched, Which};
 use crate::pod::start::{self, Start, StartError};
@@ -25,6 +27,7 @@ use crate::pod::status;
 use crate::pod::steps;
 use crate::pod::stop::{self, signal_number};
 use crate::pod::storage;
+use crate::static_pods::{is_static, mirror};
 use crate::tasks;
 use crate::world::World;
 
@@ -35,7 +38,7 @@ const ID_BYTES: usize = 16;
 
 impl Actor {
     pub(super) fn start(&mut self, name: &str, restart: u32, streak: u32) {
-        let Some(container) = self.container(name).cloned() else {
+        let Some(container) = self.container(name) else {
             return;
         };
         self.seen.starting.insert(name.to_owned());
@@ -51,6 +54,12 @@ impl Actor {
             streak,
             ip: self.seen.ip,
             volumes: self.volumes.clone(),
+            target: order::target(&self.pod, name).map(|target| {
+                let last = self.seen.attempts.get(target).and_then(|all| all.last());
+                last.filter(|last| last.running())
+                    .map(|last| last.id.clone())
+                    .ok_or_else(|| target.to_owned())
+            }),
         });
         let world = self.world.clone();
         tasks::step(&mut self.jobs, async move {
@@ -79,7 +88,7 @@ impl Actor {
         let signal = self.stop_signal(name);
         let order = stop::Order {
             pod: self.pod.clone(),
-            container: self.container(name).cloned(),
+            container: self.container(name),
             id: id.clone(),
             signal,
             ip: self.seen.ip,
@@ -96,18 +105,18 @@ impl Actor {
         });
     }
 
-    pub(super) fn watch_storage(&mut self) {
+    pub(super) fn watch_limits(&mut self) {
         let (world, pod) = (self.world.clone(), self.pod.clone());
         tasks::step(&mut self.jobs, async move {
-            Done::OverLimit(storage::watch(&world, &pod).await)
+            tokio::select! {
+                Some(why) = storage::watch(&world, &pod) => Done::OverLimit(why),
+                why = eviction::until_chosen(&world, &pod) => Done::OverLimit(why),
+            }
         });
     }
 
     fn stop_signal(&self, name: &str) -> i32 {
-        let of_pod = self
-            .container(name)
-            .and_then(|c| c.lifecycle.as_ref())
-            .and_then(|l| l.stop_signal.clone());
+        let of_pod = self.container(name).and_then(|c| c.lifecycle?.stop_signal);
         signal_number(
             of_pod
                 .or_else(|| self.stop_signals.get(name).cloned())
@@ -196,7 +205,9 @@ impl Actor {
                 match result {
                     Ok(()) => self.written = Some(*status),
                     // Another pod of this name, or none: the watch says so too.
-                    Err(error) if matches!(code(&error), Some(404)) => self.seen.gone = true,
+                    Err(error) if matches!(code(&error), Some(404)) => {
+                        self.seen.gone |= !is_static(self.uid())
+                    }
                     Err(error) => {
                         tracing::warn!(pod = %status::pod_format(&self.pod), %error, "status not written")
                     }
@@ -211,7 +222,7 @@ impl Actor {
                         .pod(&self.pod, Kind::Warning, "FailedMount", message);
                 }
             }
-            Done::OverLimit(Some(message)) => {
+            Done::OverLimit(message) => {
                 self.world
                     .events
                     .pod(&self.pod, Kind::Warning, "Evicted", &message);
@@ -220,7 +231,7 @@ impl Actor {
                     message,
                 });
             }
-            Done::Probed | Done::Removed | Done::OverLimit(None) => {}
+            Done::Probed | Done::Removed => {}
         }
     }
 
@@ -377,7 +388,7 @@ impl Actor {
     }
 
     fn begin_probes(&mut self, name: &str, id: &str) {
-        let Some(container) = self.container(name).cloned() else {
+        let Some(container) = self.container(name) else {
             return;
         };
         let started = self.seen.probes.get(id).is_none_or(|p| p.started);
@@ -448,7 +459,7 @@ impl Actor {
                 };
                 let grace = self
                     .container(&name)
-                    .and_then(|c| which.of(c))
+                    .and_then(|c| which.of(&c).cloned())
                     .and_then(|p| p.termination_grace_period_seconds);
                 let message = format!("Container {name} failed {kind} probe, will be restarted");
                 self.seen
@@ -516,8 +527,15 @@ pub(super) fn adopt(found: &Found) -> Option<Attempt> {
 }
 
 pub(super) async fn write(world: &Arc<World>, pod: &Pod, status: &PodStatus) -> kube::Result<()> {
-    let body = patch(pod, status).map_err(kube::Error::SerdeError)?;
+    let mut body = patch(pod, status).map_err(kube::Error::SerdeError)?;
     let meta = &pod.metadata;
+    if meta.uid.as_deref().is_some_and(is_static) {
+        // Without a mirror there is nobody to tell; a new one is told when the watch shows it.
+        let Some(uid) = mirror::uid_of(world, pod).await? else {
+            return Ok(());
+        };
+        body["metadata"]["uid"] = uid.into();
+    }
     world
         .api
         .patch_status::<Pod>(

@@ -1,0 +1,58 @@
+//! Gives a pod the overhead and the placement of its RuntimeClass. Upstream: plugin/pkg/admission/runtimeclass.
+
+use super::{Admission, New, Old};
+use caravel_api::{ApiError, ObjectName};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::node::v1::RuntimeClass;
+
+pub(super) fn apply(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    let Some(spec) = write
+        .created::<Pod>(object)
+        .and_then(|pod| pod.spec.as_mut())
+    else {
+        return Ok(());
+    };
+    let Some(name) = spec
+        .runtime_class_name
+        .as_deref()
+        .filter(|name| !name.is_empty())
+    else {
+        return Ok(());
+    };
+    let class = write
+        .snapshot
+        .get::<RuntimeClass>(&ObjectName::cluster(name));
+    let class = class
+        .map_err(ApiError::internal)?
+        .ok_or_else(|| write.forbidden(format!("pod rejected: RuntimeClass {name:?} not found")))?;
+    if let Some(fixed) = class.overhead.as_ref().and_then(|it| it.pod_fixed.as_ref())
+        && spec.overhead.get_or_insert_with(|| fixed.clone()) != fixed
+    {
+        return Err(write.forbidden(
+            "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead",
+        ));
+    }
+    let Some(scheduling) = &class.scheduling else {
+        return Ok(());
+    };
+    for (key, value) in scheduling.node_selector.iter().flatten() {
+        let selector = spec.node_selector.get_or_insert_default();
+        let own = selector.entry(key.clone()).or_insert_with(|| value.clone());
+        if own != value {
+            return Err(write.forbidden(format!(
+                "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {value}; pod.spec.nodeSelector[{key}] = {own}"
+            )));
+        }
+    }
+    for toleration in scheduling.tolerations.iter().flatten() {
+        let own = spec.tolerations.get_or_insert_default();
+        if !own.contains(toleration) {
+            own.push(toleration.clone());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,46 @@
+//! The subresource `ephemeralcontainers`: it adds containers to a pod, and changes nothing else.
+//!
+//! Follows `podEphemeralContainersStrategy` and `ValidatePodEphemeralContainersUpdate`.
+
+use caravel_api::FieldErrors;
+use caravel_api::storage::annotation;
+use k8s_openapi::api::core::v1::Pod;
+
+use super::{spec_of, whole};
+use crate::found::{At, Found};
+
+/// Makes `new` the old pod with the new list.
+pub fn prepare(new: &mut Pod, old: &Pod) {
+    let list = new.spec.take().and_then(|spec| spec.ephemeral_containers);
+    let owners = new.metadata.managed_fields.take();
+    new.clone_from(old);
+    new.metadata.managed_fields = owners;
+    if list != spec_of(old).ephemeral_containers {
+        new.spec.get_or_insert_default().ephemeral_containers = list;
+        new.metadata.generation = Some(old.metadata.generation.unwrap_or(0) + 1);
+    }
+}
+
+pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
+    let mut found = Found::new();
+    let spec = At::Root.child("spec");
+    let at = spec.child("ephemeralContainers");
+    if annotation(&old.metadata, "kubernetes.io/config.mirror").is_some() {
+        found.forbidden(&at, "static pods do not support ephemeral containers");
+    }
+    whole(&mut found, new);
+    for before in spec_of(old).ephemeral_containers.iter().flatten() {
+        let mut all = spec_of(new).ephemeral_containers.iter().flatten();
+        let what = match all.find(|now| now.name == before.name) {
+            Some(now) if now == before => continue,
+            Some(_) => "changed",
+            None => "removed",
+        };
+        let why = format!(
+            "existing ephemeral containers {:?} may not be {what}",
+            before.name
+        );
+        found.forbidden(&at, why);
+    }
+    found.into_errors()
+}

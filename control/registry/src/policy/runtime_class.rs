@@ -1,0 +1,60 @@
+//! RuntimeClasses. Follows `pkg/apis/node/validation`.
+
+use caravel_api::{FieldErrors, names};
+use k8s_openapi::api::node::v1::RuntimeClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+
+use crate::core::pod::placement;
+use crate::found::{At, Found};
+use crate::strategy::Strategy;
+use crate::{labels, quantities};
+
+impl Strategy for RuntimeClass {
+    fn normalise(&mut self) {
+        if let Some(overhead) = &mut self.overhead {
+            quantities::normalise(&mut overhead.pod_fixed);
+        }
+    }
+
+    fn amounts(&self) -> Vec<&Amount> {
+        let fixed = self
+            .overhead
+            .iter()
+            .flat_map(|overhead| &overhead.pod_fixed);
+        fixed.flat_map(|list| list.values()).collect()
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let mut found = Found::new();
+        for why in names::dns_label(&self.handler) {
+            found.invalid(&At::Root.child("handler"), self.handler.as_str(), why);
+        }
+        if let Some(overhead) = &self.overhead {
+            let at = At::Root.child("overhead");
+            quantities::validate_requirements(
+                &mut found,
+                overhead.pod_fixed.as_ref(),
+                None,
+                false,
+                &at,
+            );
+        }
+        if let Some(scheduling) = &self.scheduling {
+            let at = At::Root.child("scheduling");
+            if let Some(selector) = &scheduling.node_selector {
+                labels::validate(&mut found, selector, &at.child("nodeSelector"));
+            }
+            let tolerations = scheduling.tolerations.as_deref().unwrap_or_default();
+            placement::validate_tolerations(&mut found, tolerations, &at.child("tolerations"));
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        found.immutable(&At::Root.child("handler"), &self.handler, &old.handler);
+        let mut errors = found.into_errors();
+        errors.extend(self.validate());
+        errors
+    }
+}

@@ -1,0 +1,87 @@
+//! Reads the manifests of static pods by the API's own rules, which the node's crate does not have.
+
+use caravel_api::Kind;
+use k8s_openapi::api::core::v1::Pod;
+use serde::Deserialize;
+use serde_json::Value;
+
+/// The pods in YAML or JSON: one, several documents, or a list.
+pub fn decode(bytes: &[u8]) -> Result<Vec<Pod>, String> {
+    let text = std::str::from_utf8(bytes).map_err(|_| "not UTF-8")?;
+    let mut pods = Vec::new();
+    for document in serde_yaml_ng::Deserializer::from_str(text.trim_start_matches('\u{feff}')) {
+        let mut value = Value::deserialize(document).map_err(|error| error.to_string())?;
+        match (value["kind"].as_str(), value.is_null()) {
+            (_, true) => {}
+            (Some("Pod"), _) => pods.push(pod(value)?),
+            (Some("PodList" | "List"), _) => {
+                for item in value["items"].as_array_mut().into_iter().flatten() {
+                    pods.push(pod(item.take())?);
+                }
+            }
+            _ => return Err("kind must be Pod or PodList".into()),
+        }
+    }
+    Ok(pods)
+}
+
+fn pod(value: Value) -> Result<Pod, String> {
+    let (row, rules) = (Pod::row(), caravel_registry::resource(Pod::row()));
+    let unknown = caravel_registry::unknown_fields(row, value.to_string().as_bytes());
+    if !unknown.is_empty() {
+        return Err(unknown.join(", "));
+    }
+    let mut pod = rules.from_value(value).map_err(|error| error.to_string())?;
+    pod.meta_mut()
+        .namespace
+        .get_or_insert_with(|| "default".into());
+    rules.apply_defaults(&mut *pod);
+    let mut errors = rules.validate(&*pod);
+    errors.extend(caravel_registry::support::refused(row, &*pod, None));
+    if !errors.is_empty() {
+        let name = pod.meta().name.as_deref().unwrap_or_default();
+        return Err(caravel_api::ApiError::invalid(row, name, &errors).message);
+    }
+    pod.typed::<Pod>().cloned().ok_or_else(|| "no Pod".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POD: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec:\n  containers: [{name: c, image: nginx}]\n";
+
+    #[test]
+    fn manifests_as_people_save_them() {
+        let list = r#"{"kind": "PodList", "items": [{"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}}]}"#;
+        for (text, count) in [
+            (format!("\u{feff}{}", POD.replace('\n', "\r\n")), 1),
+            (format!("---\n{POD}---\n{POD}---\n"), 2),
+            (list.to_owned(), 1),
+            ("# none\n".to_owned(), 0),
+            (String::new(), 0),
+        ] {
+            assert_eq!(
+                decode(text.as_bytes()).map(|pods| pods.len()),
+                Ok(count),
+                "{text}"
+            );
+        }
+        let pod = decode(POD.as_bytes()).unwrap().remove(0);
+        assert_eq!(pod.spec.unwrap().restart_policy.as_deref(), Some("Always"));
+    }
+
+    #[test]
+    fn what_the_api_refuses_is_refused() {
+        for (from, to, expected) in [
+            ("kind: Pod", "kind: Service", "kind must be"),
+            ("image:", "imgae:", "unknown field"),
+            ("name: c", "name: C", "spec.containers[0].name"),
+            ("spec:", "spec:\n  hostUsers: false", "hostUsers"),
+            ("[", "[[", "line"),
+        ] {
+            let why = decode(POD.replace(from, to).as_bytes()).unwrap_err();
+            assert!(why.contains(expected), "{to}: {why}");
+        }
+    }
+}

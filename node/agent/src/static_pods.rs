@@ -1,0 +1,136 @@
+//! Pods that this machine's own manifests ask for: files in a directory, or the answer of a URL.
+//!
+//! A static pod has a UID of its own, made from its manifest, so a changed manifest is another pod. The API only shows it, by a
+//! mirror pod. Follows `pkg/kubelet/config`.
+
+pub(crate) mod mirror;
+mod sources;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use caravel_api::storage::annotation;
+use k8s_openapi::api::core::v1::{Pod, Toleration};
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+pub(crate) use sources::follow;
+
+const SOURCE: &str = "kubernetes.io/config.source";
+const HASH: &str = "kubernetes.io/config.hash";
+const UID_DIGITS: usize = 32;
+/// Fields by which a pod reads objects of the API.
+const REFERENCES: &str = "configMap configMapKeyRef configMapRef ephemeral imagePullSecrets persistentVolumeClaim secret secretKeyRef secretRef serviceAccount serviceAccountName serviceAccountToken";
+
+/// Where manifests are.
+#[derive(Clone, Debug)]
+pub struct Manifests {
+    /// Need not exist.
+    pub directory: PathBuf,
+    pub url: Option<url::Url>,
+    /// The pods of a manifest, with the API's defaults, or what the API would refuse them with.
+    pub decode: fn(&[u8]) -> Result<Vec<Pod>, String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Wanted {
+    /// By UID.
+    pub pods: BTreeMap<String, Arc<Pod>>,
+    /// Every source was read, so a static pod that is not among them is not wanted.
+    pub complete: bool,
+}
+
+/// UIDs from the API have dashes.
+pub(crate) fn is_static(uid: &str) -> bool {
+    uid.len() == UID_DIGITS && uid.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// The pod of a manifest as it runs on this node. `source` is `file` or `http`.
+fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, String> {
+    if annotation(&pod.metadata, mirror::MIRROR).is_some() {
+        return Err(format!("remove the annotation {}", mirror::MIRROR));
+    }
+    let spec = serde_json::to_value(&pod.spec).map_err(|error| error.to_string())?;
+    if let Some(field) = reference(&spec) {
+        return Err(format!(
+            "a static pod may not refer to objects of the API, as {field} does"
+        ));
+    }
+    let name = format!(
+        "{}-{node}",
+        pod.metadata.name.as_deref().unwrap_or_default()
+    );
+    let identity = serde_json::json!([
+        name,
+        source,
+        pod.metadata.namespace,
+        pod.metadata.labels,
+        pod.metadata.annotations,
+        spec
+    ]);
+    let mut uid = hex::encode(Sha256::digest(identity.to_string()));
+    uid.truncate(UID_DIGITS);
+    let annotations = pod.metadata.annotations.get_or_insert_default();
+    annotations.extend([(SOURCE.into(), source.into()), (HASH.into(), uid.clone())]);
+    (pod.metadata.name, pod.metadata.uid, pod.status) = (Some(name), Some(uid), None);
+    let spec = pod.spec.get_or_insert_default();
+    spec.node_name = Some(node.to_owned());
+    // Evicting its mirror would end nothing.
+    spec.tolerations.get_or_insert_default().push(Toleration {
+        operator: Some("Exists".into()),
+        effect: Some("NoExecute".into()),
+        ..Toleration::default()
+    });
+    Ok(pod)
+}
+
+fn reference(value: &Value) -> Option<&str> {
+    match value {
+        Value::Array(items) => items.iter().find_map(reference),
+        Value::Object(members) => members
+            .iter()
+            .find_map(|(name, member)| match name.as_str() {
+                // Its keys are the user's.
+                "nodeSelector" | "matchLabels" => None,
+                name if REFERENCES.split(' ').any(|field| field == name) => Some(name),
+                _ => reference(member),
+            }),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn made(container: Value, node: &str) -> Result<Pod, String> {
+        let pod = json!({"metadata": {"name": "web"}, "spec": {"nodeSelector": {"secret": "yes"}, "containers": [container]}});
+        for_node(serde_json::from_value(pod).unwrap(), node, "file")
+    }
+
+    #[test]
+    fn the_uid_follows_the_manifest_and_the_node() {
+        let uid = |image, node| {
+            made(json!({"name": "c", "image": image}), node)
+                .unwrap()
+                .metadata
+                .uid
+                .unwrap()
+        };
+        assert!(is_static(&uid("a", "n")) && !is_static("0b1c2d3e-0000-4000-8000-000000000000"));
+        assert_eq!(uid("a", "n"), uid("a", "n"));
+        assert_ne!(uid("a", "n"), uid("b", "n"));
+        assert_ne!(uid("a", "n"), uid("a", "m"));
+    }
+
+    #[test]
+    fn objects_of_the_api_are_refused_by_name() {
+        let refusal = made(
+            json!({"name": "c", "envFrom": [{"configMapRef": {"name": "m"}}]}),
+            "n",
+        );
+        assert!(refusal.unwrap_err().contains("configMapRef"));
+    }
+}
