@@ -6,6 +6,7 @@ mod access;
 pub(crate) mod allocate;
 mod budget;
 mod definition;
+mod ingress;
 mod legacy_token;
 mod limit_range;
 pub(crate) mod lists;

@@ -1,12 +1,18 @@
 //! Kinds of the group `networking.k8s.io`, one file each.
 
-use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
+use k8s_openapi::api::networking::v1::{IPAddress, Ingress, IngressClass, ServiceCIDR};
 
 use crate::resource::{Resource, Typed};
 
+mod ingress;
+mod ingress_class;
 pub mod ip_address;
 pub mod service_cidr;
 
 /// The kinds that have rules here.
-pub(crate) const RESOURCES: &[&dyn Resource] =
-    &[&Typed::<IPAddress>::NEW, &Typed::<ServiceCIDR>::NEW];
+pub(crate) const RESOURCES: &[&dyn Resource] = &[
+    &Typed::<Ingress>::NEW,
+    &Typed::<IngressClass>::NEW,
+    &Typed::<IPAddress>::NEW,
+    &Typed::<ServiceCIDR>::NEW,
+];

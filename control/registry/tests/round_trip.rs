@@ -61,6 +61,16 @@ fn samples() -> Vec<(&'static str, &'static str, Value)> {
             json!({"metadata": meta, "spec": {"minAvailable": "50%", "selector": {}}}),
         ),
         (
+            "networking.k8s.io/v1",
+            "Ingress",
+            json!({"metadata": meta, "spec": {"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}}),
+        ),
+        (
+            "networking.k8s.io/v1",
+            "IngressClass",
+            json!({"metadata": cluster, "spec": {"controller": "example.com/proxy"}}),
+        ),
+        (
             "node.k8s.io/v1",
             "RuntimeClass",
             json!({"metadata": cluster, "handler": "runc", "overhead": {"podFixed": {"cpu": "0.25"}}}),

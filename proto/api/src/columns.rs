@@ -8,6 +8,7 @@ mod batch;
 mod cluster;
 mod endpoints;
 mod extension;
+mod ingress;
 mod pod;
 mod policy;
 mod storage;
@@ -17,6 +18,7 @@ pub(crate) const PRINTERS: &[Printers] = &[
     pod::PRINTERS,
     cluster::PRINTERS,
     endpoints::PRINTERS,
+    ingress::PRINTERS,
     workload::PRINTERS,
     batch::PRINTERS,
     autoscaling::PRINTERS,

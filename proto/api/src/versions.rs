@@ -11,6 +11,7 @@ use crate::kinds::Row;
 pub mod autoscaling;
 pub mod beta;
 mod events;
+pub mod ingress;
 
 /// How objects of a version become stored ones, and back. Both ways work in place on the members that are there, since
 /// an applied configuration is only a part of an object; what has a wrong type is left for the decoder to refuse.

@@ -1,7 +1,7 @@
 //! The plugins of admission, in their order.
 
 use super::{
-    Admission, New, Old, access, allocate, budget, definition, legacy_token, limit_range,
+    Admission, New, Old, access, allocate, budget, definition, ingress, legacy_token, limit_range,
     namespace, node, pod, pod_preset, pod_security, priority, quota, runtime_class,
     service_account, storage,
 };
@@ -37,6 +37,7 @@ const CHANGE: &[(&str, Plugin)] = &[
     ("Priority", Now(priority::resolve)),
     ("DefaultTolerationSeconds", Now(pod::tolerations)),
     ("RuntimeClass", Now(runtime_class::apply)),
+    ("DefaultIngressClass", Now(ingress::class)),
     ("DefaultStorageClass", Now(storage::class)),
     ("StorageObjectInUseProtection", Now(storage::protection)),
     ("PersistentVolumePhaseTime", Now(storage::phase_time)),

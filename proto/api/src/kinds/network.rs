@@ -5,6 +5,8 @@ use super::*;
 
 kinds! {
     networking v1 "networking.k8s.io" in "networking.k8s.io" {
+        kind Ingress "ingresses" "ingress" Namespaced ["ing"] [] ALL stored("networking.k8s.io", "ingresses") { own "status" GPU }
+        kind IngressClass "ingressclasses" "ingressclass" Cluster [] [] ALL stored("networking.k8s.io", "ingressclasses") {}
         kind IPAddress "ipaddresses" "ipaddress" Cluster ["ip"] [] ALL stored("networking.k8s.io", "ipaddresses") {}
         kind ServiceCIDR "servicecidrs" "servicecidr" Cluster [] [] ALL stored("networking.k8s.io", "servicecidrs") {
             own "status" GPU

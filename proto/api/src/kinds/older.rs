@@ -5,7 +5,7 @@
 //! else is as the stored kind's row has it. Other groups' lines come after the groups that people mean.
 
 use super::{Row, Storage, Text, Words};
-use crate::versions::{Conversion, autoscaling as hpa, beta};
+use crate::versions::{Conversion, autoscaling as hpa, beta, ingress};
 
 /// Writes rows of the lines of each stored kind.
 macro_rules! older {
@@ -53,6 +53,10 @@ older! {
     }
     policy "PodDisruptionBudget" {
         "policy" "v1beta1" "policy" beta::BUDGET;
+    }
+    network "Ingress" {
+        "networking" "v1beta1" "networking.k8s.io" ingress::V1BETA1;
+        "extensions" "v1beta1" "extensions" ingress::V1BETA1;
     }
     policy "PriorityClass" {
         "scheduling" "v1beta1" "scheduling.k8s.io" beta::PRIORITY;

@@ -1,0 +1,34 @@
+//! Gives an Ingress the default class, and says so if nothing will serve it. Upstream: plugin/pkg/admission/network/defaultingressclass.
+
+use super::{Admission, New, Old};
+use caravel_api::ApiError;
+use caravel_api::storage::annotation;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+
+pub(super) fn class(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    let Some(ingress) = write.created::<Ingress>(object) else {
+        return Ok(());
+    };
+    let classes = write.all::<IngressClass>()?;
+    if classes.is_empty() {
+        let text = "the cluster has no IngressClass: nothing serves this Ingress until an Ingress controller is installed";
+        write.warnings.push(text.to_owned());
+    }
+    let newest_default = classes
+        .iter()
+        .map(|class| &class.metadata)
+        .filter(|meta| {
+            annotation(meta, "ingressclass.kubernetes.io/is-default-class") == Some("true")
+        })
+        .max_by_key(|meta| meta.creation_timestamp.as_ref().map(|time| time.0));
+    let is_annotated = annotation(&ingress.metadata, "kubernetes.io/ingress.class").is_some();
+    let name = &mut ingress.spec.get_or_insert_default().ingress_class_name;
+    if name.is_none() && !is_annotated {
+        *name = newest_default.and_then(|meta| meta.name.clone());
+    }
+    Ok(())
+}

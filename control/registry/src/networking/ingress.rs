@@ -1,0 +1,218 @@
+//! Ingresses. Follows `pkg/apis/networking/validation`.
+
+use std::net::IpAddr;
+
+use caravel_api::{FieldErrors, names};
+use k8s_openapi::api::networking::v1::{
+    HTTPIngressPath, Ingress, IngressBackend, IngressLoadBalancerStatus, IngressStatus,
+};
+
+use crate::found::{At, Found, drop_zero, text};
+use crate::strategy::Strategy;
+
+const PATH_TYPES: &[&str] = &["Exact", "ImplementationSpecific", "Prefix"];
+const NOT_AN_ADDRESS: &str = "must be a DNS name, not an IP address";
+
+impl Strategy for Ingress {
+    const GENERATION: bool = true;
+
+    fn normalise(&mut self) {
+        let rules = self.spec.get_or_insert_default().rules.iter_mut().flatten();
+        rules.for_each(|rule| drop_zero(&mut rule.host));
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(IngressStatus {
+            load_balancer: Some(IngressLoadBalancerStatus::default()),
+        });
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let spec = self.spec.clone().unwrap_or_default();
+        let rules = spec.rules.unwrap_or_default();
+        match &spec.default_backend {
+            Some(default) => backend(&mut found, default, &at.child("defaultBackend")),
+            None if rules.is_empty() => {
+                found.wrong(&at, "either `defaultBackend` or `rules` must be specified")
+            }
+            None => {}
+        }
+        if let Some(class) = &spec.ingress_class_name {
+            found.faults(
+                &at.child("ingressClassName"),
+                class,
+                names::dns_subdomain(class),
+            );
+        }
+        for (index, rule) in rules.iter().enumerate() {
+            let rules_at = at.child("rules");
+            let at = rules_at.index(index);
+            if let Some(name) = &rule.host {
+                host(&mut found, name, &at.child("host"));
+            }
+            let Some(http) = &rule.http else { continue };
+            let http_at = at.child("http");
+            let at = http_at.child("paths");
+            if http.paths.is_empty() {
+                found.required(&at, "");
+            }
+            for (index, one) in http.paths.iter().enumerate() {
+                path(&mut found, one, &at.index(index));
+            }
+        }
+        for (index, tls) in spec.tls.iter().flatten().enumerate() {
+            let tls_at = at.child("tls");
+            let at = tls_at.index(index);
+            for (index, name) in tls.hosts.iter().flatten().enumerate() {
+                found.faults(&at.child("hosts").index(index), name, host_faults(name));
+            }
+            if let Some(secret) = text(&tls.secret_name) {
+                found.faults(
+                    &at.child("secretName"),
+                    secret,
+                    names::dns_subdomain(secret),
+                );
+            }
+        }
+        found.into_errors()
+    }
+
+    fn validate_status(&self, _: &Self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("status.loadBalancer.ingress"));
+        let balancer = self.status.iter().flat_map(|status| &status.load_balancer);
+        for (index, point) in balancer
+            .flat_map(|it| it.ingress.iter().flatten())
+            .enumerate()
+        {
+            if let Some(ip) = text(&point.ip) {
+                found.faults(&at.index(index).child("ip"), ip, names::ip(ip));
+            }
+            if let Some(name) = text(&point.hostname) {
+                host(&mut found, name, &at.index(index).child("hostname"));
+            }
+        }
+        found.into_errors()
+    }
+}
+
+fn host_faults(name: &str) -> Vec<String> {
+    names::dns_subdomain(name.strip_prefix("*.").unwrap_or(name))
+}
+
+fn host(found: &mut Found, name: &str, at: &At) {
+    if name.parse::<IpAddr>().is_ok() {
+        found.invalid(at, name, NOT_AN_ADDRESS);
+    }
+    found.faults(at, name, host_faults(name));
+}
+
+fn path(found: &mut Found, path: &HTTPIngressPath, at: &At) {
+    let (text, text_at) = (path.path.as_deref().unwrap_or_default(), at.child("path"));
+    match path.path_type.as_str() {
+        "" => found.required(&at.child("pathType"), "pathType must be specified"),
+        "ImplementationSpecific" if text.is_empty() || text.starts_with('/') => {}
+        kind if !PATH_TYPES.contains(&kind) => {
+            found.not_supported(&at.child("pathType"), kind, PATH_TYPES)
+        }
+        _ if !text.starts_with('/') => found.invalid(&text_at, text, "must be an absolute path"),
+        _ => {
+            for part in ["//", "/./", "/../", "%2f", "%2F"]
+                .into_iter()
+                .filter(|part| text.contains(part))
+            {
+                found.invalid(&text_at, text, format!("must not contain '{part}'"));
+            }
+            for end in ["/..", "/."].into_iter().filter(|end| text.ends_with(end)) {
+                found.invalid(&text_at, text, format!("cannot end with '{end}'"));
+            }
+        }
+    }
+    backend(found, &path.backend, &at.child("backend"));
+}
+
+fn backend(found: &mut Found, backend: &IngressBackend, at: &At) {
+    let service = match (&backend.service, &backend.resource) {
+        (Some(_), Some(_)) => {
+            return found.invalid(at, "", "cannot set both resource and service backends");
+        }
+        (None, None) => return found.invalid(at, "", "resource or service backend is required"),
+        (None, Some(resource)) => {
+            for (field, _) in [("kind", &resource.kind), ("name", &resource.name)]
+                .iter()
+                .filter(|(_, text)| text.is_empty())
+            {
+                found.required(&at.child("resource").child(field), "");
+            }
+            return;
+        }
+        (Some(service), None) => service,
+    };
+    let service_at = at.child("service");
+    match service.name.as_str() {
+        "" => found.required(&service_at.child("name"), ""),
+        name => found.faults(&service_at.child("name"), name, names::dns_1035_label(name)),
+    }
+    let (port, port_at) = (
+        service.port.clone().unwrap_or_default(),
+        service_at.child("port"),
+    );
+    match (text(&port.name), port.number.filter(|number| *number != 0)) {
+        (Some(_), Some(_)) => found.invalid(at, "", "cannot set both port name & port number"),
+        (None, None) => found.required(at, "port name or number is required"),
+        (Some(name), None) => found.faults(&port_at.child("name"), name, names::port_name(name)),
+        (None, Some(number)) => found.number_faults(
+            &port_at.child("number"),
+            number.into(),
+            names::port_number(number),
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn each_fault_is_named() {
+        let good = json!({"spec": {"tls": [{"hosts": ["*.example.com"]}], "rules": [{"host": "a.example.com", "http": {"paths": [
+            {"path": "/a", "pathType": "Prefix", "backend": {"service": {"name": "web", "port": {"number": 80}}}}]}}]}});
+        for (from, to, expected) in [
+            ("/a", "/b", ""),
+            ("a.example.com", "10.0.0.1", "spec.rules[0].host"),
+            ("*.example", "a.*.example", "spec.tls[0].hosts[0]"),
+            ("/a", "a", "spec.rules[0].http.paths[0].path"),
+            ("/a", "/a/../b", "spec.rules[0].http.paths[0].path"),
+            ("Prefix", "Near", "spec.rules[0].http.paths[0].pathType"),
+            ("80", "0", "spec.rules[0].http.paths[0].backend"),
+            (
+                "80",
+                "70000",
+                "spec.rules[0].http.paths[0].backend.service.port.number",
+            ),
+        ] {
+            let ingress: Ingress =
+                serde_json::from_str(&good.to_string().replace(from, to)).unwrap();
+            let paths: String = ingress
+                .validate()
+                .0
+                .into_iter()
+                .map(|error| error.path)
+                .collect();
+            assert_eq!(paths, expected, "{to}");
+        }
+    }
+}

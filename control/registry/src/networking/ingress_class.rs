@@ -1,0 +1,83 @@
+//! IngressClasses. Follows `pkg/apis/networking/validation`.
+
+use caravel_api::{FieldErrors, names};
+use k8s_openapi::api::networking::v1::IngressClass;
+
+use crate::found::{At, Found, default_text, text};
+use crate::strategy::Strategy;
+
+const LONGEST_CONTROLLER: usize = 250;
+
+fn controller(class: &IngressClass) -> &str {
+    let spec = class.spec.as_ref();
+    spec.and_then(|spec| text(&spec.controller))
+        .unwrap_or_default()
+}
+
+impl Strategy for IngressClass {
+    const GENERATION: bool = true;
+
+    fn apply_defaults(&mut self) {
+        if let Some(parameters) = &mut self.spec.get_or_insert_default().parameters {
+            default_text(&mut parameters.scope, "Cluster");
+        }
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, spec) = (Found::new(), At::Root.child("spec"));
+        let (controller, at) = (controller(self), spec.child("controller"));
+        match controller.split_once('/') {
+            _ if controller.is_empty() => found.required(&at, ""),
+            _ if controller.len() > LONGEST_CONTROLLER => found.too_long(&at, LONGEST_CONTROLLER),
+            Some((domain, path)) if !path.is_empty() => {
+                found.faults(&at, domain, names::dns_subdomain(domain))
+            }
+            _ => found.invalid(
+                &at,
+                controller,
+                "must be a domain-prefixed path (such as \"acme.io/foo\")",
+            ),
+        }
+        if let Some(parameters) = self.spec.as_ref().and_then(|spec| spec.parameters.as_ref()) {
+            let at = spec.child("parameters");
+            for (field, _) in [("kind", &parameters.kind), ("name", &parameters.name)]
+                .iter()
+                .filter(|(_, text)| text.is_empty())
+            {
+                found.required(&at.child(field), "");
+            }
+            found.one_of(
+                &at.child("scope"),
+                parameters.scope.as_deref(),
+                &["Cluster", "Namespace"],
+            );
+            let at = at.child("namespace");
+            match (parameters.scope.as_deref(), &parameters.namespace) {
+                (Some("Namespace"), None) => {
+                    found.required(&at, "`parameters.scope` is set to 'Namespace'")
+                }
+                (Some("Cluster"), Some(_)) => {
+                    found.forbidden(&at, "`parameters.scope` is set to 'Cluster'")
+                }
+                _ => {}
+            }
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        found.immutable(
+            &At::Root.child("spec").child("controller"),
+            &controller(self),
+            &controller(old),
+        );
+        let mut errors = found.into_errors();
+        errors.extend(self.validate());
+        errors
+    }
+}
