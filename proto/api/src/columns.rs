@@ -1,6 +1,6 @@
 //! The printers of the built-in kinds, a file per neighbourhood.
 
-use crate::table::Printers;
+use crate::printer::Printers;
 
 mod access;
 mod autoscaling;

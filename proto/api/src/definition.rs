@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::jsonpath::JsonPath;
 use crate::key::{Revision, Uid};
 use crate::kinds::{Row, Scope, Storage, Subresource, Text, Words};
-use crate::table;
+use crate::printer;
 
 /// Group and plural of definitions themselves.
 pub const DEFINITIONS: (&str, &str) = ("apiextensions.k8s.io", "customresourcedefinitions");
@@ -350,7 +350,7 @@ impl Made {
     /// As `columnDefinitions` has them.
     pub(crate) fn columns(&self) -> Vec<Value> {
         let own = self.columns.iter().map(|(column, _)| column.clone());
-        std::iter::once(table::NAME.definition())
+        std::iter::once(printer::NAME.definition())
             .chain(own)
             .collect()
     }
@@ -361,7 +361,7 @@ impl Made {
             path.first(object)
                 .map_or(Value::Null, |value| cell(kind, value, now))
         });
-        std::iter::once(table::name(object)).chain(own).collect()
+        std::iter::once(printer::name(object)).chain(own).collect()
     }
 }
 
@@ -400,7 +400,7 @@ fn columns(version: &Version) -> Vec<(Value, JsonPath)> {
     let age = [PrinterColumn {
         name: "Age".to_owned(),
         kind: "date".to_owned(),
-        description: Some(table::AGE.description.to_owned()),
+        description: Some(printer::AGE.description.to_owned()),
         json_path: ".metadata.creationTimestamp".to_owned(),
         ..PrinterColumn::default()
     }];

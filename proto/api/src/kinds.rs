@@ -10,9 +10,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::conversion::Conversion;
 use crate::definition::Made;
 use crate::key::{Key, KeyRange, ROOT};
-use crate::versions::Conversion;
 
 mod access;
 mod autoscaling;

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::table::{AGE, Column, NAME, Printer, Printers, age, list, name, text};
+use crate::printer::{AGE, Column, NAME, Printer, Printers, age, list, name, text};
 
 pub(crate) const PRINTERS: Printers = &[
     ("", "ConfigMap", &CONFIG_MAP),

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::table::{AGE, Column, NAME, Printer, Printers, age, at, list, name, number, text};
+use crate::printer::{AGE, Column, NAME, Printer, Printers, age, at, list, name, number, text};
 
 pub(crate) const PRINTERS: Printers = &[("autoscaling", "HorizontalPodAutoscaler", &AUTOSCALER)];
 

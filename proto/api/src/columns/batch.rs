@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::workload::{CONTAINERS, IMAGES, pods};
-use crate::table::{
+use crate::printer::{
     AGE, Column, NAME, Printer, Printers, age, at, list, name, number, or_none, since, text,
 };
 use crate::time;

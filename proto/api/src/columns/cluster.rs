@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::table::{
+use crate::printer::{
     AGE, Column, NAME, Printer, Printers, age, at, list, name, or_none, since, text,
 };
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::table::{
+use crate::printer::{
     AGE, Column, NAME, Printer, Printers, age, labels, list, name, number, or_none, text,
 };
 

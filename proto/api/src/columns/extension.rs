@@ -1,6 +1,6 @@
 //! Columns of CustomResourceDefinitions and APIServices.
 
-use crate::table::{
+use crate::printer::{
     AGE, CREATED_AT, Column, NAME, Printer, Printers, age, created_at, list, name, or_none, text,
 };
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::table::{AGE, Column, NAME, Printer, Printers, age, at, list, name, or_none, text};
+use crate::printer::{AGE, Column, NAME, Printer, Printers, age, at, list, name, or_none, text};
 
 pub(crate) const PRINTERS: Printers = &[
     ("networking.k8s.io", "Ingress", &INGRESS),

@@ -5,7 +5,7 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::table::{
+use crate::printer::{
     AGE, Column, NAME, Printer, Printers, age, at, list, name, number, or_none, text,
 };
 use crate::time;

@@ -3,8 +3,8 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
+use crate::printer::{AGE, Column, NAME, Printer, Printers, age, at, list, name, text};
 use crate::storage::OLD_CLASS;
-use crate::table::{AGE, Column, NAME, Printer, Printers, age, at, list, name, text};
 
 pub(crate) const PRINTERS: Printers = &[
     ("", "PersistentVolume", &VOLUME),

@@ -3,10 +3,10 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::selector::Selector;
-use crate::table::{
+use crate::printer::{
     AGE, Column, NAME, Printer, Printers, age, at, labels, list, name, number, text,
 };
+use crate::selector::Selector;
 
 pub(crate) const PRINTERS: Printers = &[
     ("", "PodTemplate", &POD_TEMPLATE),

@@ -5,7 +5,8 @@
 //! else is as the stored kind's row has it. Other groups' lines come after the groups that people mean.
 
 use super::{Row, Storage, Text, Words};
-use crate::versions::{Conversion, autoscaling as hpa, beta, ingress};
+use crate::conversion::Conversion;
+use crate::versions::{autoscaling as hpa, beta, ingress};
 
 /// Writes rows of the lines of each stored kind.
 macro_rules! older {

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::Conversion;
+use crate::conversion::Conversion;
 
 type Members = Map<String, Value>;
 

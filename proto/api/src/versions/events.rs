@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::Conversion;
+use crate::conversion::Conversion;
 
 pub(super) const V1: Conversion = Conversion {
     to_storage: |event| {

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::Conversion;
+use crate::conversion::Conversion;
 
 pub const V1BETA1: Conversion = Conversion {
     to_storage: |object| {
