@@ -12,6 +12,7 @@ server {
   listen 8443 ssl;
   ssl_certificate conf.d/tls.crt;
   ssl_certificate_key conf.d/tls.key;
+  location = /protocols { return 200 '$http_sec_websocket_protocol'; }
   location = /old { return 302 /new; }
   location / { return 200 '$scheme $request_uri token=$http_authorization'; }
 }
@@ -40,6 +41,13 @@ is "$(via pods/https:web:8443/proxy/)" 'https / token='
 is "$(via services/https:web:tls/proxy/x/)" 'https /x/ token='
 is "$(via services/web:plain/proxy/old)" 'http /new token='
 ok "pods and Services answer through the API, and a redirect stays behind it"
+
+k create rolebinding edit --clusterrole=edit --serviceaccount="$NS:default"
+token=$(k create token default | tr -d '\n' | basenc --base64url -w0 | tr -d =)
+is "$(curl -sk --noproxy '*' --http1.1 -H 'Connection: Upgrade' -H 'Upgrade: websocket' \
+  -H "Sec-WebSocket-Protocol: chat, base64url.bearer.authorization.k8s.io.$token" \
+  "$(kubectl config view --minify -o jsonpath='{..server}')/api/v1/namespaces/$NS/pods/web/proxy/protocols")" chat
+ok "a browser's token does not reach the pod"
 
 shows 'no service port "81"' via services/web:81/proxy/
 shows 'error trying to reach service' via pods/web:81/proxy/

@@ -18,6 +18,8 @@ use tokio::net::TcpStream;
 const CONNECT: Duration = Duration::from_secs(10);
 const HEAD: Duration = Duration::from_secs(30);
 const PORT: u16 = 10250;
+/// A browser sends its token as a WebSocket protocol that begins so.
+const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
 /// Why a node could not be asked.
 #[derive(Debug, thiserror::Error)]
@@ -131,6 +133,22 @@ fn passed_on(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
     }
     // The caller's credentials end here: the node is spoken to as the API server.
     out.remove(header::AUTHORIZATION);
+    out.remove(header::SEC_WEBSOCKET_PROTOCOL);
+    for offered in headers.get_all(header::SEC_WEBSOCKET_PROTOCOL) {
+        let protocols = offered
+            .to_str()
+            .unwrap_or_default()
+            .split(',')
+            .map(str::trim);
+        let rest: Vec<&str> = protocols
+            .filter(|one| !one.starts_with(TOKEN_PROTOCOL))
+            .collect();
+        if let Ok(rest) = HeaderValue::from_str(&rest.join(", "))
+            && !rest.is_empty()
+        {
+            out.append(header::SEC_WEBSOCKET_PROTOCOL, rest);
+        }
+    }
     out.remove(header::HOST);
     let impersonation: Vec<_> = out
         .keys()
