@@ -48,6 +48,7 @@ ok "an eviction waits until the budget allows it"
 
 shows 'policy/v1beta1 PodDisruptionBudget is deprecated in v1.21+' k get poddisruptionbudgets.v1beta1.policy
 is "$(k get deployments.v1beta1.extensions web -o jsonpath='{.apiVersion}' 2> /dev/null)" extensions/v1beta1
+shows 'use kubectl rollout undo' k patch deployments.v1beta1.extensions web -p '{"spec": {"rollbackTo": {"revision": 1}}}'
 ok "old versions show the same objects, with a warning"
 
 label() { kubectl label namespace "$NS" --overwrite "pod-security.kubernetes.io/$1"; }

@@ -88,6 +88,7 @@ apply_scale() { # REPLICAS [FLAG]
 refused '.spec.crew' apply_scale 2
 apply_scale 2 --force-conflicts > /dev/null
 is "$(k get ship nina -o jsonpath='{.spec.crew} {.spec.port}')" '2 Palos'
+refused 'have spec.replicas' apply_scale null
 apply_scale 3 > /dev/null
 ok 'a scale has columns, and applying one meets the other owners of the replicas'
 

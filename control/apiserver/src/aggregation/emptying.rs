@@ -23,7 +23,7 @@ impl Internal {
 
     async fn empty(&self, kind: &StoredKind, namespace: &str) -> Result<(), ApiError> {
         let collection = kind.collection(Some(namespace));
-        let objects = self.listed(&collection).await?;
+        let objects = self.held_in(&collection).await?;
         let paths = match (objects.is_empty(), kind.deletes_collections) {
             (true, _) => return Ok(()),
             (_, true) => vec![collection.clone()],
@@ -35,7 +35,7 @@ impl Internal {
         for path in paths {
             self.remove(&path, json!({})).await?;
         }
-        match self.listed(&collection).await?.is_empty() {
+        match self.held_in(&collection).await?.is_empty() {
             true => Ok(()),
             false => Err(ApiError::unavailable("some objects remain")),
         }

@@ -53,7 +53,7 @@ impl Internal {
     async fn held(&self, kinds: &[StoredKind], failures: &mut Vec<ApiError>) -> Vec<Held> {
         let (mut held, mut seen) = (Vec::new(), BTreeSet::new());
         for kind in kinds {
-            let listed = self.listed(&kind.collection(None)).await;
+            let listed = self.held_in(&kind.collection(None)).await;
             for meta in listed
                 .map_err(|error| failures.push(error))
                 .unwrap_or_default()

@@ -111,6 +111,14 @@ struct Page {
 }
 
 impl Internal {
+    /// As [`listed`](Self::listed); a kind that is announced and cannot be listed holds nothing, as for upstream.
+    pub(super) async fn held_in(&self, collection: &str) -> Result<Vec<ObjectMeta>, ApiError> {
+        match self.listed(collection).await {
+            Err(error) if matches!(error.code, 404 | 405) => Ok(Vec::new()),
+            listed => listed,
+        }
+    }
+
     /// The metadata of a collection's objects.
     pub(super) async fn listed(&self, collection: &str) -> Result<Vec<ObjectMeta>, ApiError> {
         let (mut all, mut token) = (Vec::new(), String::new());

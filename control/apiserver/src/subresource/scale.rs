@@ -107,6 +107,7 @@ pub(crate) async fn scale(
         patch::check_options(&writer.options, patch.form)?;
         applies = patch.form == Form::Apply;
         if applies {
+            check_applied(target, &patch.value)?;
             // A scale has one field to say, so what it becomes is what a merge makes of it.
             patch.form = Form::Merge;
         }
@@ -166,6 +167,18 @@ pub(crate) async fn scale(
     let value: Value = serde_json::from_slice(&done.json).map_err(ApiError::internal)?;
     let scale = scale_of(&target.row, &value).map_err(ApiError::bad_request)?;
     answer(ask, &scale)
+}
+
+/// kubectl sends the object's own kind.
+fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
+    same_value(target, "Scale", scale)?;
+    let is_scale = scale["kind"] == "Scale" || scale["kind"] == target.row.kind.as_str();
+    if is_scale && !scale["spec"]["replicas"].is_null() {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(
+        "an applied scale must be of the kind Scale and have spec.replicas",
+    ))
 }
 
 /// What a manager applies to the whole object when it applies a scale: so it owns the replicas, and meets their other owners.

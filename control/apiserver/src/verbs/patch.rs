@@ -61,7 +61,7 @@ pub(crate) fn form(ask: &Ask, row: &Row) -> Result<Form, ApiError> {
 pub(crate) struct Patch {
     pub form: Form,
     bytes: Bytes,
-    value: Value,
+    pub value: Value,
 }
 
 impl Patch {
