@@ -46,12 +46,13 @@ none() { [[ -z $(k get pods -o name) && -z $(lab exec node-1 -- ls /run/caravel/
 eventually 90 none
 ok "pods whose manifests went while the node was down are ended"
 
-k run greedy --image=busybox:1.36 -- sh -c 'head -c 30000000 /dev/zero > /dev/shm/fill; sleep 3600'
+k run greedy --image=busybox:1.36 --overrides='{"spec": {"terminationGracePeriodSeconds": 600}}' -- sh -c 'head -c 30000000 /dev/zero > /dev/shm/fill; sleep 3600'
 k run critical --image=pause:3.9 --overrides='{"spec": {"priorityClassName": "system-node-critical"}}'
 k wait pods --all --for=condition=Ready --timeout=60s
 echo 'eviction-hard: memory.available<100%' >> "$etc/config.yaml"
 restart
 eventually 90 shows 'Failed Evicted The node was low on resource: memory' k get pod greedy -o jsonpath='{.status.phase} {.status.reason} {.status.message}'
+is "$(k get pod greedy -o jsonpath='{.status.containerStatuses[0].state.terminated.exitCode}')" 137 'an evicted pod that has failed'
 eventually 60 shows memory-pressure kubectl get node node-1 -o jsonpath='{.spec.taints}'
 is "$(k get pod critical -o jsonpath='{.status.phase}')" Running
 ok "under memory pressure a pod is evicted, and a critical one stays"

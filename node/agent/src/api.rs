@@ -116,3 +116,11 @@ pub(crate) fn code(error: &kube::Error) -> Option<u16> {
         _ => None,
     }
 }
+
+/// For events: of a refusal only its message, without the dump of the whole Status.
+pub(crate) fn told(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(status) => status.message.clone(),
+        other => other.to_string(),
+    }
+}

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use k8s_openapi::api::core::v1::Taint;
+use k8s_openapi::api::core::v1::{Pod, Taint};
 
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
@@ -58,8 +58,7 @@ pub struct NodeConfig {
     pub serving_key: String,
     pub client_ca: String,
 
-    /// Of static pods.
-    pub manifests: crate::Manifests,
+    pub manifests: Manifests,
     /// With less available than this the machine is under memory pressure, and pods are evicted.
     pub least_memory: crate::Threshold,
     pub max_pods: u32,
@@ -71,4 +70,14 @@ pub struct NodeConfig {
     pub lease_renew: Duration,
     /// How often a full node status goes out where nothing changed.
     pub status_report: Duration,
+}
+
+/// Where the manifests of static pods are.
+#[derive(Clone, Debug)]
+pub struct Manifests {
+    /// Need not exist.
+    pub directory: PathBuf,
+    pub url: Option<url::Url>,
+    /// The pods of a manifest, with the API's defaults, or what the API would refuse them with.
+    pub decode: fn(&[u8]) -> Result<Vec<Pod>, String>,
 }

@@ -44,9 +44,8 @@ mod world;
 
 pub use admission::Sysctls;
 pub use closed::close_directories;
-pub use config::NodeConfig;
+pub use config::{Manifests, NodeConfig};
 pub use image_collection::ImageThresholds;
 pub use pods::{ContainerView, PodView, Pods};
 pub use pressure::Threshold;
 pub use run::{run, run_with};
-pub use static_pods::Manifests;

@@ -37,7 +37,7 @@ struct Token {
 
 /// A request that neither gave an object nor said that there is none.
 #[derive(Debug, thiserror::Error)]
-#[error("failed to get {kind} \"{name}\": {source}")]
+#[error("failed to get {kind} \"{name}\": {}", crate::api::told(source))]
 pub(crate) struct FetchError {
     pub kind: &'static str,
     pub name: String,
@@ -172,7 +172,7 @@ impl ObjectCache {
                 }
                 None => Err("the API server's answer holds no token".to_owned()),
             },
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(crate::api::told(&error)),
         };
         (request, result)
     }

@@ -162,7 +162,7 @@ pub async fn run_with(
     // 5. Pods last.
     let (wanted, statics) = watch::channel(Default::default());
     let (listed, mirrors) = watch::channel(None);
-    tasks.start(static_pods::follow(
+    tasks.start(static_pods::sources::follow(
         world.clone(),
         registered.clone(),
         wanted,

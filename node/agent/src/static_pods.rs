@@ -4,10 +4,9 @@
 //! mirror pod. Follows `pkg/kubelet/config`.
 
 pub(crate) mod mirror;
-mod sources;
+pub(crate) mod sources;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use caravel_api::storage::annotation;
@@ -15,30 +14,35 @@ use k8s_openapi::api::core::v1::{Pod, Toleration};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-pub(crate) use sources::follow;
-
 const SOURCE: &str = "kubernetes.io/config.source";
+const MIRROR: &str = "kubernetes.io/config.mirror";
 const HASH: &str = "kubernetes.io/config.hash";
 const UID_DIGITS: usize = 32;
+/// The first digit of a UID tells the source, which the runtime does not keep.
+const OF_URL: char = 'e';
+const OF_FILE: char = 'f';
 /// Fields by which a pod reads objects of the API.
 const REFERENCES: &str = "configMap configMapKeyRef configMapRef ephemeral imagePullSecrets persistentVolumeClaim secret secretKeyRef secretRef serviceAccount serviceAccountName serviceAccountToken";
-
-/// Where manifests are.
-#[derive(Clone, Debug)]
-pub struct Manifests {
-    /// Need not exist.
-    pub directory: PathBuf,
-    pub url: Option<url::Url>,
-    /// The pods of a manifest, with the API's defaults, or what the API would refuse them with.
-    pub decode: fn(&[u8]) -> Result<Vec<Pod>, String>,
-}
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Wanted {
     /// By UID.
     pub pods: BTreeMap<String, Arc<Pod>>,
-    /// Every source was read, so a static pod that is not among them is not wanted.
-    pub complete: bool,
+    /// Whether the directory was listed, and whether the URL has answered, since the daemon began.
+    pub has_files: bool,
+    pub has_url: bool,
+}
+
+impl Wanted {
+    /// Whether the source of this static pod was read, and does not have it.
+    pub fn lacks(&self, uid: &str) -> bool {
+        let is_read = if uid.starts_with(OF_URL) {
+            self.has_url
+        } else {
+            self.has_files
+        };
+        is_read && !self.pods.contains_key(uid)
+    }
 }
 
 /// UIDs from the API have dashes.
@@ -48,8 +52,8 @@ pub(crate) fn is_static(uid: &str) -> bool {
 
 /// The pod of a manifest as it runs on this node. `source` is `file` or `http`.
 fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, String> {
-    if annotation(&pod.metadata, mirror::MIRROR).is_some() {
-        return Err(format!("remove the annotation {}", mirror::MIRROR));
+    if annotation(&pod.metadata, MIRROR).is_some() {
+        return Err(format!("remove the annotation {}", MIRROR));
     }
     let spec = serde_json::to_value(&pod.spec).map_err(|error| error.to_string())?;
     if let Some(field) = reference(&spec) {
@@ -70,6 +74,7 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, String> {
         spec
     ]);
     let mut uid = hex::encode(Sha256::digest(identity.to_string()));
+    uid.insert(0, if source == "http" { OF_URL } else { OF_FILE });
     uid.truncate(UID_DIGITS);
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.extend([(SOURCE.into(), source.into()), (HASH.into(), uid.clone())]);
@@ -123,6 +128,19 @@ mod tests {
         assert_eq!(uid("a", "n"), uid("a", "n"));
         assert_ne!(uid("a", "n"), uid("b", "n"));
         assert_ne!(uid("a", "n"), uid("a", "m"));
+    }
+
+    #[test]
+    fn a_silent_url_protects_only_its_own_pods() {
+        let wanted = Wanted {
+            has_files: true,
+            ..Wanted::default()
+        };
+        let uid = |source| {
+            let pod = for_node(Pod::default(), "n", source).unwrap();
+            pod.metadata.uid.unwrap()
+        };
+        assert!(wanted.lacks(&uid("file")) && !wanted.lacks(&uid("http")));
     }
 
     #[test]

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
+use caravel_pod::status::is_terminal;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use super::Bound;
 use crate::pod::actor::Handed;
@@ -32,19 +33,14 @@ impl Bound {
                 actor.send_if_modified(|handed| !std::mem::replace(&mut handed.gone, true));
             }
         }
-        if wanted.complete {
-            self.end_orphans(|uid| is_static(uid) && !wanted.pods.contains_key(uid));
-        }
+        self.end_orphans(|uid| is_static(uid) && wanted.lacks(uid));
         for (uid, pod) in &wanted.pods {
             if self.has_ending(pod) {
                 continue;
             }
             let mut pod = (**pod).clone();
-            // The mirror remembers what the node told. Its phase is left out: nobody ends a static pod through the API.
-            if let Some(mirror) = mirrors.values().find(|one| mirror::shows(one) == Some(uid)) {
-                pod.status.clone_from(&mirror.status);
-                pod.status.get_or_insert_default().phase = None;
-            }
+            let mirror = mirrors.values().find(|one| mirror::shows(one) == Some(uid));
+            pod.status = mirror.and_then(|mirror| remembered(mirror));
             self.apply(pod).await;
         }
     }
@@ -59,5 +55,51 @@ impl Bound {
             let handed = actor.borrow();
             handed.gone && is_namesake(&handed)
         })
+    }
+}
+
+/// What a mirror remembers of its pod, as far as it still counts.
+fn remembered(mirror: &Pod) -> Option<PodStatus> {
+    let mut status = mirror.status.clone()?;
+    let lists = [&status.init_container_statuses, &status.container_statuses];
+    let containers = || lists.into_iter().flatten().flatten();
+    let runs = containers().any(|one| one.state.as_ref().is_some_and(|it| it.running.is_some()));
+    let ran = containers().any(|one| one.container_id.is_some());
+    if !is_terminal(mirror) || runs {
+        // A pod that runs is not ended through the API, whatever is written there.
+        status.phase = None;
+    } else if !ran {
+        // It was refused, and is judged again.
+        return None;
+    }
+    Some(status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_a_pod_that_has_ended_by_itself_stays_ended() {
+        let containers = |state: &str| json!([{"name": "c", "containerID": "c", "state": {state: {"exitCode": 0}}}]);
+        for (status, expected) in [
+            (
+                json!({"phase": "Succeeded", "containerStatuses": containers("terminated")}),
+                Some(Some("Succeeded")),
+            ),
+            (
+                json!({"phase": "Failed", "containerStatuses": containers("running")}),
+                Some(None),
+            ),
+            (json!({"phase": "Failed", "reason": "NodeAffinity"}), None),
+        ] {
+            let kept = remembered(&serde_json::from_value(json!({"status": status})).unwrap());
+            assert_eq!(
+                kept.as_ref().map(|it| it.phase.as_deref()),
+                expected,
+                "{status}"
+            );
+        }
     }
 }

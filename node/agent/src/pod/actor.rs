@@ -4,6 +4,7 @@
 //! everything again. What came of its steps is in `outcomes`.
 
 mod outcomes;
+mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -29,7 +30,6 @@ use super::steps;
 use crate::admission::Refusal;
 use crate::api::code;
 use crate::events::Kind;
-use crate::pods::{ContainerView, PodView};
 use crate::static_pods::is_static;
 use crate::tasks;
 use crate::world::World;
@@ -414,56 +414,6 @@ impl Actor {
             }
         }
         next
-    }
-
-    fn publish(&self) {
-        let mut pod = (*self.pod).clone();
-        pod.status.clone_from(&self.last);
-        let log = |name: &str, restart: u32| logs::log_path(&self.world, &self.pod, name, restart);
-        let mut containers = BTreeMap::new();
-        for (name, attempts) in &self.seen.attempts {
-            if let Some(attempt) = attempts.last() {
-                let view = ContainerView {
-                    id: (!self.seen.cleaned).then(|| attempt.id.clone()),
-                    running: attempt.running(),
-                    log: Some(log(name, attempt.restart)),
-                    previous_log: attempt
-                        .restart
-                        .checked_sub(1)
-                        .map(|restart| log(name, restart)),
-                };
-                containers.insert(name.clone(), view);
-            }
-        }
-        // A pod that ended before this daemon began: its logs may still be there.
-        let statuses = self.last.iter().flat_map(|s| {
-            s.container_statuses
-                .iter()
-                .flatten()
-                .chain(s.init_container_statuses.iter().flatten())
-                .chain(s.ephemeral_container_statuses.iter().flatten())
-        });
-        for known in statuses.filter(|s| s.container_id.is_some()) {
-            let restart = u32::try_from(known.restart_count).unwrap_or(0);
-            containers
-                .entry(known.name.clone())
-                .or_insert_with(|| ContainerView {
-                    id: None,
-                    running: false,
-                    log: Some(log(&known.name, restart)),
-                    previous_log: restart
-                        .checked_sub(1)
-                        .map(|restart| log(&known.name, restart)),
-                });
-        }
-        self.world.pods.put(PodView {
-            uid: self.uid().to_owned(),
-            pod: Arc::new(pod),
-            netns: self.netns.clone(),
-            ip: self.seen.ip,
-            containers,
-            volumes: self.volumes.clone(),
-        });
     }
 
     fn handed(&mut self, new: Handed) {

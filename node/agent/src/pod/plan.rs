@@ -123,7 +123,7 @@ fn is_deleted(pod: &Pod, seen: &Observed) -> bool {
 }
 
 pub(crate) fn is_ending(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
-    is_deleted(pod, seen) || status::phase(pod, seen, now).over()
+    is_deleted(pod, seen) || seen.refused.is_some() || status::phase(pod, seen, now).over()
 }
 
 /// A sidecar is stopped only after every container that started later has ended.
@@ -233,7 +233,12 @@ fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> 
         .ending
         .map_or(0, |since| now.duration_since(since).as_secs().max(0));
     // Who had to wait gets two seconds at least, as upstream.
-    let grace = (grace(pod) - used).max(grace(pod).min(2));
+    let least = grace(pod).min(2);
+    // What an evicted pod holds is needed now.
+    let grace = match seen.refused {
+        Some(_) => least,
+        None => (grace(pod) - used).max(least),
+    };
     let mut steps = Vec::new();
     let mut running = false;
     for (container, attempt) in seen

@@ -66,7 +66,9 @@ pub(crate) fn phase(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
         Some("Failed") => return Phase::Failed,
         _ => {}
     }
-    if seen.refused.is_some() || deadline(pod).is_some_and(|deadline| deadline <= now) {
+    // An evicted pod has failed only once nothing of it runs: a StatefulSet replaces it at that word.
+    let runs = !seen.starting.is_empty() || seen.attempts.values().flatten().any(Attempt::running);
+    if seen.refused.is_some() && !runs || deadline(pod).is_some_and(|deadline| deadline <= now) {
         return Phase::Failed;
     }
     let Some(spec) = &pod.spec else {

@@ -16,7 +16,7 @@ use kube::api::{DeleteParams, Preconditions};
 use tokio::time::Instant;
 
 use super::plan::PullPolicy;
-use crate::api::code;
+use crate::api::{code, told};
 use crate::events::Kind;
 use crate::spec;
 use crate::tasks::blocking;
@@ -99,7 +99,7 @@ async fn has_runtime(world: &World, pod: &Pod) -> Result<(), String> {
     let classes = kube::Api::<RuntimeClass>::all(world.api.client());
     let class = world.api.request(classes.get(name)).await;
     let handler = class
-        .map_err(|error| format!("read RuntimeClass {name:?}: {error}"))?
+        .map_err(|error| format!("read RuntimeClass {name:?}: {}", told(&error)))?
         .handler;
     if HANDLERS.contains(&handler.as_str()) {
         return Ok(());

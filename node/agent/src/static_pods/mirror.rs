@@ -11,13 +11,12 @@ use kube::api::PostParams;
 use kube::runtime::reflector::{ObjectRef, Store};
 use tokio::sync::watch;
 
-use super::Wanted;
-use crate::api::code;
+use super::{MIRROR, Wanted};
+use crate::api::{code, told};
 use crate::events::Kind;
 use crate::pod::steps;
 use crate::world::World;
 
-pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 /// After a refusal, such as that of a namespace which is not there yet.
 const AGAIN: Duration = Duration::from_secs(10);
 
@@ -87,9 +86,8 @@ async fn settle(
     mirrors: &BTreeMap<String, Arc<Pod>>,
 ) -> bool {
     for mirror in mirrors.values() {
-        let is_wanted = shows(mirror).is_some_and(|uid| wanted.pods.contains_key(uid));
         let is_going = mirror.metadata.deletion_timestamp.is_some();
-        if is_going || !is_wanted && wanted.complete {
+        if is_going || shows(mirror).is_some_and(|uid| wanted.lacks(uid)) {
             steps::delete(world, mirror).await;
         }
     }
@@ -110,7 +108,7 @@ async fn settle(
             // One of that name is on its way out, or on its way here.
             if code(&error) != Some(409) {
                 let name = pod.metadata.name.as_deref().unwrap_or_default();
-                let message = format!("the static pod {name} has no mirror pod: {error}");
+                let message = format!("the static pod {name} has no mirror pod: {}", told(&error));
                 world
                     .events
                     .node(node, Kind::Warning, "FailedCreateMirrorPod", message);

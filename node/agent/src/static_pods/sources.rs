@@ -38,10 +38,12 @@ pub(crate) async fn follow(world: Arc<World>, node: Node, wanted: watch::Sender<
     // So that a person finds the place. Where it cannot be made there are no files either.
     let _ = std::fs::create_dir_all(&manifests.directory);
     let (mut sources, mut url_due) = (BTreeMap::<String, Source>::new(), Instant::now());
+    let mut has_files = false;
     loop {
         let directory = manifests.directory.clone();
         let mut found = match blocking(move || files(&directory)).await {
             Ok(files) => {
+                has_files = true;
                 sources.retain(|name, _| name == URL || files.contains_key(name));
                 files
             }
@@ -74,7 +76,7 @@ pub(crate) async fn follow(world: Arc<World>, node: Node, wanted: watch::Sender<
             }
             source.content = Some(content);
         }
-        let now = all(&sources);
+        let now = all(&sources, has_files);
         wanted.send_if_modified(|known| std::mem::replace(known, now) != *known);
         tokio::select! {
             () = world.shutdown.cancelled() => return,
@@ -93,7 +95,7 @@ fn pods(world: &World, name: &str, content: &Content) -> Result<Vec<Arc<Pod>>, S
 }
 
 /// Of two pods with one name, the first by its source's name counts.
-fn all(sources: &BTreeMap<String, Source>) -> Wanted {
+fn all(sources: &BTreeMap<String, Source>, has_files: bool) -> Wanted {
     let mut names = BTreeSet::new();
     let pods = sources
         .values()
@@ -103,9 +105,8 @@ fn all(sources: &BTreeMap<String, Source>) -> Wanted {
         pods: pods
             .filter_map(|pod| Some((pod.metadata.uid.clone()?, pod.clone())))
             .collect(),
-        complete: sources
-            .values()
-            .all(|source| source.pods.is_some() || matches!(source.content, Some(Ok(_)))),
+        has_files,
+        has_url: sources.get(URL).is_none_or(|url| url.pods.is_some()),
     }
 }
 

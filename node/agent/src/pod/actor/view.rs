@@ -1,0 +1,60 @@
+//! What an actor shows of its pod to the node's server: for logs, exec and statistics.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::Actor;
+use crate::pod::logs;
+use crate::pods::{ContainerView, PodView};
+
+impl Actor {
+    pub(super) fn publish(&self) {
+        let mut pod = (*self.pod).clone();
+        pod.status.clone_from(&self.last);
+        let log = |name: &str, restart: u32| logs::log_path(&self.world, &self.pod, name, restart);
+        let mut containers = BTreeMap::new();
+        for (name, attempts) in &self.seen.attempts {
+            if let Some(attempt) = attempts.last() {
+                let view = ContainerView {
+                    id: (!self.seen.cleaned).then(|| attempt.id.clone()),
+                    running: attempt.running(),
+                    log: Some(log(name, attempt.restart)),
+                    previous_log: attempt
+                        .restart
+                        .checked_sub(1)
+                        .map(|restart| log(name, restart)),
+                };
+                containers.insert(name.clone(), view);
+            }
+        }
+        // A pod that ended before this daemon began: its logs may still be there.
+        let statuses = self.last.iter().flat_map(|s| {
+            s.container_statuses
+                .iter()
+                .flatten()
+                .chain(s.init_container_statuses.iter().flatten())
+                .chain(s.ephemeral_container_statuses.iter().flatten())
+        });
+        for known in statuses.filter(|s| s.container_id.is_some()) {
+            let restart = u32::try_from(known.restart_count).unwrap_or(0);
+            containers
+                .entry(known.name.clone())
+                .or_insert_with(|| ContainerView {
+                    id: None,
+                    running: false,
+                    log: Some(log(&known.name, restart)),
+                    previous_log: restart
+                        .checked_sub(1)
+                        .map(|restart| log(&known.name, restart)),
+                });
+        }
+        self.world.pods.put(PodView {
+            uid: self.uid().to_owned(),
+            pod: Arc::new(pod),
+            netns: self.netns.clone(),
+            ip: self.seen.ip,
+            containers,
+            volumes: self.volumes.clone(),
+        });
+    }
+}
