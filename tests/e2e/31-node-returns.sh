@@ -7,6 +7,7 @@ LAB=$work/lab NS=default
 trap 'lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
 lab up --servers 1 --nodes 2 --images "$IMAGES" --server-config 'node-failure-profile: fast' --server-config 'legacy-token-secrets: true'
 eval "$(lab env)"
+shows 'was made without `node-failure-profile: default`' lab up --servers 1 --nodes 2 --server-config 'node-failure-profile: default'
 
 k create deployment web --image=pause:3.9
 k rollout status deployment web --timeout=90s

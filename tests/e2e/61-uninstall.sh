@@ -33,9 +33,13 @@ kubectl wait --for=condition=Ready pod/stays --timeout=90s > /dev/null
 has "$(on_node "$CARAVEL" uninstall --dry-run)" 'nothing was done'
 kubectl exec stays -- true
 on_node sh -c 'mkdir -p /var/lib/caravel/node/volumes/one && echo kept > /var/lib/caravel/node/volumes/one/file'
+disk=$(dirname "$other")/disk
+mkdir "$disk" && touch "$disk/own"
+on_node sh -c "mkdir /var/lib/caravel/node/disk && mount --bind $disk /var/lib/caravel/node/disk"
 has "$(on_node "$CARAVEL" uninstall --yes --keep-data)" 'Caravel is gone from this machine'
 is "$(on_node ls /var/lib/caravel/node)" volumes
 is "$(on_node cat /var/lib/caravel/node/volumes/one/file)" kept
+is "$(ls "$disk")" own 'a disk that was mounted below the node'
 ok '--keep-data keeps the volumes, and nothing else of the node'
 has "$(on_node "$CARAVEL" uninstall --yes)" 'Caravel is gone from this machine'
 is "$(traces)" '' 'what an uninstalled node leaves'

@@ -43,7 +43,8 @@ impl Places {
             anyhow::bail!("`caravel up` is not understood");
         };
         Ok(Self {
-            node: args.node.node_data_dir,
+            // Mount points are listed by their real paths.
+            node: fs::canonicalize(&args.node.node_data_dir).unwrap_or(args.node.node_data_dir),
             pods: format!("{}/kubepods", args.node.cgroup_parent.trim_end_matches('/')),
             bridge: args.node.bridge,
             server: args.server.server_data_dir,
@@ -101,10 +102,10 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     // The daemon may have made more while the person was asked.
     let going = places.of_the_node();
     let lost = data.iter().filter(|_| !args.keep_data);
-    for path in going
-        .iter()
-        .chain((!args.keep_data).then_some(&places.node))
-    {
+    mounts::detach_below_but(&places.node, |point| {
+        args.keep_data && point.starts_with(places.volumes())
+    })?;
+    for path in &going {
         // A disk of a person's own at the very place stays mounted.
         mounts::detach_below(path)?;
     }

@@ -7,13 +7,18 @@ use std::path::{Path, PathBuf};
 
 /// Unmounts everything below `dir`, the last mounted first. A mount at `dir` itself stays.
 pub fn detach_below(dir: &Path) -> anyhow::Result<()> {
+    detach_below_but(dir, |_| false)
+}
+
+/// As [`detach_below`], except for the mount points that are to stay.
+pub fn detach_below_but(dir: &Path, stays: impl Fn(&Path) -> bool) -> anyhow::Result<()> {
     let mounts = fs::read_to_string("/proc/self/mounts")?;
     let points = mounts
         .lines()
         .filter_map(|line| line.split(' ').nth(1))
         .map(unescape);
     let mut points: Vec<PathBuf> = points
-        .filter(|point| point.starts_with(dir) && point != dir)
+        .filter(|point| point.starts_with(dir) && point != dir && !stays(point))
         .collect();
     points.reverse();
     for point in points {

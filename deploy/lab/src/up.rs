@@ -38,6 +38,27 @@ pub struct UpOptions {
     pub node_config: Vec<String>,
 }
 
+/// A lab that is there keeps its configuration, so other lines would be without effect.
+fn has_lines(layout: &Layout, record: &Record, options: &UpOptions) -> anyhow::Result<()> {
+    for host in &record.hosts {
+        let wanted = match host.role {
+            record::Role::Server => &options.server_config,
+            record::Role::Node => &options.node_config,
+        };
+        let path = layout.host_file(&host.name, "/etc/caravel/config.yaml");
+        let text = path
+            .and_then(|path| std::fs::read_to_string(path).ok())
+            .unwrap_or_default();
+        if let Some(line) = wanted.iter().find(|line| !text.contains(line.trim())) {
+            anyhow::bail!(
+                "the lab in {dir} was made without `{line}`; remove it first with `caravel lab down --dir {dir}`",
+                dir = layout.dir().display()
+            );
+        }
+    }
+    Ok(())
+}
+
 pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
     check(options)?;
     if layout.record().exists() {
@@ -50,12 +71,15 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
             && record.servers().count() == options.servers
             && record.nodes().count() == options.nodes
         {
+            has_lines(layout, &record, options)?;
             return resume(layout, &record).await;
         }
         anyhow::ensure!(
             !pinned,
-            "there is another lab in {} already; remove it with `caravel lab down --dir {}`",
+            "there is another lab in {} already, with --servers {} --nodes {}; remove it with `caravel lab down --dir {}`",
             layout.dir().display(),
+            record.servers().count(),
+            record.nodes().count(),
             layout.dir().display()
         );
         // What is left of a lab after a reboot, or of an `up` that did not come far: it is made anew.
