@@ -18,3 +18,21 @@ eventually 60 k exec steady -- true
 is "$(id)" "$before" 'container before and after'
 k delete pod steady --now --timeout=40s
 ok "the container outlived its daemon and is the same"
+
+k run web --image=nginx:1.23 --port=80 --override-type=strategic \
+  --overrides="{\"spec\": {\"nodeName\": \"$node\", \"containers\": [{\"name\": \"web\", \"ports\": [{\"containerPort\": 80, \"hostPort\": 8030}]}]}}"
+k expose pod web --type=NodePort
+eventually 60 k get pod web -o jsonpath='{.status.hostIP}' --allow-missing-template-keys=false
+urls=("http://$(k get pod web -o jsonpath='{.status.hostIP}'):"{8030,"$(k get service web -o jsonpath='{..nodePort}')"})
+eventually 60 lab exec server-1 -- curl -sf --fail-early --noproxy '*' --max-time 5 "${urls[@]}"
+stop=$(mktemp -u)
+# shellcheck disable=SC2016 # for the shell on that host
+lab exec server-1 -- timeout 120 sh -c 'until [ -e "$0" ]; do curl -sSf --fail-early --noproxy "*" --max-time 20 "$@" > /dev/null || exit; done' "$stop" "${urls[@]}" &
+for _ in 1 2 3; do
+  lab kill "$node" && lab start "$node"
+  eventually 60 k exec web -- true
+done
+touch "$stop"
+wait $! || die 'a request failed while the daemon restarted'
+rm "$stop"
+ok "its Services and host ports answer all the while"

@@ -7,6 +7,7 @@ mod statics;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use caravel_runtime::{Container, Sandbox};
@@ -229,6 +230,7 @@ impl Bound {
             refused,
         };
         let actor = Actor::new(self.world.clone(), &handed, taken);
+        actor.show_if_running();
         let (sender, receiver) = watch::channel(handed);
         self.actors.insert(uid.clone(), sender);
         tasks::step(&mut self.running, async move {
@@ -258,6 +260,8 @@ impl Bound {
         }
         self.end_orphans(|uid| !is_static(uid));
         self.follow_statics().await;
+        self.world.pods_known.store(true, Ordering::Release);
+        self.world.rules_changed.notify_one();
     }
 
     /// Takes down what the runtime has, and no actor has taken.

@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use caravel_network::routes::PeerNode;
 use caravel_network::services::{HostPort, Nft, compile};
 use caravel_network::{NetworkConfig, PodNetwork, ServiceProxy, ServiceSet};
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
@@ -131,7 +132,10 @@ pub(crate) async fn keep(
                 }
             }
         }
-        if *world.services_known.borrow() {
+        // The rules of the daemon before this one stay until these can be as complete.
+        let has_slices = cluster.slices.wait_until_ready().now_or_never().is_some();
+        if *world.services_known.borrow() && has_slices && world.pods_known.load(Ordering::Acquire)
+        {
             let set = ServiceSet {
                 services: cluster.services.state(),
                 slices: cluster.slices.state(),

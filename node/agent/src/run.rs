@@ -86,6 +86,7 @@ pub async fn run_with(
         network,
         services: services.clone(),
         services_known,
+        pods_known: false.into(),
         rules_changed: changed.clone(),
         evicted: watch::Sender::new(None),
         shutdown: shutdown.clone(),

@@ -37,6 +37,8 @@ pub(crate) struct World {
     pub services: Store<Service>,
     /// True once all Services are known: before that a container would miss variables.
     pub services_known: watch::Receiver<bool>,
+    /// The pods that ran before this daemon began are in `pods`.
+    pub pods_known: std::sync::atomic::AtomicBool,
     /// Host ports and the like are compiled from the pods: this asks for it.
     pub rules_changed: Arc<tokio::sync::Notify>,
     /// The UID of the pod that has to make room, and why.

@@ -8,6 +8,14 @@ use crate::pod::logs;
 use crate::pods::{ContainerView, PodView};
 
 impl Actor {
+    /// Before the actor runs: the host ports of a pod that was taken up again must not close meanwhile.
+    pub fn show_if_running(&self) {
+        if self.seen.ip.is_some() {
+            self.publish();
+            self.world.rules_changed.notify_one();
+        }
+    }
+
     pub(super) fn publish(&self) {
         let mut pod = (*self.pod).clone();
         pod.status.clone_from(&self.last);
