@@ -9,6 +9,8 @@ source ./lib.bash
 same() { # WHAT: the objects are those that the release had
   objects "$work/objects.json" > "$work/now.json"
   diff "$work/objects.json" "$work/now.json" || { echo "FAIL $1: objects changed" >&2; exit 1; }
+  everything > "$work/everything.json"
+  python3 whole.py <(xz -dc "${release%.tar.xz}/everything.json.xz") "$work/everything.json"
 }
 for release in *.tar.xz; do
   rm -rf "${work:?}"/{data,etc}

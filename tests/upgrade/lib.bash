@@ -44,6 +44,11 @@ stop() {
   wait "$server" || true
   server=''
 }
+# Every object of every kind that the program serves.
+everything() {
+  inside kubectl get --all-namespaces --output json --show-managed-fields \
+    "$(inside kubectl api-resources --verbs=list --output name | grep -vE '(metrics.k8s.io|extensions)$' | paste -sd,)" 2> /dev/null
+}
 # Every object that the fixture's namespace and names have, without what controllers go on writing.
 # With an earlier result, also without what a later release adds to a namespace by itself.
 objects() { # [EARLIER]

@@ -1,0 +1,37 @@
+"""Compares two lists of objects as kubectl prints them: every earlier object is still there, unchanged.   whole.py EARLIER LATER"""
+
+import json
+import sys
+from typing import Any
+
+Object = dict[str, Any]
+# Controllers go on writing the status of these.
+LIVE = {"Deployment", "ReplicaSet", "Pod", "ServiceCIDR"}
+
+
+def lasting(item: Object) -> Object:
+    is_aggregated = "aggregationRule" in item
+    if item["kind"] in LIVE or is_aggregated:
+        for name in ("status", "rules"):
+            item.pop(name, None)
+        for name in ("resourceVersion", "managedFields"):
+            item["metadata"].pop(name, None)
+    if item["kind"] == "ServiceCIDR":
+        # Its controller, which is newer than the first release, protects it by one.
+        item["metadata"].pop("finalizers", None)
+    return item
+
+
+def read(path: str) -> dict[str, Object]:
+    """By kind and name. Events and join tokens are left out: they expire."""
+    with open(path, encoding="utf-8") as file:
+        items = json.load(file)["items"]
+    named = {f"{item['kind']} {item['metadata'].get('namespace', '')}/{item['metadata']['name']}": item for item in items}
+    return {name: lasting(item) for name, item in named.items() if not name.startswith(("Event ", "Secret kube-system/join-token-"))}
+
+
+earlier, later = read(sys.argv[1]), read(sys.argv[2])
+wrong = [f"{name} was\n{item}\nand is\n{later.get(name)}" for name, item in earlier.items() if later.get(name) != item]
+if wrong or not earlier:
+    sys.exit("\n".join(wrong) or "no earlier objects")
+print(f"     all {len(earlier)} objects are as they were")
