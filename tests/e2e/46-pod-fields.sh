@@ -85,3 +85,21 @@ shows 'IPv6 is not configured' k create service clusterip six --tcp=80 --cluster
 shows 'ports[0].hostIP: Forbidden' k run local --image=busybox:1.36 --override-type=strategic \
   --overrides='{"spec":{"containers":[{"name":"local","ports":[{"containerPort":80,"hostPort":8046,"hostIP":"127.0.0.1"}]}]}}'
 ok "named node ports are reserved; IPv6 and loopback host ports are refused"
+
+k create -f - << 'END'
+apiVersion: batch/v1
+kind: Job
+metadata: {name: unstarted}
+spec:
+  backoffLimit: 0
+  podReplacementPolicy: Failed
+  template:
+    spec:
+      restartPolicy: Never
+      containers: [{name: main, image: "absent:1", imagePullPolicy: Never}]
+END
+held() { k get pods -l job-name=unstarted | grep ErrImageNeverPull; }
+eventually 30 held
+k delete pods -l job-name=unstarted --timeout=30s
+k wait job/unstarted --for=condition=Failed --timeout=30s
+ok "a pod that is deleted before it starts ends as Failed, and its Job goes on"

@@ -137,8 +137,12 @@ impl Bound {
                 }
             }
             Event::InitDone => self.all_listed(std::mem::take(listed)).await,
-            Event::Apply(pod) if mirror::shows(&pod).is_some() => self.mirrored(pod, true).await,
-            Event::Delete(pod) if mirror::shows(&pod).is_some() => self.mirrored(pod, false).await,
+            Event::Apply(pod) if mirror::shows(&pod).is_some() => {
+                Box::pin(self.mirrored(pod, true)).await
+            }
+            Event::Delete(pod) if mirror::shows(&pod).is_some() => {
+                Box::pin(self.mirrored(pod, false)).await
+            }
             Event::Apply(pod) => self.apply(pod).await,
             Event::Delete(pod) => {
                 if let Some(actor) = pod

@@ -76,6 +76,12 @@ pub(crate) fn phase(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
     };
 
     let deleted = pod.metadata.deletion_timestamp.is_some();
+    // What has not started by now never will, and a Job may be waiting for the pod's end.
+    let unstarted = if deleted && !runs {
+        Phase::Failed
+    } else {
+        Phase::Pending
+    };
     if !order::initialized(pod, seen) {
         let failed = spec
             .init_containers
@@ -89,11 +95,7 @@ pub(crate) fn phase(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
                         && !plan::restarts(spec, c, Role::Init, last)
                 })
             });
-        return if failed {
-            Phase::Failed
-        } else {
-            Phase::Pending
-        };
+        return if failed { Phase::Failed } else { unstarted };
     }
     let (mut waiting, mut running, mut stopped, mut succeeded) = (0, 0, 0, 0);
     let mut restarts = false;
@@ -111,7 +113,7 @@ pub(crate) fn phase(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
         }
     }
     if waiting > 0 {
-        return Phase::Pending;
+        return unstarted;
     }
     if running > 0 {
         return Phase::Running;
@@ -269,6 +271,10 @@ fn container(
             .is_some_and(|s| s.terminated.is_some())
             || phase.over())
     {
+        let ran = before.container_id.is_some();
+        if phase.over() && (ran || role == Role::Main && order::initialized(pod, seen)) {
+            return lost(before);
+        }
         let mut kept = before.clone();
         if phase.over() || role == Role::Init {
             return kept;
@@ -354,6 +360,7 @@ fn lost(before: &ContainerStatus) -> ContainerStatus {
     let mut kept = before.clone();
     let state = kept.state.get_or_insert_default();
     (state.running, state.waiting, kept.started) = (None, None, Some(false));
+    kept.ready &= state.terminated.is_some();
     state
         .terminated
         .get_or_insert_with(|| ContainerStateTerminated {

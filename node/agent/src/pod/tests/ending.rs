@@ -40,3 +40,42 @@ fn a_containers_rules_come_before_the_pods_policy() {
         assert_eq!(status(&pod, &seen, None, at(2)).phase.unwrap(), phase);
     }
 }
+
+#[test]
+fn a_deleted_pod_fails_once_nothing_runs_and_something_never_started() {
+    let (main, side) = (json!({"name": "main"}), json!({"name": "side"}));
+    let plain = json!({"containers": [main, side]});
+    let with_init = json!({"initContainers": [{"name": "init"}], "containers": [side]});
+    let (unknown, finished) = (Some("ContainerStatusUnknown"), ended(0, 0, 0, 0, 1));
+    for (spec, seen, phase, reason) in [
+        (&plain, ready(), "Failed", unknown),
+        (
+            &plain,
+            with(ready(), "main", vec![running(0)]),
+            "Pending",
+            None,
+        ),
+        (
+            &plain,
+            with(ready(), "main", vec![finished]),
+            "Failed",
+            unknown,
+        ),
+        (&with_init, ready(), "Failed", None),
+        (
+            &with_init,
+            with(ready(), "init", vec![running(0)]),
+            "Pending",
+            None,
+        ),
+    ] {
+        let before = status(&pod(spec.clone()), &seen, None, at(1));
+        let after = status(&deleted(pod(spec.clone()), 30), &seen, Some(&before), at(2));
+        let side = after.container_statuses.unwrap().pop().unwrap();
+        let said = side.state.unwrap().terminated.and_then(|end| end.reason);
+        assert_eq!(
+            (after.phase.as_deref(), said.as_deref()),
+            (Some(phase), reason)
+        );
+    }
+}
