@@ -3,7 +3,7 @@
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 kubectl delete namespace "$NS" --wait=false > /dev/null
 work=$(mktemp -d)
-LAB=$work/lab NS=default
+export LAB=$work/lab NS=default
 trap 'lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
 lab up --servers 1 --nodes 2 --images "$IMAGES" --server-config 'node-failure-profile: fast' --server-config 'legacy-token-secrets: true'
 eval "$(lab env)"
