@@ -31,6 +31,7 @@ everyday() { # KUBECTL
   is "$("${kc[@]}" exec "$pod" -- cat /tmp/file)" hello
   "${kc[@]}" wait --for=condition=Ready "pod/$pod" --timeout=30s > /dev/null
   has "$("${kc[@]}" events --for "pod/$pod")" 'Started container nginx'
+  "${kc[@]}" debug "$pod" --image=busybox:1.36 -- true > /dev/null
   "${kc[@]}" label pod "$pod" tier=front > /dev/null
   is "$("${kc[@]}" get pods -l tier=front --chunk-size=1 -o custom-columns=N:.metadata.name --no-headers)" "$pod"
   "${kc[@]}" annotate pod "$pod" note=x > /dev/null
@@ -48,9 +49,10 @@ everyday() { # KUBECTL
   "${kc[@]}" create job x --image=busybox:1.36 -- true > /dev/null
   "${kc[@]}" wait --for=condition=Complete job/x --timeout=60s > /dev/null
   "${kc[@]}" delete job x > /dev/null
+  "${kc[@]}" create ingress x --rule=/=web:80 > /dev/null
+  "${kc[@]}" delete ingress x > /dev/null
   # What is not offered yet says so: no panic of kubectl's, no success.
-  refused "${kc[@]}" debug "$pod" --image=busybox
-  refused "${kc[@]}" create ingress x --rule=/=web:80
+  refused "${kc[@]}" get networkpolicies
   is "$("${kc[@]}" get --raw /version | grep -c gitVersion)" 1
   has "$("${kc[@]}" get endpoints web 2>&1)" 'v1 Endpoints is deprecated in v1.33+'
   has "$("${kc[@]}" explain deployment.spec.replicas)" 'replicas'
