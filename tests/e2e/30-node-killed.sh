@@ -28,11 +28,12 @@ eventually 60 lab exec server-1 -- curl -sf --fail-early --noproxy '*' --max-tim
 stop=$(mktemp -u)
 # shellcheck disable=SC2016 # for the shell on that host
 lab exec server-1 -- timeout 120 sh -c 'until [ -e "$0" ]; do curl -sSf --fail-early --noproxy "*" --max-time 20 "$@" > /dev/null || exit; done' "$stop" "${urls[@]}" &
+requests=$!
 for _ in 1 2 3; do
   lab kill "$node" && lab start "$node"
   eventually 60 k exec web -- true
 done
 touch "$stop"
-wait $! || die 'a request failed while the daemon restarted'
+wait "$requests" || die 'a request failed while the daemon restarted'
 rm "$stop"
 ok "its Services and host ports answer all the while"
