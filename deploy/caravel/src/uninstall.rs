@@ -250,7 +250,9 @@ fn links_to_logs() -> anyhow::Result<()> {
 
 fn remove(path: &Path) -> anyhow::Result<()> {
     let removed = if path.is_dir() {
-        fs::remove_dir_all(path)
+        fs::File::open(path)
+            .and_then(caravel_tree::empty)
+            .and_then(|()| fs::remove_dir(path))
     } else {
         fs::remove_file(path)
     };

@@ -21,7 +21,7 @@ pub fn down(layout: &Layout) -> anyhow::Result<()> {
     if record.is_some_and(|r| r.forwarding_was_off) && !other_labs()? {
         let _ = fs::write(FORWARDING, "0");
     }
-    match fs::remove_dir_all(layout.dir()) {
+    match caravel_tree::remove(layout.dir()) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("remove {}", layout.dir().display()))
         }
@@ -44,7 +44,7 @@ pub fn remove_all(layout: &Layout) -> anyhow::Result<()> {
     step("removed the cgroups");
     for dir in ["hosts", "pids", "ns"] {
         let dir = layout.dir().join(dir);
-        match fs::remove_dir_all(&dir) {
+        match caravel_tree::remove(&dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(error).with_context(|| format!("remove {}", dir.display()));
             }

@@ -49,8 +49,8 @@ impl ImageStore {
             let Ok(entry) = entry else { continue };
             let path = entry.path();
             if !layers.contains(&path) {
-                freed += size(&path);
-                removed(&path, fs::remove_dir_all(&path))?;
+                freed += caravel_tree::usage(&path).bytes;
+                removed(&path, caravel_tree::remove(&path))?;
             }
         }
         Ok(freed)
@@ -63,18 +63,4 @@ fn removed(path: &Path, result: std::io::Result<()>) -> Result<(), StoreError> {
         path: path.to_owned(),
         source,
     })
-}
-
-/// Bytes on the disk of a directory's files. What cannot be read counts nothing.
-fn size(directory: &Path) -> u64 {
-    use std::os::unix::fs::MetadataExt as _;
-    let mut bytes = 0;
-    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        match entry.metadata() {
-            Ok(meta) if meta.is_dir() => bytes += size(&entry.path()),
-            Ok(meta) => bytes += meta.blocks() * 512,
-            Err(_) => {}
-        }
-    }
-    bytes
 }

@@ -13,6 +13,9 @@ use std::path::{Path, PathBuf};
 pub(crate) const IMPLIED: &str = "trusted.caravel.implied";
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
 
+/// Longer paths, joined to the layer's own, might not fit into `PATH_MAX`. Such directories stay as they were unpacked.
+const LONGEST_PATH: usize = 3072;
+
 struct Directory {
     meant: Metadata,
     /// The topmost layer shows another mode or owner.
@@ -31,8 +34,8 @@ pub(crate) fn restore(layers: &[PathBuf], top: &Path) -> io::Result<()> {
     if !directories.values().any(|directory| directory.hidden) {
         return Ok(());
     }
-    let work = tempfile::tempdir_in(top.parent().unwrap_or(top))?;
-    let root = work.path().join("root");
+    let work = crate::layer::Scratch(tempfile::tempdir_in(top.parent().unwrap_or(top))?.keep());
+    let root = work.0.join("root");
     for (path, _) in directories.iter().filter(|(_, directory)| directory.hidden) {
         fs::create_dir_all(root.join(path))?;
         for (path, Directory { meant, .. }) in path
@@ -62,6 +65,9 @@ fn overlay(layer: &Path, directories: &mut BTreeMap<PathBuf, Directory>) -> io::
                 if directories.remove(&path).is_some() {
                     forget_below(directories, &path);
                 }
+                continue;
+            }
+            if path.as_os_str().len() > LONGEST_PATH {
                 continue;
             }
             let own = entry.metadata()?;

@@ -398,8 +398,9 @@ impl Inner {
         let work = tempfile::Builder::new()
             .prefix(".unpack-")
             .tempdir_in(self.layers())
+            .map(|work| layer::Scratch(work.keep()))
             .map_err(failed)?;
-        let root = work.path().join("root");
+        let root = work.0.join("root");
         std::fs::create_dir(&root).map_err(failed)?;
         let mut tar = Hashing::new(decompressed(self.blobs.file(blob)?).map_err(failed)?);
         layer::unpack(&mut tar, &root, Limits::of(self.blobs.size(blob))).map_err(|source| {

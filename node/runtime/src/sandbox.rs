@@ -125,10 +125,7 @@ pub fn remove(dir: &Path, hierarchy: &Hierarchy, parent: &str, pod_uid: &str) ->
             }
         }
     }
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(dir.display())(error)),
-        _ => Ok(()),
-    }
+    caravel_tree::remove(dir).map_err(named(dir.display()))
 }
 
 fn unmount(path: &Path) -> io::Result<()> {

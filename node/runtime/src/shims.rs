@@ -108,7 +108,7 @@ impl Shims {
         {
             let name = entry.file_name();
             if !self.paths.containers().join(&name).exists() {
-                let _ = std::fs::remove_dir_all(entry.path());
+                let _ = caravel_tree::remove(&entry.path());
             }
         }
     }
@@ -311,7 +311,7 @@ impl Cleaner {
         }
         unmount_all(&dir.join(paths::ROOTFS))?;
         for path in [self.paths.layer(id), dir] {
-            match std::fs::remove_dir_all(&path) {
+            match caravel_tree::remove(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(io::Error::new(
                         error.kind(),

@@ -7,8 +7,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// What is being removed lies here: a large directory may take longer than the machine stays up.
-const GOING: &str = ".going";
+/// Release 0.2 moved volumes here to remove them, and may have left some.
+pub const GOING: &str = ".going";
 
 /// The directory `name` below `root`, which anyone in a pod may write.
 ///
@@ -34,21 +34,10 @@ pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
 /// As [`make`]; what was begun goes on with the next call.
 pub fn remove(root: &Path, name: &str) -> io::Result<PathBuf> {
     let path = place(root, name)?;
-    let going = root.join(GOING);
-    match fs::create_dir(&going) {
-        // Nothing was ever made here.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(path),
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
-    }
-    match fs::rename(&path, going.join(name)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    match fs::remove_dir_all(&going) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(path),
-    }
+    caravel_tree::remove(&path)?;
+    caravel_tree::remove(&root.join(GOING).join(name))?;
+    let _ = fs::remove_dir(root.join(GOING));
+    Ok(path)
 }
 
 fn place(root: &Path, name: &str) -> io::Result<PathBuf> {
@@ -87,6 +76,7 @@ mod tests {
                 "{bad}"
             );
         }
+        fs::create_dir_all(root.join(".going/pvc-1_n_c/left")).unwrap();
         remove(&root, "pvc-1_n_c").unwrap();
         remove(&root, "pvc-1_n_c").unwrap();
         assert_eq!(fs::read_dir(&root).unwrap().count(), 0);

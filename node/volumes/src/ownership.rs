@@ -4,16 +4,13 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::AsFd;
 
+use caravel_tree::Entry;
 use k8s_openapi::api::core::v1::Pod;
-use nix::dir::Dir;
-use nix::fcntl::{AtFlags, OFlag, openat};
-use nix::sys::stat::{FileStat, Mode, SFlag, fchmod, fstat};
-use nix::unistd::{Gid, fchownat};
-
-/// Deeper than this nothing is changed: a volume's directories may go on for ever, this program's memory does not.
-const DEPTH: usize = 256;
+use rustix::fs::{
+    AtFlags, FileType, Gid, Mode, OFlags, Stat, chownat, fchmod, fchown, fstat, openat,
+};
 
 /// Does nothing for a Pod without a group, or where the top is the group's already and the Pod says that this is enough.
 pub(crate) fn give(volume: &File, pod: &Pod) -> io::Result<()> {
@@ -27,73 +24,63 @@ pub(crate) fn give(volume: &File, pod: &Pod) -> io::Result<()> {
     let Some(group) = group else {
         return Ok(());
     };
-    let top = fstat(volume.as_raw_fd())?;
+    let top = fstat(volume)?;
     let lazily = context.and_then(|context| context.fs_group_change_policy.as_deref())
         == Some("OnRootMismatch");
-    if lazily && top.st_gid == group && top.st_mode & wanted(&top) == wanted(&top) {
+    if lazily && is_given(&top, group) {
         return Ok(());
     }
-    inside(volume.try_clone()?.into(), group, DEPTH)?;
+    caravel_tree::walk(volume, |entry| give_entry(entry, group))?;
     // The top comes last: it says that all below it is done.
-    change(volume.as_raw_fd(), &top, group)
-}
-
-fn is(stat: &FileStat, kind: SFlag) -> bool {
-    SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT == kind
+    change(volume, group)
 }
 
 /// The permissions that the group must have.
-fn wanted(stat: &FileStat) -> u32 {
-    if is(stat, SFlag::S_IFDIR) {
-        0o2770
-    } else {
-        0o660
+fn wanted(stat: &Stat) -> u32 {
+    match FileType::from_raw_mode(stat.st_mode) {
+        FileType::Directory => 0o2770,
+        _ => 0o660,
     }
 }
 
-fn change(file: i32, stat: &FileStat, group: u32) -> io::Result<()> {
-    nix::unistd::fchown(file, None, Some(Gid::from_raw(group)))?;
-    let mode = Mode::from_bits_truncate(stat.st_mode | wanted(stat));
-    fchmod(file, mode).map_err(Into::into)
+fn is_given(stat: &Stat, group: u32) -> bool {
+    stat.st_gid == group && stat.st_mode & wanted(stat) == wanted(stat)
 }
 
-fn inside(directory: OwnedFd, group: u32, depth: usize) -> io::Result<()> {
-    if depth == 0 {
-        return Ok(());
-    }
-    let mut entries = Dir::from_fd(directory.into_raw_fd())?;
-    let at = entries.as_raw_fd();
-    for entry in entries.iter() {
-        let entry = entry?;
-        let name = entry.file_name();
-        if matches!(name.to_bytes(), b"." | b"..") {
-            continue;
-        }
-        let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
-        let known = nix::sys::stat::fstatat(Some(at), name, AtFlags::AT_SYMLINK_NOFOLLOW);
-        let Ok(known) = known else {
-            // It went meanwhile.
-            continue;
-        };
-        if !is(&known, SFlag::S_IFREG) && !is(&known, SFlag::S_IFDIR) {
-            // Links, sockets, devices: the owner changes, nothing is opened.
-            let id = Some(Gid::from_raw(group));
-            let _ = fchownat(Some(at), name, None, id, AtFlags::AT_SYMLINK_NOFOLLOW);
-            continue;
-        }
-        let Ok(opened) = openat(Some(at), name, flags, Mode::empty()) else {
-            continue;
-        };
-        // SAFETY: openat has just returned this descriptor and nobody else holds it.
-        #[allow(unsafe_code)]
-        let opened = unsafe { OwnedFd::from_raw_fd(opened) };
-        let stat = fstat(opened.as_raw_fd())?;
-        change(opened.as_raw_fd(), &stat, group)?;
-        if is(&stat, SFlag::S_IFDIR) {
-            inside(opened, group, depth - 1)?;
-        }
+fn change(file: impl AsFd, group: u32) -> io::Result<()> {
+    let stat = fstat(&file)?;
+    if !is_given(&stat, group) {
+        fchown(&file, None, Some(Gid::from_raw(group)))?;
+        fchmod(&file, Mode::from_raw_mode(stat.st_mode | wanted(&stat)))?;
     }
     Ok(())
+}
+
+fn give_entry(entry: &Entry<'_>, group: u32) -> io::Result<()> {
+    if entry.is_mount() {
+        return Ok(());
+    }
+    if !matches!(
+        entry.file_type(),
+        FileType::RegularFile | FileType::Directory
+    ) {
+        // Links, sockets, devices: the owner changes, nothing is opened.
+        let id = Some(Gid::from_raw(group));
+        let _ = chownat(
+            entry.parent,
+            entry.name,
+            None,
+            id,
+            AtFlags::SYMLINK_NOFOLLOW,
+        );
+        return Ok(());
+    }
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    match openat(entry.parent, entry.name, flags, Mode::empty()) {
+        Ok(opened) => change(opened, group),
+        // Deleted or replaced meanwhile.
+        Err(_) => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -111,6 +98,8 @@ mod tests {
         let volume = dir.path().join("v");
         fs::create_dir_all(volume.join("a")).unwrap();
         fs::write(volume.join("a/file"), "").unwrap();
+        let deep = format!("v/{}", "d/".repeat(300));
+        fs::create_dir_all(dir.path().join(&deep)).unwrap();
         fs::write(dir.path().join("outside"), "").unwrap();
         fs::set_permissions(
             dir.path().join("outside"),
@@ -129,6 +118,7 @@ mod tests {
         assert_eq!(mode("v") & 0o2770, 0o2770);
         assert_eq!(mode("v/a") & 0o2770, 0o2770);
         assert_eq!(mode("v/a/file") & 0o660, 0o660);
+        assert_eq!(mode(&deep) & 0o2770, 0o2770);
         assert_eq!(mode("outside"), 0o600);
     }
 }

@@ -20,8 +20,5 @@ pub fn teardown(pod_dir: &Path, mounter: &mut dyn Mounter) -> io::Result<()> {
             left.display()
         )));
     }
-    match std::fs::remove_dir_all(pod_dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    caravel_tree::remove(pod_dir)
 }

@@ -60,9 +60,7 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
         if name == DATA || name == stamp {
             continue;
         } else if name.starts_with("..") {
-            fs::remove_dir_all(&path)
-                .or_else(|_| fs::remove_file(&path))
-                .map_err(failed("remove", &path))?;
+            caravel_tree::remove(&path).map_err(failed("remove", &path))?;
         } else if !wanted.contains(name) && path.is_symlink() {
             fs::remove_file(&path).map_err(failed("remove", &path))?;
         }

@@ -60,7 +60,7 @@ pub(crate) fn remove_attempt(world: &World, pod: &Pod, container: &str, restart:
 /// Blocks.
 pub(crate) fn remove_all(world: &World, pod: &Pod) {
     let directory = log_directory(world, pod);
-    let _ = fs::remove_dir_all(&directory);
+    let _ = caravel_tree::remove(&directory);
     remove_links(world, &directory);
 }
 

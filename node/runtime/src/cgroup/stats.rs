@@ -125,26 +125,8 @@ pub fn oom_kills(hierarchy: &Hierarchy, group: &str) -> u64 {
 
 /// Bytes and inodes below a directory, as `du -x` counts: a file with several names once, and no other file system.
 pub fn disk(directory: &Path) -> Written {
-    use std::os::unix::fs::MetadataExt;
-    let mut written = Written::default();
-    let mut waiting = vec![directory.to_owned()];
-    let device = directory.metadata().ok().map(|meta| meta.dev());
-    let mut linked = std::collections::HashSet::new();
-    while let Some(next) = waiting.pop() {
-        for entry in std::fs::read_dir(next).into_iter().flatten().flatten() {
-            let Ok(meta) = entry.metadata() else { continue };
-            let counted = !meta.is_dir() && meta.nlink() > 1 && !linked.insert(meta.ino());
-            if counted || Some(meta.dev()) != device {
-                continue;
-            }
-            written.bytes += meta.blocks() * 512;
-            written.inodes += 1;
-            if meta.is_dir() {
-                waiting.push(entry.path());
-            }
-        }
-    }
-    written
+    let caravel_tree::Usage { bytes, inodes } = caravel_tree::usage(directory);
+    Written { bytes, inodes }
 }
 
 #[cfg(test)]

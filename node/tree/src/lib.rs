@@ -1,0 +1,14 @@
+//! Removes, measures and visits directory trees that a tenant wrote: volumes, writable layers, image layers.
+//!
+//! Such a tree has any depth and changes while it is read. Nothing here recurses, builds a path, follows a symlink below the top or
+//! enters a mount, and the number of open files is fixed. Use it in place of `std::fs::remove_dir_all`. Every function blocks.
+
+mod remove;
+#[cfg(test)]
+mod tests;
+mod usage;
+mod walk;
+
+pub use remove::{empty, remove, remove_at};
+pub use usage::{Usage, usage};
+pub use walk::{Entry, walk};

@@ -1,0 +1,127 @@
+//! Trees that are deep, wide, random, changing, and that contain symlinks and mounts.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use nix::mount::{MsFlags, mount, umount};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use rustix::fs::{Mode, OFlags, mkdirat, openat};
+
+use super::*;
+
+/// Directories named `d` within each other. Returns the innermost.
+fn nest(top: &Path, depth: usize) -> OwnedFd {
+    let mut fd = OwnedFd::from(File::open(top).unwrap());
+    for _ in 0..depth {
+        mkdirat(&fd, "d", Mode::RWXU).unwrap();
+        fd = openat(&fd, "d", OFlags::RDONLY, Mode::empty()).unwrap();
+    }
+    fd
+}
+
+#[test]
+fn a_deep_tree_needs_few_open_files() {
+    let top = tempfile::tempdir().unwrap();
+    let flags = OFlags::CREATE | OFlags::WRONLY;
+    let file = openat(nest(top.path(), 5_000), "f", flags, Mode::RWXU).unwrap();
+    rustix::io::write(file, &[1; 100_000]).unwrap();
+    walk(File::open(top.path()).unwrap(), |entry| {
+        if entry.name == c"f" {
+            assert!(fs::read_dir("/proc/self/fd").unwrap().count() < 200);
+        }
+        Ok(())
+    })
+    .unwrap();
+    let used = usage(top.path());
+    assert_eq!(used.inodes, 5_001);
+    assert!(used.bytes >= 100_000);
+    remove(&top.path().join("d")).unwrap();
+    assert_eq!(fs::read_dir(top.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn random_trees_are_counted_and_removed() {
+    for seed in 0..8 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let top = tempfile::tempdir().unwrap();
+        let (root, outside) = (top.path().join("root"), top.path().join("outside"));
+        fs::create_dir(&root).unwrap();
+        fs::create_dir(&outside).unwrap();
+        fs::write(outside.join("kept"), "").unwrap();
+        let mut directories = vec![root.clone()];
+        for number in 0..600 {
+            // Even seeds make a wide tree, odd ones a deep one.
+            let near = random.random_range(0..directories.len().min(3));
+            let index = [near, directories.len() - 1 - near][seed as usize % 2];
+            let path = directories[index].join(number.to_string());
+            match random.random_range(0..4) {
+                0 => symlink(&outside, path).unwrap(),
+                1 => {
+                    fs::write(&path, "x").unwrap();
+                    fs::hard_link(&path, path.with_extension("link")).unwrap();
+                }
+                _ => {
+                    fs::create_dir(&path).unwrap();
+                    directories.push(path);
+                }
+            }
+        }
+        assert_eq!(usage(&root).inodes, 600, "seed {seed}");
+        symlink(&outside, top.path().join("link")).unwrap();
+        for path in [&root, &root, &top.path().join("link")] {
+            remove(path).unwrap();
+            assert!(path.symlink_metadata().is_err(), "seed {seed}");
+        }
+        assert!(outside.join("kept").exists(), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_directory_that_is_moved_away_does_not_lead_out() {
+    let top = tempfile::tempdir().unwrap();
+    let (root, outside) = (top.path().join("root"), top.path().join("outside"));
+    let deep = root.join("d/".repeat(30));
+    fs::create_dir_all(deep.join("moved/inner")).unwrap();
+    fs::create_dir_all(&outside).unwrap();
+    for number in 0..50 {
+        fs::write(outside.join(format!("foreign{number}")), "").unwrap();
+        fs::write(deep.join(format!("own{number}")), "").unwrap();
+    }
+    let mut own = 0;
+    walk(File::open(&root).unwrap(), |entry| {
+        if entry.name == c"inner" {
+            fs::rename(deep.join("moved"), outside.join("moved"))?;
+        }
+        assert!(!entry.name.to_bytes().starts_with(b"foreign"));
+        own += usize::from(entry.name.to_bytes().starts_with(b"own"));
+        Ok(())
+    })
+    .unwrap();
+    assert_eq!(own, 50);
+}
+
+#[test]
+fn a_bind_mount_of_the_same_file_system_is_not_entered() {
+    if !nix::unistd::geteuid().is_root() {
+        return;
+    }
+    let top = tempfile::tempdir().unwrap();
+    let (root, disk) = (top.path().join("root"), top.path().join("disk"));
+    let point = root.join("a/point");
+    fs::create_dir_all(&point).unwrap();
+    fs::create_dir(&disk).unwrap();
+    fs::write(disk.join("kept"), "").unwrap();
+    fs::write(root.join("file"), "").unwrap();
+    let none = None::<&str>;
+    mount(Some(&disk), &point, none, MsFlags::MS_BIND, none).unwrap();
+    let inodes = usage(&root).inodes;
+    let results = [&root, &point].map(|path| remove(path).map_err(|error| error.kind()));
+    umount(&point).unwrap();
+    assert_eq!(inodes, 2);
+    assert_eq!(results, [Err(ErrorKind::ResourceBusy); 2]);
+    assert!(disk.join("kept").exists() && !root.join("file").exists());
+}

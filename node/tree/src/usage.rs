@@ -1,0 +1,34 @@
+//! Disk usage of a tree, as `du -x` counts it: allocated blocks, a file with several links once, no mounted file system.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use rustix::fs::{FileType, Mode, OFlags};
+
+use crate::walk::walk;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+/// The usage of everything below `directory`, without the directory itself. What cannot be read counts as zero.
+pub fn usage(directory: &Path) -> Usage {
+    let mut usage = Usage::default();
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let Ok(top) = rustix::fs::open(directory, flags, Mode::empty()) else {
+        return usage;
+    };
+    let mut linked = HashSet::new();
+    let _ = walk(top, |entry| {
+        let stat = entry.stat;
+        let shared = entry.file_type() != FileType::Directory && stat.stx_nlink > 1;
+        if !entry.is_mount() && (!shared || linked.insert(stat.stx_ino)) {
+            usage.bytes += stat.stx_blocks * 512;
+            usage.inodes += 1;
+        }
+        Ok(())
+    });
+    usage
+}

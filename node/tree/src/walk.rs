@@ -1,0 +1,178 @@
+//! The walk: depth first, relative to directory descriptors, children before their directory.
+//!
+//! Only the top levels stay open. A deeper directory is reopened as `..` of its child and checked by device and inode, so a
+//! directory that is moved meanwhile cannot lead out of the tree. Memory grows with the depth only: one name and offset per level.
+
+use std::ffi::{CStr, CString};
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use rustix::fs::{
+    AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags, SeekFrom, Statx, StatxAttributes,
+    StatxFlags, openat2, seek, statx,
+};
+use rustix::io::Errno;
+
+/// Levels that keep their descriptor while their children are read.
+const OPEN_LEVELS: usize = 16;
+
+/// A file, symlink or directory of the tree.
+pub struct Entry<'a> {
+    pub parent: BorrowedFd<'a>,
+    pub name: &'a CStr,
+    /// Of the entry itself, not of a symlink's target.
+    pub stat: &'a Statx,
+}
+
+impl Entry<'_> {
+    pub fn file_type(&self) -> FileType {
+        file_type(self.stat)
+    }
+
+    /// Something is mounted here. The walk does not enter it, and `stat` describes the mounted file system.
+    pub fn is_mount(&self) -> bool {
+        is_mount(self.stat)
+    }
+}
+
+/// A directory on the way from the top to the current one.
+struct Level {
+    name: CString,
+    identity: (u32, u32, u64),
+    /// Where its listing continues.
+    offset: u64,
+    fd: Option<OwnedFd>,
+}
+
+/// Calls `visit` for everything below the directory `top`. Entries that are moved or deleted meanwhile may be skipped.
+///
+/// # Errors
+/// The first error of `visit`, or a directory that cannot be read.
+pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>) -> io::Result<()> {
+    let mut current = open(top.as_fd(), c".")?;
+    let mut level = Level::of(c".".to_owned(), &current)?;
+    let mut above: Vec<Level> = Vec::new();
+    loop {
+        if let Some((name, child)) = next_directory(&current, &mut level.offset, &mut visit)? {
+            let mut parent = std::mem::replace(&mut level, Level::of(name, &child)?);
+            let fd = std::mem::replace(&mut current, child);
+            parent.fd = (above.len() < OPEN_LEVELS).then_some(fd);
+            above.push(parent);
+            continue;
+        }
+        let depth = above.len();
+        let Some((parent, fd)) = ascend(&mut above, &current) else {
+            return Ok(());
+        };
+        let finished = std::mem::replace(&mut level, parent);
+        current = fd;
+        if above.len() + 1 == depth
+            && let Ok(stat) = stat(current.as_fd(), &finished.name)
+        {
+            visit(&Entry {
+                parent: current.as_fd(),
+                name: &finished.name,
+                stat: &stat,
+            })?;
+        }
+    }
+}
+
+/// Visits the entries from `offset` on, up to the next directory to enter.
+fn next_directory(
+    directory: &OwnedFd,
+    offset: &mut u64,
+    visit: &mut impl FnMut(&Entry<'_>) -> io::Result<()>,
+) -> io::Result<Option<(CString, OwnedFd)>> {
+    let parent = directory.as_fd();
+    seek(parent, SeekFrom::Start(*offset))?;
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let mut listing = RawDir::new(parent, &mut buffer);
+    while let Some(entry) = listing.next() {
+        let entry = match entry {
+            // The directory was deleted.
+            Err(Errno::NOENT) => break,
+            entry => entry?,
+        };
+        *offset = entry.next_entry_cookie();
+        let name = entry.file_name();
+        if name == c"." || name == c".." {
+            continue;
+        }
+        let Ok(stat) = &stat(parent, name) else {
+            continue;
+        };
+        if file_type(stat) == FileType::Directory && !is_mount(stat) {
+            match open(parent, name) {
+                Ok(child) => return Ok(Some((name.to_owned(), child))),
+                // Replaced or mounted over since the stat.
+                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => continue,
+                Err(Errno::ACCESS) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+        visit(&Entry { parent, name, stat })?;
+    }
+    Ok(None)
+}
+
+/// Takes the parent of `child` off `above`, opened. If directories were moved, that is the deepest level still in its place.
+fn ascend(above: &mut Vec<Level>, child: &OwnedFd) -> Option<(Level, OwnedFd)> {
+    let parent = above.last_mut()?;
+    if let Some(fd) = parent.fd.take().or_else(|| parent.reopen(child, c"..")) {
+        return Some((above.pop()?, fd));
+    }
+    let mut depth = OPEN_LEVELS;
+    let mut fd = above.get(depth - 1)?.fd.as_ref()?.try_clone().ok()?;
+    while let Some(next) = above
+        .get(depth)
+        .and_then(|level| level.reopen(&fd, &level.name))
+    {
+        fd = next;
+        depth += 1;
+    }
+    above.truncate(depth);
+    Some((above.pop()?, fd))
+}
+
+impl Level {
+    fn of(name: CString, fd: &OwnedFd) -> io::Result<Level> {
+        Ok(Level {
+            name,
+            identity: identity(fd)?,
+            offset: 0,
+            fd: None,
+        })
+    }
+
+    /// Opens `name` if it is still this directory.
+    fn reopen(&self, from: &OwnedFd, name: &CStr) -> Option<OwnedFd> {
+        let fd = open(from.as_fd(), name).ok()?;
+        (identity(&fd).ok()? == self.identity).then_some(fd)
+    }
+}
+
+pub(crate) fn open(parent: BorrowedFd<'_>, name: &CStr) -> rustix::io::Result<OwnedFd> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    openat2(parent, name, flags, Mode::empty(), ResolveFlags::NO_XDEV)
+}
+
+/// Does not wait for the server of a network file system that is mounted at `name`.
+fn stat(parent: BorrowedFd<'_>, name: &CStr) -> rustix::io::Result<Statx> {
+    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
+    statx(parent, name, flags, StatxFlags::BASIC_STATS)
+}
+
+fn identity(fd: &OwnedFd) -> rustix::io::Result<(u32, u32, u64)> {
+    let stat = statx(fd, c"", AtFlags::EMPTY_PATH, StatxFlags::INO)?;
+    Ok((stat.stx_dev_major, stat.stx_dev_minor, stat.stx_ino))
+}
+
+fn file_type(stat: &Statx) -> FileType {
+    FileType::from_raw_mode(stat.stx_mode.into())
+}
+
+fn is_mount(stat: &Statx) -> bool {
+    stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)
+}
