@@ -45,7 +45,7 @@ pub(crate) fn document(status: StatusCode, json: Bytes, accepted: Accepted) -> R
 
 fn yaml(json: &[u8]) -> Result<String, BoxError> {
     let value: serde_json::Value = serde_json::from_slice(json)?;
-    Ok(serde_yaml_ng::to_string(&value)?)
+    Ok(caravel_yaml::to_string(&value))
 }
 
 /// Bytes of a content type.

@@ -18,19 +18,25 @@ use bytes::Bytes;
 use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path, Row, time};
 use http::{Response, StatusCode};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Pod, PodCondition};
+use k8s_openapi::schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 /// Decodes a body that is no stored kind.
-pub(crate) async fn decoded<T: DeserializeOwned>(
+pub(crate) async fn decoded<T: DeserializeOwned + JsonSchema>(
     ask: &Ask,
     body: Body,
     kind: &str,
 ) -> Result<T, ApiError> {
-    let bytes = json_body(ask, body).await?;
+    let ty = caravel_schema::Schema::get().of(&T::schema_name());
+    let bytes = json_body(ask, body, ty).await?;
     check_depth(&bytes)?;
-    serde_json::from_slice(&bytes).map_err(|error| {
+    let decoded = serde_json::from_slice(&bytes).and_then(|mut value| {
+        caravel_registry::lenient::fill(&mut value, ty);
+        serde_json::from_value(value)
+    });
+    decoded.map_err(|error| {
         ApiError::bad_request(format!(
             "the object provided is unrecognized (must be of type {kind}): {error}"
         ))

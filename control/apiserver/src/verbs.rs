@@ -18,6 +18,7 @@ use crate::write::{Target, Writer, Written};
 use bytes::Bytes;
 use caravel_api::{ApiError, Row};
 use caravel_registry::Object;
+use caravel_schema::TypeRef;
 use http::{Response, StatusCode};
 
 /// Deepest nesting of a body that is looked at.
@@ -40,14 +41,14 @@ pub(crate) fn writer<'a>(
 }
 
 /// Reads a body as JSON bytes, whatever form it came in.
-pub(crate) async fn json_body(ask: &Ask, body: Body) -> Result<Bytes, ApiError> {
+pub(crate) async fn json_body(ask: &Ask, body: Body, ty: TypeRef<'_>) -> Result<Bytes, ApiError> {
     let encoding = negotiate::body_encoding(&ask.headers)
         .map_err(|_| ApiError::unsupported_media_type(respond::OFFERED))?;
     let bytes = read(body).await?;
     match encoding {
         Encoding::Json => Ok(bytes),
         Encoding::Yaml if bytes.is_empty() => Ok(bytes),
-        Encoding::Yaml => yaml_to_json(&bytes),
+        Encoding::Yaml => yaml_to_json(&bytes, ty),
         Encoding::Protobuf => protobuf_to_json(&bytes),
     }
 }
@@ -72,17 +73,14 @@ pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
     })
 }
 
-/// YAML (one document) as JSON bytes.
-pub(crate) fn yaml_to_json(bytes: &[u8]) -> Result<Bytes, ApiError> {
-    let bad = |error: &dyn std::fmt::Display| {
+/// The first YAML document as JSON bytes.
+pub(crate) fn yaml_to_json(bytes: &[u8], ty: TypeRef<'_>) -> Result<Bytes, ApiError> {
+    let json = caravel_yaml::to_json(bytes, &|path| caravel_registry::is_string(ty, path));
+    json.map(Bytes::from).map_err(|error| {
         ApiError::bad_request(format!(
             "the object provided is unrecognized: error converting YAML to JSON: {error}"
         ))
-    };
-    let value: serde_json::Value = serde_yaml_ng::from_slice(bytes).map_err(|error| bad(&error))?;
-    serde_json::to_vec(&value)
-        .map(Bytes::from)
-        .map_err(|error| bad(&error))
+    })
 }
 
 /// Refuses nesting that no object has, before anything recursive sees it.

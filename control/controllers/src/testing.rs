@@ -6,7 +6,6 @@ use std::time::Duration;
 use caravel_api::{ObjectName, time};
 use caravel_store::{Snapshot, Store};
 use jiff::Timestamp;
-use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -26,8 +25,10 @@ pub async fn cluster(objects: &[impl AsRef<str>]) -> (Store, Arc<FakeHand>) {
     let store = Store::memory().await.expect("memory opens");
     let hand = Arc::new(FakeHand::new(store.clone()));
     for text in objects {
-        for document in serde_yaml_ng::Deserializer::from_str(text.as_ref()) {
-            hand.put(&Value::deserialize(document).expect("YAML"))
+        for json in
+            caravel_yaml::documents_to_json(text.as_ref().as_bytes(), &|_| true).expect("YAML")
+        {
+            hand.put(&serde_json::from_slice::<Value>(&json).expect("JSON"))
                 .await
                 .expect("a good object");
         }

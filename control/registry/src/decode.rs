@@ -3,13 +3,12 @@
 //! Messages follow what upstream's decoder says (`Deployment in version "v1" cannot be handled as a Deployment: ...`);
 //! the cause is ours, in Go's words where it has them, with the way to the field.
 
-use std::borrow::Cow;
-
 use caravel_api::{Row, quantity::Quantity};
 use serde_json::Value;
 use thiserror::Error;
 
-use crate::empties;
+use crate::fields::types;
+use crate::lenient;
 use crate::strategy::Strategy;
 
 /// Why a body is no object of the kind; becomes 400.
@@ -57,14 +56,13 @@ impl DecodeError {
 
 /// A request's body as a `K`.
 pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
-    let json = if K::KEEPS_EMPTIES {
-        Cow::Borrowed(json)
-    } else {
-        empties::strip(json)
-    };
-    let object: K =
-        serde_json::from_slice(&json).map_err(|cause| explain(K::row(), &json, &cause))?;
-    checked(object)
+    // The usual body needs no second pass.
+    if !lenient::has_empties(json)
+        && let Ok(object) = serde_json::from_slice(json)
+    {
+        return checked(object);
+    }
+    value(serde_json::from_slice(json).map_err(|cause| explain(K::row(), json, &cause))?)
 }
 
 /// Normalised, with quantities that can be read.
@@ -82,15 +80,16 @@ fn checked<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
 
 /// A value (a patch's result) as a `K`.
 pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
+    let ty = types(K::row());
+    lenient::fill(&mut value, ty);
     if !K::KEEPS_EMPTIES {
-        empties::strip_value(&mut value);
+        lenient::drop_empties(&mut value, ty);
     }
-    let object: K = match K::deserialize(&value) {
-        Ok(object) => object,
+    checked(K::deserialize(&value).or_else(|_| {
         // The value has no offsets; its text has, and they lead to the field. Only the failing request pays.
-        Err(_) => return body(&serde_json::to_vec(&value).unwrap_or_default()),
-    };
-    checked(object)
+        let json = serde_json::to_vec(&value).unwrap_or_default();
+        serde_json::from_slice(&json).map_err(|cause| explain(K::row(), &json, &cause))
+    })?)
 }
 
 fn explain(row: &Row, json: &[u8], cause: &serde_json::Error) -> DecodeError {

@@ -1,7 +1,8 @@
 //! What a row's objects look like, whether a Rust type or a definition says so.
 
 use caravel_api::Row;
-use caravel_schema::tree::{Schema, TypeRef};
+use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
+use caravel_yaml::Step;
 
 use crate::extension::custom::{self, Replicas};
 
@@ -11,6 +12,16 @@ pub fn types(row: &Row) -> TypeRef<'_> {
         Some(rules) => rules.types(),
         None => Schema::get().of(&row.definition),
     }
+}
+
+/// Whether `ty` has a string at this path of a YAML document.
+pub fn is_string(ty: TypeRef<'_>, path: &[Step<'_>]) -> bool {
+    let found = path.iter().try_fold(ty, |ty, step| match step {
+        Step::Key(key) => ty.child(key),
+        Step::Item => Some(ty.item()),
+    });
+    let shape = found.map(TypeRef::shape);
+    matches!(shape, Some(Shape::Scalar(Scalar::String | Scalar::Bytes)))
 }
 
 /// What a strict decoder would refuse in a body: `unknown field "spec.foo"`, `duplicate field "spec.replicas"`.

@@ -8,10 +8,10 @@
 pub mod aggregation;
 mod decode;
 mod difference;
-mod empties;
 mod fields;
 mod found;
 mod labels;
+pub mod lenient;
 mod names;
 mod object;
 mod quantities;
@@ -35,7 +35,7 @@ pub mod rbac;
 pub mod storage;
 
 pub use decode::DecodeError;
-pub use fields::{replicas, types, unknown_fields};
+pub use fields::{is_string, replicas, types, unknown_fields};
 pub use object::Object;
 pub use resource::{Resource, Typed};
 pub use strategy::{Grace, NameRule, Strategy};

@@ -78,18 +78,18 @@ impl Config {
             return Ok(Config::default());
         };
         let read = || {
-            let mut text = String::new();
+            let mut bytes = Vec::new();
             let length = std::fs::File::open(path)?
                 .take(MAX_FILE + 1)
-                .read_to_string(&mut text)?;
+                .read_to_end(&mut bytes)?;
             ensure!(length as u64 <= MAX_FILE, "longer than {MAX_FILE} bytes");
-            Config::parse(&text)
+            Config::parse(&caravel_yaml::decode(&bytes)?)
         };
         read().with_context(|| format!("scheduler-config {}", path.display()))
     }
 
     pub fn parse(text: &str) -> Result<Config> {
-        let mut file: File = serde_yaml_ng::from_str(text.trim_start_matches('\u{feff}'))?;
+        let mut file: File = caravel_yaml::from_str(text)?;
         ensure!(
             file.kind == KIND,
             "kind: must be {KIND}, not {:?}",

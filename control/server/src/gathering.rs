@@ -127,7 +127,7 @@ pub(crate) fn adapter(config: &MetricsConfig, hurry: Arc<Notify>) -> Result<Adap
         None => Rules::defaults(source),
         Some(file) => {
             let shown = || format!("read the metrics rules {}", file.display());
-            let text = std::fs::read_to_string(file).with_context(shown)?;
+            let text = caravel_yaml::read_file(file).with_context(shown)?;
             Rules::parse(&text, source).with_context(shown)?
         }
     };

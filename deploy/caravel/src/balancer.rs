@@ -19,7 +19,7 @@ const LOOK: Duration = Duration::from_secs(1);
 pub const DRAIN: Duration = Duration::from_secs(60);
 
 pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
-    let text = std::fs::read_to_string(&args.kubeconfig)
+    let text = caravel_yaml::read_file(&args.kubeconfig)
         .with_context(|| format!("read {}", args.kubeconfig.display()))?;
     let ca = Kubeconfig::parse(&text)?.ca;
     let list = watch::Sender::new(servers::read(&args.servers)?);

@@ -6,7 +6,7 @@ use caravel_client::{Kubeconfig, connect};
 use caravel_dns::DnsConfig;
 
 pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
-    let text = std::fs::read_to_string(&args.kubeconfig)
+    let text = caravel_yaml::read_file(&args.kubeconfig)
         .with_context(|| format!("read {}", args.kubeconfig.display()))?;
     let config = Kubeconfig::parse(&text)?.config();
     // Not asked whether it answers: the server may be away just now, and the watch tries again.

@@ -3,8 +3,9 @@
 //! Precedence: flags, then the environment, then the file. Pure but for the reader it is given; the usual checks of
 //! flags then hold for the file too. A key that no command knows is an error; one for another command is not.
 
+use caravel_yaml::Entries;
 use clap::{Arg, ArgAction, Command};
-use serde_yaml_ng::Value;
+use serde_json::Value;
 use std::ffi::OsString;
 
 #[derive(Debug, thiserror::Error)]
@@ -79,23 +80,13 @@ pub fn merge(
         }
         Err(source) => return Err(FileError::Read { path, source }),
     };
-    let parsed: Value = serde_yaml_ng::from_str(&text).map_err(|e| FileError::Yaml {
+    let Entries::<Value>(map) = caravel_yaml::from_str(&text).map_err(|e| FileError::Yaml {
         path: path.clone(),
         why: e.to_string(),
     })?;
-    let map = match parsed {
-        Value::Null => return Ok(args),
-        Value::Mapping(map) => map,
-        _ => {
-            return Err(FileError::Yaml {
-                path,
-                why: "expected lines of KEY: VALUE".into(),
-            });
-        }
-    };
     let mut extra: Vec<OsString> = Vec::new();
     for (key, value) in &map {
-        let key = key.as_str().unwrap_or_default();
+        let key = key.as_str();
         let flags = |command: &Command| {
             command
                 .get_arguments()
@@ -138,11 +129,16 @@ pub fn merge(
             expected,
         };
         let switch = matches!(arg.get_action(), ArgAction::SetTrue);
-        match value {
+        // `yes` and `off` are booleans only for a flag that takes one: a node may be named `no`.
+        let choices = arg.get_possible_values();
+        let boolean = switch || choices.iter().map(|it| it.get_name()).eq(["true", "false"]);
+        let word = value.as_str().and_then(caravel_yaml::boolean);
+        let word = word.filter(|_| boolean).map(Value::Bool);
+        match word.as_ref().unwrap_or(value) {
             Value::Bool(true) if switch => extra.push(flag.into()),
-            Value::Bool(false) if switch => {}
-            _ if switch => return Err(wrong("a value", "true or false")),
-            Value::Sequence(items) if matches!(arg.get_action(), ArgAction::Append) => {
+            Value::Bool(false) | Value::Null if switch => {}
+            _ if switch => return Err(wrong("another value", "true or false")),
+            Value::Array(items) if matches!(arg.get_action(), ArgAction::Append) => {
                 for item in items {
                     extra.push(
                         format!(
@@ -156,7 +152,7 @@ pub fn merge(
                     );
                 }
             }
-            Value::Sequence(_) => return Err(wrong("a list", "one value")),
+            Value::Array(_) => return Err(wrong("a list", "one value")),
             Value::Null => {}
             other => extra.push(
                 format!(
@@ -306,6 +302,11 @@ mod tests {
                 "server --https-listen-port=1",
             ),
             ("server", "node-ip: 10.0.0.1", "server"),
+            (
+                "server",
+                "\u{feff}name: no\r\ntoken: 0123\r\nlog-json: yes\r\ncluster-init: off\r\n",
+                "server --name=no --token=0123 --log-json",
+            ),
             (
                 "server --join=https://a:1 --token=t",
                 "token-file: /t\ncluster-init: true",

@@ -164,7 +164,7 @@ pub async fn run(args: &InstallArgs, config: &Path) -> anyhow::Result<ExitCode> 
         "{} cannot be named in a unit: choose a path without ', \\, % and $",
         config.display()
     );
-    let before = match fs::read_to_string(config) {
+    let before = match caravel_yaml::read_file(config) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("read {}", config.display()))?,
     };

@@ -6,7 +6,7 @@ use caravel_client::Kubeconfig;
 
 pub fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
     let path = &args.admin.kubeconfig;
-    let text = std::fs::read_to_string(path)
+    let text = caravel_yaml::read_file(path)
         .with_context(|| format!("read {} (run this on a server)", path.display()))?;
     match &args.server {
         None => print!("{text}"),

@@ -56,7 +56,7 @@ fn main() -> ExitCode {
     }
     let env = |name: &str| std::env::var_os(name).is_some();
     let args = match file::merge(args, &cli::Cli::command(), &env, &|path| {
-        std::fs::read_to_string(path)
+        caravel_yaml::read_file(path)
     }) {
         Ok(args) => args,
         Err(error) => return fail(&error.into()),

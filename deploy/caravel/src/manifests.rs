@@ -1,20 +1,22 @@
 //! Reads the manifests of static pods by the API's own rules, which the node's crate does not have.
 
 use caravel_api::Kind;
+use caravel_yaml::Step;
 use k8s_openapi::api::core::v1::Pod;
-use serde::Deserialize;
 use serde_json::Value;
 
 /// The pods in YAML or JSON: one, several documents, or a list.
 pub fn decode(bytes: &[u8]) -> Result<Vec<Pod>, String> {
-    let text = std::str::from_utf8(bytes).map_err(|_| "not UTF-8")?;
+    let is_string = |path: &[Step<'_>]| {
+        let in_pod = path.strip_prefix(&[Step::Key("items".into()), Step::Item]);
+        caravel_registry::is_string(caravel_registry::types(Pod::row()), in_pod.unwrap_or(path))
+    };
     let mut pods = Vec::new();
-    for document in serde_yaml_ng::Deserializer::from_str(text.trim_start_matches('\u{feff}')) {
-        let mut value = Value::deserialize(document).map_err(|error| error.to_string())?;
-        match (value["kind"].as_str(), value.is_null()) {
-            (_, true) => {}
-            (Some("Pod"), _) => pods.push(pod(value)?),
-            (Some("PodList" | "List"), _) => {
+    for json in caravel_yaml::documents_to_json(bytes, &is_string).map_err(|e| e.to_string())? {
+        let mut value: Value = serde_json::from_slice(&json).map_err(|error| error.to_string())?;
+        match value["kind"].as_str() {
+            Some("Pod") => pods.push(pod(value)?),
+            Some("PodList" | "List") => {
                 for item in value["items"].as_array_mut().into_iter().flatten() {
                     pods.push(pod(item.take())?);
                 }
@@ -58,6 +60,7 @@ mod tests {
             (format!("\u{feff}{}", POD.replace('\n', "\r\n")), 1),
             (format!("---\n{POD}---\n{POD}---\n"), 2),
             (list.to_owned(), 1),
+            (POD.replace("nginx", "nginx, tty: no, args: [no, 0123]"), 1),
             ("# none\n".to_owned(), 0),
             (String::new(), 0),
         ] {

@@ -74,7 +74,7 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
 
 pub fn kubeconfig(admin: &AdminArgs) -> anyhow::Result<Kubeconfig> {
     let path = admin.kubeconfig.display();
-    let text = std::fs::read_to_string(&admin.kubeconfig)
+    let text = caravel_yaml::read_file(&admin.kubeconfig)
         .with_context(|| format!("read {path} (run this on a server, or give --kubeconfig)"))?;
     Kubeconfig::parse(&text).with_context(|| format!("{path}"))
 }

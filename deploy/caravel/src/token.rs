@@ -107,7 +107,7 @@ pub async fn make(
 
 pub async fn admin_api(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, Api<Secret>)> {
     let path = admin.kubeconfig.display();
-    let text = std::fs::read_to_string(&admin.kubeconfig)
+    let text = caravel_yaml::read_file(&admin.kubeconfig)
         .with_context(|| format!("read {path} (run this on a server, or give --kubeconfig)"))?;
     let kubeconfig = Kubeconfig::parse(&text).with_context(|| format!("{path}"))?;
     let config = kubeconfig.config();

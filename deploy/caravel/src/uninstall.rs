@@ -35,7 +35,7 @@ struct Places {
 
 impl Places {
     fn read(config: &Path) -> anyhow::Result<Self> {
-        let text = match fs::read_to_string(config) {
+        let text = match caravel_yaml::read_file(config) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             read => read.with_context(|| format!("read {}", config.display()))?,
         };

@@ -72,7 +72,7 @@ pub enum RegistriesError {
     #[error("{path} is not a valid registries file: {source}")]
     Parse {
         path: PathBuf,
-        source: serde_yaml_ng::Error,
+        source: caravel_yaml::Error,
     },
     #[error(
         "{path}: mirror of {registry}: endpoint {endpoint:?} must begin with https:// or http:// and name a host"
@@ -102,7 +102,7 @@ pub(crate) struct Endpoint {
 impl Registries {
     /// The file's content, or nothing where there is no such file.
     pub fn load(path: &Path) -> Result<Self, RegistriesError> {
-        let text = match std::fs::read_to_string(path) {
+        let text = match caravel_yaml::read_file(path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 return Ok(Self::default());
@@ -114,11 +114,8 @@ impl Registries {
                 });
             }
         };
-        if text.trim().is_empty() {
-            return Ok(Self::default());
-        }
-        let registries: Self = serde_yaml_ng::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|source| RegistriesError::Parse {
+        let registries: Self =
+            caravel_yaml::from_str(&text).map_err(|source| RegistriesError::Parse {
                 path: path.to_owned(),
                 source,
             })?;
@@ -231,7 +228,7 @@ mod tests {
 
     #[test]
     fn endpoints_in_order() {
-        let registries: Registries = serde_yaml_ng::from_str(
+        let registries: Registries = caravel_yaml::from_str(
             "mirrors: {docker.io: {endpoint: ['http://10.0.0.1:5000/v2', 'https://mirror']}}\nconfigs: {mirror: {auth: {username: u, password: p}, tls: {insecure_skip_verify: true}}}",
         )
         .unwrap();

@@ -287,7 +287,7 @@ mod tests {
         let file = format!(
             "mirrors: {{a.test: {{endpoint: ['http://{host}/v2/proxy'], rewrite: {{'^old/(.*)': new/$1}}}}}}"
         );
-        let registries: crate::Registries = serde_yaml_ng::from_str(&file).unwrap();
+        let registries: crate::Registries = caravel_yaml::from_str(&file).unwrap();
         let repository = Repository::new(
             &registries.endpoints("a.test")[0],
             &Reference::parse("a.test/old/app").unwrap(),

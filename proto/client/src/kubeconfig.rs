@@ -16,7 +16,7 @@ const SERVERS: &str = "caravel.dev/servers";
 #[derive(Debug, thiserror::Error)]
 pub enum KubeconfigError {
     #[error("the kubeconfig is not readable: {0}")]
-    Yaml(#[from] serde_yaml_ng::Error),
+    Yaml(#[from] caravel_yaml::Error),
     #[error("the kubeconfig has no {0}")]
     Missing(&'static str),
     #[error("the kubeconfig's {0} is not base64 of PEM text")]
@@ -67,12 +67,12 @@ impl Kubeconfig {
             "contexts": [{"name": name, "context": context}],
             "users": [{"name": self.user, "user": user}],
         });
-        Ok(serde_yaml_ng::to_string(&file)?)
+        Ok(caravel_yaml::to_string(&file))
     }
 
     /// The current context of a kubeconfig file's text.
     pub fn parse(text: &str) -> Result<Self, KubeconfigError> {
-        let file: kube::config::Kubeconfig = serde_yaml_ng::from_str(text)?;
+        let file: kube::config::Kubeconfig = caravel_yaml::from_str(text)?;
         let context = file
             .contexts
             .into_iter()

@@ -63,7 +63,7 @@ impl<'de> DeserializeSeed<'de> for Walk<'_, '_> {
     type Value = ();
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         match self.ty.shape() {
-            Shape::Scalar => deserializer.deserialize_ignored_any(IgnoredAny).map(|_| ()),
+            Shape::Scalar(_) => deserializer.deserialize_ignored_any(IgnoredAny).map(|_| ()),
             _ => deserializer.deserialize_any(self),
         }
     }

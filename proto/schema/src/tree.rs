@@ -38,11 +38,35 @@ pub enum Shape {
     /// A list.
     List { item: u32, kind: ListKind },
     /// A string, number or boolean.
-    Scalar,
+    Scalar(Scalar),
     /// Anything. `atomic`: merged and owned as a whole, else maps by key.
     Untyped { atomic: bool },
     /// A type of the built-in ones, by its place there.
     BuiltIn(u32),
+}
+
+/// Which scalar it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scalar {
+    String,
+    /// A base64 string.
+    Bytes,
+    Number,
+    Boolean,
+    Quantity,
+    IntOrString,
+}
+
+impl Scalar {
+    fn of(schema: &Value) -> Scalar {
+        match (schema["type"].as_str(), schema["format"].as_str()) {
+            (Some("string"), Some("byte")) => Scalar::Bytes,
+            (Some("string"), _) => Scalar::String,
+            (Some("integer" | "number"), _) => Scalar::Number,
+            (Some("boolean"), _) => Scalar::Boolean,
+            _ => Scalar::IntOrString,
+        }
+    }
 }
 
 /// How a list merges (`x-kubernetes-list-type`).
@@ -87,7 +111,7 @@ impl Field {
 
 const UNTYPED: u32 = 0;
 const ATOMIC: u32 = 1;
-const SCALAR: u32 = 2;
+const STRING: u32 = 2;
 
 /// Definitions whose content is not described anywhere: owned as a whole.
 const OPAQUE: &[&str] = &[
@@ -105,9 +129,9 @@ impl Default for Builder {
         let nodes = vec![
             Shape::Untyped { atomic: false },
             Shape::Untyped { atomic: true },
-            Shape::Scalar,
+            Shape::Scalar(Scalar::String),
             Shape::BuiltIn(Schema::get().of(OBJECT_META).id),
-            Shape::Scalar,
+            Shape::Scalar(Scalar::String),
         ];
         Builder(Schema {
             nodes,
@@ -123,7 +147,7 @@ const ROOT: u32 = 4;
 impl Builder {
     pub(crate) fn push(&mut self, shape: Shape) -> u32 {
         match shape {
-            Shape::Scalar => SCALAR,
+            Shape::Scalar(Scalar::String) => STRING,
             Shape::Untyped { atomic } => self.untyped(atomic),
             shape => self.0.push(shape),
         }
@@ -133,8 +157,8 @@ impl Builder {
         if atomic { ATOMIC } else { UNTYPED }
     }
 
-    pub(crate) fn scalar(&self) -> u32 {
-        SCALAR
+    pub(crate) fn string(&self) -> u32 {
+        STRING
     }
 
     pub(crate) fn object_meta(&self) -> u32 {
@@ -201,12 +225,12 @@ impl Schema {
             nodes: vec![
                 Shape::Untyped { atomic: false },
                 Shape::Untyped { atomic: true },
-                Shape::Scalar,
+                Shape::Scalar(Scalar::String),
             ],
             by_definition: HashMap::with_capacity(definitions.len()),
         };
         for name in definitions.keys() {
-            let id = schema.push(Shape::Scalar);
+            let id = schema.push(Shape::Scalar(Scalar::String));
             schema.by_definition.insert(name.as_str().into(), id);
         }
         for (name, definition) in definitions {
@@ -240,7 +264,8 @@ impl Schema {
                     atomic: false,
                     open: false,
                 },
-                _ => Shape::Scalar,
+                _ if name.ends_with(".Quantity") => Shape::Scalar(Scalar::Quantity),
+                _ => Shape::Scalar(Scalar::of(definition)),
             };
         };
         let required: Vec<&str> = definition
@@ -305,9 +330,11 @@ impl Schema {
                 }
                 None => UNTYPED,
             },
-            Some(_) => SCALAR,
-            None if property.get("x-kubernetes-int-or-string").is_some() => SCALAR,
-            None => UNTYPED,
+            None if property.get("x-kubernetes-int-or-string").is_none() => UNTYPED,
+            _ => match Scalar::of(property) {
+                Scalar::String => STRING,
+                other => self.push(Shape::Scalar(other)),
+            },
         }
     }
 
@@ -378,7 +405,7 @@ impl<'a> TypeRef<'a> {
             Shape::Struct { .. } => self.field(key).map(|field| self.at(field.ty)),
             Shape::Map { value, .. } => Some(self.at(*value)),
             Shape::Untyped { .. } => Some(self),
-            Shape::List { .. } | Shape::Scalar | Shape::BuiltIn(_) => None,
+            Shape::List { .. } | Shape::Scalar(_) | Shape::BuiltIn(_) => None,
         }
     }
 

@@ -30,7 +30,7 @@ pub(crate) async fn create(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(api, ask, "CreateOptions")?;
-    let json = json_body(ask, body).await?;
+    let json = json_body(ask, body, caravel_registry::types(&target.version)).await?;
     let (object, warnings) = decode(&target.version, &json, writer.options.validation)?;
     let done = writer.create(target.clone(), object, true).await?;
     let _ = ask.created.set(done.name.clone());
@@ -45,7 +45,7 @@ pub(crate) async fn replace(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(api, ask, "UpdateOptions")?;
-    let json = json_body(ask, body).await?;
+    let json = json_body(ask, body, caravel_registry::types(&target.version)).await?;
     let (object, warnings) = decode(&target.version, &json, writer.options.validation)?;
     if object.meta().name.as_deref().is_none_or(str::is_empty) {
         return Err(ApiError::bad_request(format!(
@@ -113,7 +113,7 @@ async fn delete_options(ask: &Ask, body: Body) -> Result<DeleteOptions, ApiError
     } else {
         match negotiate::body_encoding(&ask.headers) {
             Ok(Encoding::Json) => bytes,
-            Ok(Encoding::Yaml) => yaml_to_json(&bytes)?,
+            Ok(Encoding::Yaml) => yaml_to_json(&bytes, caravel_schema::Schema::untyped())?,
             Ok(Encoding::Protobuf) => protobuf_to_json(&bytes)?,
             Err(_) => return Err(ApiError::unsupported_media_type(respond::OFFERED)),
         }

@@ -69,7 +69,7 @@ impl Patch {
         let form = form(ask, row)?;
         let mut bytes = read(body).await?;
         if form == Form::Apply {
-            bytes = yaml_to_json(&bytes)?;
+            bytes = yaml_to_json(&bytes, caravel_registry::types(row))?;
         }
         Self::parse(form, bytes)
     }

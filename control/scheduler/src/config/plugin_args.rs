@@ -89,7 +89,8 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
             args.hard_affinity_weight = number(0..=100)?
         }
         ("InterPodAffinity", "ignorePreferredTermsOfExistingPods") => {
-            args.ignore_existing_preferences = strictly(field, value)?
+            let word = value.as_str().and_then(caravel_yaml::boolean);
+            args.ignore_existing_preferences = word.map_or_else(|| strictly(field, value), Ok)?
         }
         ("NodeAffinity", "addedAffinity") => {
             args.added_affinity = affinity(strictly(field, value)?).context("addedAffinity")?

@@ -122,7 +122,7 @@ fn object(kind: &str, name: &str, amount: &str, more: &str) -> Value {
             "topologyKey: host, labelSelector: {matchLabels: {app: db}}",
         );
     for (key, value) in
-        serde_yaml_ng::from_str::<HashMap<String, Value>>(&format!("{{{more}}}")).unwrap()
+        caravel_yaml::from_str::<HashMap<String, Value>>(&format!("{{{more}}}")).unwrap()
     {
         let part = match key.as_str() {
             "labels" | "deletionTimestamp" => "metadata",

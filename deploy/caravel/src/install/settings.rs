@@ -5,8 +5,10 @@ use crate::{file, joining};
 use anyhow::Context as _;
 use clap::parser::ValueSource;
 use clap::{ArgAction, CommandFactory as _, FromArgMatches as _};
-use serde_yaml_ng::{Mapping, Value};
+use serde_json::{Map, Value, json};
 use std::path::Path;
+
+type Mapping = Map<String, Value>;
 
 /// The settings that `flags` of `caravel <command>` say, and the environment, which a unit does not inherit.
 pub fn of_flags(command: &str, flags: &[&String]) -> anyhow::Result<Mapping> {
@@ -35,7 +37,7 @@ pub fn of_flags(command: &str, flags: &[&String]) -> anyhow::Result<Mapping> {
             .collect();
         let value = match arg.get_action() {
             ArgAction::SetTrue => Value::Bool(given.get_flag(id)),
-            ArgAction::Append => Value::Sequence(values),
+            ArgAction::Append => Value::Array(values),
             _ => values.pop().unwrap_or_default(),
         };
         settings.insert(long.into(), value);
@@ -55,23 +57,22 @@ fn scalar(text: &str) -> Value {
 pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<String> {
     let name = path.display();
     let there: Option<Mapping> =
-        serde_yaml_ng::from_str(before).with_context(|| format!("{name} is no YAML mapping"))?;
+        caravel_yaml::from_str(before).with_context(|| format!("{name} is no YAML mapping"))?;
     let mut text = before.to_owned();
     for (key, value) in settings {
-        let key_text = key.as_str().unwrap_or_default();
         match there.as_ref().and_then(|there| there.get(key)) {
             Some(old) if old == value => continue,
             Some(_) => anyhow::bail!(
-                "{name} sets {key_text} already, to something else: edit that line, or leave the flag away"
+                "{name} sets {key} already, to something else: edit that line, or leave the flag away"
             ),
             None => {}
         }
         if !text.is_empty() && !text.ends_with('\n') {
             text.push('\n');
         }
-        text += &serde_yaml_ng::to_string(&Mapping::from_iter([(key.clone(), value.clone())]))?;
+        text += &caravel_yaml::to_string(&json!({key: value}));
     }
-    serde_yaml_ng::from_str::<Option<Mapping>>(&text).with_context(|| {
+    caravel_yaml::from_str::<Option<Mapping>>(&text).with_context(|| {
         format!("{name} is written in a form that no line can be added to: write KEY: VALUE, a line each")
     })?;
     Ok(text)

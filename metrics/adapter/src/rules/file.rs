@@ -29,8 +29,8 @@ pub(super) fn parse(text: &str, source: Source) -> Result<Rules, BadRules> {
     .map_err(|error| BadRules(error.to_string()))
 }
 
-fn read<Q: Checked>(text: &str) -> Result<Rules, serde_yaml_ng::Error> {
-    let file: File<Q> = serde_yaml_ng::from_str(text)?;
+fn read<Q: Checked>(text: &str) -> Result<Rules, caravel_yaml::Error> {
+    let file: File<Q> = caravel_yaml::from_str(text)?;
     let all = file.rules.iter().chain(&file.external_rules);
     let ranges = all.map(|rule| rule.metrics_query.0.range_ms());
     Ok(Rules {

@@ -124,6 +124,10 @@ impl Source {
                     object.insert("format".into(), "int-or-string".into());
                 }
             }
+            // Any JSON value. With a type, kubectl would refuse `default: red`.
+            _ if name.ends_with(".v1.JSON") || name.contains(".JSONSchemaPropsOr") => {
+                object.remove("type");
+            }
             _ => {}
         }
         object.remove("x-kubernetes-int-or-string");

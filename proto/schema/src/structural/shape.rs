@@ -1,7 +1,7 @@
 //! The tree as ownership and server-side apply see it: which fields have names, how lists and maps merge.
 
 use super::{Additional, List, META_FIELDS, Structural, Type};
-use crate::tree::{Builder, Field, ListKey, ListKind, Schema, Shape};
+use crate::tree::{Builder, Field, ListKey, ListKind, Scalar, Schema, Shape};
 
 impl Structural {
     /// The types of whole objects of this schema. `anything`: fields nobody knows are taken too (`preserveUnknownFields`).
@@ -16,7 +16,7 @@ impl Structural {
 
     fn shape(&self, types: &mut Builder, object: bool) -> Shape {
         if self.int_or_string {
-            return Shape::Scalar;
+            return Shape::Scalar(Scalar::IntOrString);
         }
         match self.kind {
             Type::Array => {
@@ -38,7 +38,9 @@ impl Structural {
                 };
                 Shape::List { item, kind }
             }
-            Type::String | Type::Integer | Type::Number | Type::Boolean => Shape::Scalar,
+            Type::String => Shape::Scalar(Scalar::String),
+            Type::Integer | Type::Number => Shape::Scalar(Scalar::Number),
+            Type::Boolean => Shape::Scalar(Scalar::Boolean),
             Type::Object | Type::Any => {
                 if let (Some(Additional::Of(values)), true) =
                     (&self.additional, self.properties.is_empty())
@@ -67,8 +69,8 @@ impl Structural {
                     .collect();
                 if object {
                     fields.extend([
-                        Field::plain("apiVersion", false, types.scalar()),
-                        Field::plain("kind", false, types.scalar()),
+                        Field::plain("apiVersion", false, types.string()),
+                        Field::plain("kind", false, types.string()),
                         Field::plain("metadata", false, types.object_meta()),
                     ]);
                     fields.sort_by(|a, b| a.name.cmp(&b.name));

@@ -168,7 +168,7 @@ async fn without_a_target_it_waits_for_one() {
             condition(cluster, "web", "AbleToScale") == "False FailedGetScale"
         })
         .await;
-    let target: serde_json::Value = serde_yaml_ng::from_str(TARGET).unwrap();
+    let target: serde_json::Value = caravel_yaml::from_str(TARGET).unwrap();
     scene.api.hand().put(&target).await.unwrap();
     scene
         .until("two for 20", |cluster| replicas(cluster) == 2)

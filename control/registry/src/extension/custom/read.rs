@@ -117,11 +117,13 @@ impl Custom {
     }
 }
 
-/// Go's decoder reads null as nothing.
-fn without_nulls(mut meta: Value) -> Value {
+/// Go's decoder reads null as nothing, or as the zero value.
+pub(super) fn without_nulls(mut meta: Value) -> Value {
     if let Value::Object(members) = &mut meta {
         members.retain(|_, value| !value.is_null());
     }
+    let ty = caravel_schema::Schema::get().of("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta");
+    crate::lenient::fill(&mut meta, ty);
     meta
 }
 

@@ -1,0 +1,212 @@
+//! What Go's JSON decoder accepts and serde's does not, rewritten by the schema before a typed object is decoded.
+//!
+//! A null in a map or a list, as a template with an unset value writes it, is the type's zero value. Base64 may be wrapped in
+//! lines. An empty list or map is the same as none (`omitempty`), or an object would differ from itself after a round trip.
+//! Untyped content is never touched.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
+use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
+use serde_json::{Value, json};
+
+const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
+
+/// Replaces nulls in maps and lists by zero values, and makes base64 canonical.
+pub fn fill(value: &mut Value, ty: TypeRef<'_>) {
+    let element = |value: &mut Value, ty: TypeRef<'_>| match value {
+        Value::Null => *value = zero(ty),
+        _ => fill(value, ty),
+    };
+    match (ty.shape(), value) {
+        (Shape::List { .. }, Value::Array(items)) => {
+            items.iter_mut().for_each(|item| element(item, ty.item()));
+        }
+        (shape @ (Shape::Struct { .. } | Shape::Map { .. }), Value::Object(members)) => {
+            for (name, member) in members {
+                match (shape, ty.child(name)) {
+                    (Shape::Map { .. }, Some(ty)) => element(member, ty),
+                    (_, Some(ty)) => fill(member, ty),
+                    (_, None) => {}
+                }
+            }
+        }
+        (Shape::Scalar(Scalar::Bytes), Value::String(text)) => canonical_base64(text),
+        _ => {}
+    }
+}
+
+fn zero(ty: TypeRef<'_>) -> Value {
+    match ty.shape() {
+        // The decoder has a zero value for every missing field, except for a required time.
+        Shape::Struct { fields, .. } => {
+            let times = fields
+                .iter()
+                .filter(|field| field.required && ty.child(&field.name).is_some_and(is_time));
+            Value::from_iter(times.map(|field| (&*field.name, ZERO_TIME)))
+        }
+        Shape::Scalar(_) if is_time(ty) => json!(ZERO_TIME),
+        Shape::Map { .. } => json!({}),
+        Shape::List { .. } => json!([]),
+        Shape::Scalar(Scalar::String | Scalar::Bytes) => json!(""),
+        Shape::Scalar(Scalar::Quantity) => json!("0"),
+        Shape::Scalar(Scalar::Number | Scalar::IntOrString) => json!(0),
+        Shape::Scalar(Scalar::Boolean) => json!(false),
+        Shape::Untyped { .. } | Shape::BuiltIn(_) => Value::Null,
+    }
+}
+
+fn is_time(ty: TypeRef<'_>) -> bool {
+    let time = Schema::get().of("io.k8s.apimachinery.pkg.apis.meta.v1.Time");
+    std::ptr::eq(ty.shape(), time.shape())
+}
+
+/// Go skips CR and LF, and ignores the unused bits before the padding. Invalid text is left for the decoder to report.
+fn canonical_base64(text: &mut String) {
+    const GO: GeneralPurpose = GeneralPurpose::new(
+        &base64::alphabet::STANDARD,
+        PAD.with_decode_allow_trailing_bits(true),
+    );
+    if let Ok(bytes) = GO.decode(text.replace(['\r', '\n'], "")) {
+        *text = STANDARD.encode(bytes);
+    }
+}
+
+/// Removes fields that are empty lists or maps. An empty struct stays: `emptyDir: {}` means something.
+pub(crate) fn drop_empties(value: &mut Value, ty: TypeRef<'_>) {
+    match (ty.shape(), value) {
+        (Shape::List { .. }, Value::Array(items)) => {
+            items
+                .iter_mut()
+                .for_each(|item| drop_empties(item, ty.item()));
+        }
+        (Shape::Struct { .. }, Value::Object(members)) => members.retain(|name, member| {
+            let Some(ty) = ty.child(name) else {
+                return true;
+            };
+            drop_empties(member, ty);
+            match (ty.shape(), member) {
+                (Shape::Untyped { .. }, _) => true,
+                (_, Value::Array(items)) => !items.is_empty(),
+                (Shape::Map { .. }, Value::Object(entries)) => !entries.is_empty(),
+                _ => true,
+            }
+        }),
+        _ => {}
+    }
+}
+
+/// Is there a `[]`, `{}` or `null` outside of strings?
+pub(crate) fn has_empties(json: &[u8]) -> bool {
+    let mut at = 0;
+    while at < json.len() {
+        match json[at] {
+            b'"' => {
+                at += 1;
+                // Most of a big body is text.
+                while let Some(step) =
+                    memchr::memchr2(b'"', b'\\', json.get(at..).unwrap_or_default())
+                {
+                    at += step;
+                    if json[at] == b'"' {
+                        break;
+                    }
+                    at += 2;
+                }
+            }
+            b'[' | b'{' => {
+                let rest = &json[at + 1..];
+                let next = rest.iter().find(|byte| !byte.is_ascii_whitespace());
+                if matches!(next, Some(b']' | b'}')) {
+                    return true;
+                }
+            }
+            b'n' => return true,
+            _ => {}
+        }
+        at += 1;
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_api::kinds::KINDS;
+
+    fn decoded(kind: &str, body: &Value) -> Result<Value, String> {
+        let row = KINDS
+            .iter()
+            .find(|row| row.kind == kind && row.conversion.is_none());
+        let object = crate::resource(row.unwrap()).decode(body.to_string().as_bytes());
+        Ok(object.map_err(|error| error.to_string())?.to_value())
+    }
+
+    #[test]
+    fn bodies_decode_as_in_go() {
+        #[rustfmt::skip]
+        let cases = [
+            ("Pod", json!({"spec": {"securityContext": {"supplementalGroups": [null]}}}), "/spec/securityContext/supplementalGroups", json!([0])),
+            ("Pod", json!({"spec": {"containers": [{"args": ["a", null]}]}}), "/spec/containers/0/args", json!(["a", ""])),
+            ("Pod", json!({"spec": {"containers": [{"args": []}]}}), "/spec/containers/0/args", Value::Null),
+            ("Pod", json!({"spec": {"volumes": [{"emptyDir": {}}]}}), "/spec/volumes/0/emptyDir", json!({})),
+            ("Pod", json!({"metadata": {"labels": { }}}), "/metadata/labels", Value::Null),
+            ("Service", json!({"spec": {"selector": {"app": null}}}), "/spec/selector", json!({"app": ""})),
+            ("StorageClass", json!({"parameters": {"zone": null}}), "/parameters", json!({"zone": ""})),
+            ("ResourceQuota", json!({"spec": {"hard": {"pods": null}}}), "/spec/hard", json!({"pods": "0"})),
+            ("ControllerRevision", json!({"data": {"a": [null], "b": []}}), "/data", json!({"a": [null], "b": []})),
+            ("Secret", json!({"data": {"a": "c2Vz\r\nYW1l\n", "b": "YR=="}}), "/data", json!({"a": "c2VzYW1l", "b": "YQ=="})),
+            ("ConfigMap", json!({"binaryData": {"a": "YQ==\n"}}), "/binaryData/a", json!("YQ==")),
+            ("ConfigMap", json!({"data": {"a": "YQ==\n"}}), "/data/a", json!("YQ==\n")),
+        ];
+        for (kind, body, pointer, expected) in cases {
+            let object = decoded(kind, &body).unwrap();
+            assert_eq!(
+                object.pointer(pointer).unwrap_or(&Value::Null),
+                &expected,
+                "{body}"
+            );
+        }
+    }
+
+    /// One value for each map and list that `ty` contains, with a null in that place.
+    fn nulls(ty: TypeRef<'_>, above: &mut Vec<*const Shape>) -> Vec<Value> {
+        if above.contains(&std::ptr::from_ref(ty.shape())) {
+            return Vec::new();
+        }
+        above.push(ty.shape());
+        let mut below = |ty| nulls(ty, above).into_iter();
+        let found = match ty.shape() {
+            Shape::List { .. } => below(ty.item())
+                .chain([Value::Null])
+                .map(|v| json!([v]))
+                .collect(),
+            Shape::Map { .. } => {
+                let values = below(ty.child("k").unwrap()).chain([Value::Null]);
+                values.map(|v| json!({"k": v})).collect()
+            }
+            Shape::Struct { fields, .. } => fields
+                .iter()
+                .flat_map(|f| below(ty.child(&f.name).unwrap()).map(|v| json!({&*f.name: v})))
+                .collect(),
+            _ => Vec::new(),
+        };
+        above.pop();
+        found
+    }
+
+    #[test]
+    fn null_is_accepted_in_every_map_and_list_of_every_kind() {
+        let mut tried = 0;
+        for row in KINDS.iter().filter(|row| row.conversion.is_none()) {
+            let Some(resource) = crate::resource_for(row) else {
+                continue;
+            };
+            for body in nulls(crate::types(row), &mut Vec::new()) {
+                let result = resource.decode(body.to_string().as_bytes());
+                assert_eq!(result.err(), None, "{}: {body}", row.kind);
+                tried += 1;
+            }
+        }
+        assert!(tried > 1000, "{tried}");
+    }
+}

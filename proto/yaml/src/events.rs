@@ -1,0 +1,160 @@
+//! libyaml's events as safe values. go-yaml's scanner is a port of libyaml, so the two accept the same syntax, which is looser
+//! than the YAML 1.2 that other parsers enforce: `[tar, -f, -]`, or a quoted string that continues without indentation.
+#![allow(unsafe_code)]
+
+use std::ffi::CStr;
+use std::marker::PhantomData;
+use std::mem::MaybeUninit;
+
+use libyaml_rs as sys;
+
+use crate::error::{Error, Position};
+
+/// Bytes of `%TAG` directives. libyaml compares each with all others, and copies its prefix for every use.
+const MAX_DIRECTIVES: usize = 1024;
+
+pub(crate) enum Event {
+    StreamEnd,
+    DocumentEnd,
+    Alias(String),
+    Scalar {
+        text: String,
+        plain: bool,
+        tag: Option<String>,
+        anchor: Option<String>,
+    },
+    SequenceStart(Option<String>),
+    MappingStart(Option<String>),
+    /// Of a sequence or a mapping.
+    End,
+    Other,
+}
+
+pub(crate) struct Events<'a> {
+    /// From a `Box`. It points to itself, so it never moves and no reference to it is kept.
+    parser: *mut sys::yaml_parser_t,
+    input: PhantomData<&'a str>,
+}
+
+impl<'a> Events<'a> {
+    pub(crate) fn new(input: &'a str) -> Result<Self, Error> {
+        let lines = input.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);
+        let directives = lines.filter(|line| line.starts_with("%TAG"));
+        if directives.map(str::len).sum::<usize>() > MAX_DIRECTIVES {
+            return Err(Error::new("too many %TAG directives"));
+        }
+        let parser = Box::into_raw(Box::<sys::yaml_parser_t>::new_uninit()).cast();
+        // SAFETY: `parser` is allocated for its type and initialized first, which cannot fail: the crate aborts when it is out
+        // of memory. `input` outlives the parser by `'a`.
+        unsafe {
+            _ = sys::yaml_parser_initialize(parser);
+            sys::yaml_parser_set_encoding(parser, sys::YAML_UTF8_ENCODING);
+            sys::yaml_parser_set_input_string(parser, input.as_ptr(), input.len() as u64);
+        }
+        Ok(Self {
+            parser,
+            input: PhantomData,
+        })
+    }
+
+    pub(crate) fn next(&mut self) -> Result<(Event, Position), Error> {
+        let mut event = MaybeUninit::<sys::yaml_event_t>::uninit();
+        // SAFETY: the parser is initialized. A parse that succeeds initializes `event`, which is copied and then deleted once.
+        unsafe {
+            if sys::yaml_parser_parse(self.parser, event.as_mut_ptr()).fail {
+                return Err(self.error());
+            }
+            let event = event.assume_init_mut();
+            let copy = (copied(event), position(event.start_mark));
+            sys::yaml_event_delete(event);
+            Ok(copy)
+        }
+    }
+
+    fn error(&self) -> Error {
+        // SAFETY: the parser is initialized, and its messages are null or static C strings.
+        let (parser, problem, context) = unsafe {
+            let parser = &*self.parser;
+            (
+                parser,
+                text(parser.problem.cast()),
+                text(parser.context.cast()),
+            )
+        };
+        let problem = problem.unwrap_or_else(|| "invalid YAML".to_owned());
+        match context {
+            _ if parser.error == sys::YAML_READER_ERROR => {
+                Error::new(format_args!("{problem} at byte {}", parser.problem_offset))
+            }
+            Some(context) => {
+                let line = position(parser.context_mark).line;
+                Error::new(format_args!("{context} from line {line}: {problem}"))
+                    .at(position(parser.problem_mark))
+            }
+            None => Error::new(problem).at(position(parser.problem_mark)),
+        }
+    }
+}
+
+impl Drop for Events<'_> {
+    fn drop(&mut self) {
+        // SAFETY: the parser is initialized, came from a `Box`, and is not used again.
+        unsafe {
+            sys::yaml_parser_delete(self.parser);
+            drop(Box::from_raw(
+                self.parser.cast::<MaybeUninit<sys::yaml_parser_t>>(),
+            ));
+        }
+    }
+}
+
+fn position(mark: sys::yaml_mark_t) -> Position {
+    Position {
+        line: mark.line as u32 + 1,
+        column: mark.column as u32 + 1,
+    }
+}
+
+/// # Safety
+/// `pointer` is null or a C string.
+unsafe fn text(pointer: *const u8) -> Option<String> {
+    // SAFETY: by the contract above.
+    (!pointer.is_null()).then(|| {
+        unsafe { CStr::from_ptr(pointer.cast()) }
+            .to_string_lossy()
+            .into_owned()
+    })
+}
+
+/// # Safety
+/// `event` is as `yaml_parser_parse` left it.
+unsafe fn copied(event: &sys::yaml_event_t) -> Event {
+    // SAFETY: `type_` says which member of the union is set, and a scalar's `value` has `length` bytes.
+    unsafe {
+        match event.type_ {
+            sys::YAML_STREAM_END_EVENT | sys::YAML_NO_EVENT => Event::StreamEnd,
+            sys::YAML_DOCUMENT_END_EVENT => Event::DocumentEnd,
+            sys::YAML_ALIAS_EVENT => {
+                Event::Alias(text(event.data.alias.anchor).unwrap_or_default())
+            }
+            sys::YAML_SCALAR_EVENT => {
+                let scalar = &event.data.scalar;
+                let bytes = std::slice::from_raw_parts(scalar.value, scalar.length as usize);
+                Event::Scalar {
+                    text: String::from_utf8_lossy(bytes).into_owned(),
+                    plain: scalar.style == sys::YAML_PLAIN_SCALAR_STYLE,
+                    tag: text(scalar.tag),
+                    anchor: text(scalar.anchor),
+                }
+            }
+            sys::YAML_SEQUENCE_START_EVENT => {
+                Event::SequenceStart(text(event.data.sequence_start.anchor))
+            }
+            sys::YAML_MAPPING_START_EVENT => {
+                Event::MappingStart(text(event.data.mapping_start.anchor))
+            }
+            sys::YAML_SEQUENCE_END_EVENT | sys::YAML_MAPPING_END_EVENT => Event::End,
+            _ => Event::Other,
+        }
+    }
+}

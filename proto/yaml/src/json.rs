@@ -1,0 +1,147 @@
+//! Manifests: YAML to JSON, as `sigs.k8s.io/yaml` converts it.
+//!
+//! One difference: where the schema expects a string, `no` or `0123` is that string. Kubernetes refuses such a manifest,
+//! but earlier releases accepted it.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use crate::encoding::decode;
+use crate::error::Error;
+use crate::scalar::{Scalar, is_ambiguous};
+use crate::tree::{Kind, Node, Tree};
+
+/// One step from a document's root to a value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step<'a> {
+    Key(Cow<'a, str>),
+    Item,
+}
+
+/// Whether the schema has a string at this path.
+type IsString<'a> = &'a dyn Fn(&[Step<'_>]) -> bool;
+
+/// The first document as JSON; `null` if there is none. Like kube-apiserver, it does not look at further documents.
+pub fn to_json(yaml: &[u8], is_string: IsString<'_>) -> Result<Vec<u8>, Error> {
+    let text = decode(yaml)?;
+    let first = next(&mut Tree::new(&text)?, is_string)?;
+    Ok(first.unwrap_or_else(|| b"null".to_vec()))
+}
+
+/// Each document that is not empty, as JSON.
+pub fn documents_to_json(yaml: &[u8], is_string: IsString<'_>) -> Result<Vec<Vec<u8>>, Error> {
+    let text = decode(yaml)?;
+    let mut tree = Tree::new(&text)?;
+    std::iter::from_fn(|| next(&mut tree, is_string).transpose()).collect()
+}
+
+fn next(tree: &mut Tree<'_>, is_string: IsString<'_>) -> Result<Option<Vec<u8>>, Error> {
+    let Some(root) = tree.next_document()? else {
+        return Ok(None);
+    };
+    let mut writer = Writer {
+        tree,
+        is_string,
+        path: Vec::new(),
+        json: Vec::new(),
+    };
+    writer.node(root)?;
+    Ok(Some(writer.json))
+}
+
+struct Writer<'a, 'input> {
+    tree: &'a Tree<'input>,
+    is_string: IsString<'a>,
+    path: Vec<Step<'a>>,
+    json: Vec<u8>,
+}
+
+impl<'a> Writer<'a, '_> {
+    fn node(&mut self, node: Node) -> Result<(), Error> {
+        let tree = self.tree;
+        match node.kind {
+            Kind::Sequence => {
+                let items = tree.children(node).iter().map(|item| (Step::Item, *item));
+                self.collection(*b"[]", items)
+            }
+            Kind::Mapping => {
+                let mut entries = Vec::new();
+                tree.entries(node, &mut entries)?;
+                let mut members = BTreeMap::new();
+                for [name, value] in entries {
+                    members.insert(key(tree, name), value);
+                }
+                let members = members.into_iter();
+                self.collection(*b"{}", members.map(|(key, value)| (Step::Key(key), value)))
+            }
+            Kind::Plain | Kind::String => self.scalar(node).map_err(|e| e.at(node.position)),
+        }
+    }
+
+    fn collection(
+        &mut self,
+        [open, close]: [u8; 2],
+        children: impl Iterator<Item = (Step<'a>, Node)>,
+    ) -> Result<(), Error> {
+        self.json.push(open);
+        for (index, (step, child)) in children.enumerate() {
+            if index > 0 {
+                self.json.push(b',');
+            }
+            if let Step::Key(key) = &step {
+                self.put(key)?;
+                self.json.push(b':');
+            }
+            self.path.push(step);
+            self.node(child)?;
+            self.path.pop();
+        }
+        self.json.push(close);
+        Ok(())
+    }
+
+    fn scalar(&mut self, node: Node) -> Result<(), Error> {
+        let text = self.tree.text(node).unwrap_or_default();
+        match self.tree.value(node).unwrap_or(Scalar::Null) {
+            Scalar::String(text) => self.put(text),
+            _ if is_ambiguous(text) && (self.is_string)(&self.path) => self.put(text),
+            Scalar::Null => self.put(&()),
+            Scalar::Bool(value) => self.put(&value),
+            Scalar::Int(value) => self.put(&value),
+            Scalar::Float(value) if !value.is_finite() => {
+                Err(Error::new(format_args!("unsupported value: {text}")))
+            }
+            // Go writes 1.0 as 1, which an integer field then accepts.
+            Scalar::Float(value) if value.fract() == 0.0 && value.abs() < i64::MAX as f64 => {
+                self.put(&(value as i64))
+            }
+            Scalar::Float(value) => self.put(&value),
+        }
+    }
+
+    fn put(&mut self, value: &(impl serde::Serialize + ?Sized)) -> Result<(), Error> {
+        serde_json::to_writer(&mut self.json, value).map_err(Error::new)
+    }
+}
+
+/// A key that is not a string becomes one: `8080`, `true` for `yes`, `8` for `010`.
+fn key<'a>(tree: &'a Tree<'_>, node: Node) -> Cow<'a, str> {
+    match tree.value(node) {
+        Some(Scalar::Bool(value)) => value.to_string().into(),
+        Some(Scalar::Int(value)) => value.to_string().into(),
+        Some(Scalar::Float(value)) if (value as f32).is_finite() => float_key(value as f32).into(),
+        _ => tree.text(node).unwrap_or_default().into(),
+    }
+}
+
+/// Go's `%g` with the fewest digits: an exponent from a million up and below 0.0001.
+fn float_key(value: f32) -> String {
+    let scientific = format!("{value:e}");
+    let parts = scientific.split_once('e');
+    match parts.and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?))) {
+        Some((digits, exponent)) if !(-4..6).contains(&exponent) => {
+            format!("{digits}e{exponent:+03}")
+        }
+        _ => value.to_string(),
+    }
+}

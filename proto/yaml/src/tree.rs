@@ -1,0 +1,288 @@
+//! Parses documents into a compact tree. An alias shares its anchor's node and is charged for the size it expands to, so
+//! a walk over the tree is bounded in bytes and in depth before it starts.
+
+use std::collections::HashMap;
+
+use base64::Engine as _;
+
+use crate::error::{Error, Position};
+use crate::events::{Event, Events};
+use crate::scalar::{Scalar, resolve};
+
+/// Deepest nesting, aliases expanded; serde_json has the same limit.
+const MAX_DEPTH: usize = 128;
+/// Aliases may add `ALIAS_FLOOR` bytes and `ALIAS_FACTOR` times the input, but no more than a request body holds.
+const ALIAS_FLOOR: usize = 256 << 10;
+const ALIAS_FACTOR: usize = 32;
+const ALIAS_CEILING: usize = 3 << 20;
+/// Keeps every offset within a `u32`.
+const MAX_INPUT: usize = 1 << 30;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A scalar whose text decides its type.
+    Plain,
+    /// A quoted, block or `!!str` scalar.
+    String,
+    Sequence,
+    Mapping,
+}
+
+/// A range of [`Tree::text`] for a scalar, of [`Tree::children`] for a collection.
+#[derive(Clone, Copy)]
+pub(crate) struct Node {
+    pub kind: Kind,
+    pub position: Position,
+    start: u32,
+    end: u32,
+}
+
+impl Node {
+    /// Stands for the root of an empty file.
+    pub(crate) const NULL: Node = Node {
+        kind: Kind::Plain,
+        position: Position { line: 1, column: 1 },
+        start: 0,
+        end: 0,
+    };
+}
+
+/// What a node expands to.
+#[derive(Clone, Copy)]
+struct Extent {
+    bytes: usize,
+    depth: usize,
+}
+
+/// A collection that has not ended yet.
+struct Open {
+    node: Node,
+    anchor: Option<String>,
+    children: Vec<Node>,
+    extent: Extent,
+}
+
+pub(crate) struct Tree<'a> {
+    events: Events<'a>,
+    text: String,
+    children: Vec<Node>,
+    alias_limit: usize,
+    aliased: usize,
+}
+
+impl<'a> Tree<'a> {
+    pub(crate) fn new(input: &'a str) -> Result<Self, Error> {
+        if input.len() > MAX_INPUT {
+            return Err(Error::new(format_args!("longer than {MAX_INPUT} bytes")));
+        }
+        let input = input.trim_start_matches('\u{feff}');
+        Ok(Self {
+            events: Events::new(input)?,
+            text: String::new(),
+            children: Vec::new(),
+            alias_limit: ALIAS_CEILING.min(input.len().saturating_mul(ALIAS_FACTOR) + ALIAS_FLOOR),
+            aliased: 0,
+        })
+    }
+
+    /// The root of the next document that is not empty.
+    pub(crate) fn next_document(&mut self) -> Result<Option<Node>, Error> {
+        let mut anchors: HashMap<String, (Node, Extent)> = HashMap::new();
+        let mut open: Vec<Open> = Vec::new();
+        let mut root = None;
+        loop {
+            let (event, at) = self.events.next()?;
+            let (node, extent, anchor) = match event {
+                Event::StreamEnd => break,
+                Event::DocumentEnd if root.is_some() => break,
+                Event::SequenceStart(anchor) => {
+                    open.push(Open::new(Kind::Sequence, at, anchor));
+                    check_depth(open.len(), at)?;
+                    continue;
+                }
+                Event::MappingStart(anchor) => {
+                    open.push(Open::new(Kind::Mapping, at, anchor));
+                    check_depth(open.len(), at)?;
+                    continue;
+                }
+                Event::End => {
+                    let Some(mut done) = open.pop() else { continue };
+                    done.node.start = self.children.len() as u32;
+                    self.children.append(&mut done.children);
+                    done.node.end = self.children.len() as u32;
+                    (done.node, done.extent, done.anchor)
+                }
+                Event::Scalar {
+                    text,
+                    plain,
+                    tag,
+                    anchor,
+                } => {
+                    let node = self.scalar(&text, plain, tag.as_deref(), at);
+                    let bytes = text.len() + 3;
+                    (
+                        node.map_err(|e| e.at(at))?,
+                        Extent { bytes, depth: 0 },
+                        anchor,
+                    )
+                }
+                Event::Alias(anchor) => {
+                    // An anchor is known once its node has ended, so no node can contain itself.
+                    let (node, extent) = *anchors
+                        .get(&anchor)
+                        .ok_or_else(|| Error::new("unknown anchor referenced").at(at))?;
+                    check_depth(open.len() + extent.depth, at)?;
+                    self.charge(extent.bytes).map_err(|error| error.at(at))?;
+                    (node, extent, None)
+                }
+                _ => continue,
+            };
+            if let Some(anchor) = anchor {
+                anchors.insert(anchor, (node, extent));
+            }
+            match open.last_mut() {
+                Some(parent) => {
+                    parent.children.push(node);
+                    parent.extent.bytes += extent.bytes;
+                    parent.extent.depth = parent.extent.depth.max(extent.depth + 1);
+                }
+                None => root = Some(node).filter(|node| !self.is_null(*node)),
+            }
+        }
+        Ok(root)
+    }
+
+    fn charge(&mut self, bytes: usize) -> Result<(), Error> {
+        self.aliased += bytes;
+        if self.aliased <= self.alias_limit {
+            return Ok(());
+        }
+        Err(Error::new(format_args!(
+            "document contains excessive aliasing: aliases expand to more than {} bytes",
+            self.alias_limit
+        )))
+    }
+
+    fn scalar(
+        &mut self,
+        text: &str,
+        plain: bool,
+        tag: Option<&str>,
+        position: Position,
+    ) -> Result<Node, Error> {
+        let start = self.text.len() as u32;
+        let name = tag.and_then(|tag| tag.strip_prefix("tag:yaml.org,2002:"));
+        let mut text = std::borrow::Cow::Borrowed(text);
+        let kind = match name {
+            None if tag.is_none() && plain => Kind::Plain,
+            Some(name @ ("null" | "bool" | "int" | "float" | "merge")) => {
+                match (name, resolve(&text)) {
+                    ("null", Scalar::Null)
+                    | ("bool", Scalar::Bool(_))
+                    | ("int" | "float", Scalar::Int(_))
+                    | ("float", Scalar::Float(_))
+                    | ("merge", Scalar::String(_)) => Kind::Plain,
+                    _ => return Err(Error::new(format_args!("cannot decode a !!{name}"))),
+                }
+            }
+            Some("binary") => {
+                let bytes = base64::engine::general_purpose::STANDARD
+                    .decode(text.replace(['\r', '\n'], ""))
+                    .map_err(|_| Error::new("!!binary value contains invalid base64 data"))?;
+                text = String::from_utf8_lossy(&bytes).into_owned().into();
+                Kind::String
+            }
+            _ => Kind::String,
+        };
+        self.text.push_str(&text);
+        let end = self.text.len() as u32;
+        Ok(Node {
+            kind,
+            position,
+            start,
+            end,
+        })
+    }
+
+    /// A scalar as it was written; nothing for a collection.
+    pub(crate) fn text(&self, node: Node) -> Option<&str> {
+        matches!(node.kind, Kind::Plain | Kind::String)
+            .then(|| &self.text[node.start as usize..node.end as usize])
+    }
+
+    pub(crate) fn value(&self, node: Node) -> Option<Scalar<'_>> {
+        let text = self.text(node)?;
+        Some(match node.kind {
+            Kind::Plain => resolve(text),
+            _ => Scalar::String(text),
+        })
+    }
+
+    pub(crate) fn is_null(&self, node: Node) -> bool {
+        self.value(node) == Some(Scalar::Null)
+    }
+
+    /// A sequence's items, or a mapping's keys and values in turn.
+    pub(crate) fn children(&self, node: Node) -> &[Node] {
+        match node.kind {
+            Kind::Sequence | Kind::Mapping => {
+                &self.children[node.start as usize..node.end as usize]
+            }
+            Kind::Plain | Kind::String => &[],
+        }
+    }
+
+    /// Appends a mapping's entries with its `<<` keys expanded, so that the last entry of a key is the one that counts.
+    /// Returns whether anything was merged.
+    pub(crate) fn entries(&self, node: Node, into: &mut Vec<[Node; 2]>) -> Result<bool, Error> {
+        let mut merged = false;
+        for &[key, value] in self.children(node).as_chunks::<2>().0 {
+            match (key.kind, self.text(key)) {
+                (_, None) => return Err(Error::new("invalid map key").at(key.position)),
+                (Kind::Plain, Some("<<")) => merged = true,
+                _ => {
+                    into.push([key, value]);
+                    continue;
+                }
+            }
+            let sources = match value.kind {
+                Kind::Sequence => self.children(value),
+                _ => std::slice::from_ref(&value),
+            };
+            for source in sources.iter().rev() {
+                if source.kind != Kind::Mapping {
+                    let why = "map merge requires map or sequence of maps as the value";
+                    return Err(Error::new(why).at(key.position));
+                }
+                self.entries(*source, into)?;
+            }
+        }
+        Ok(merged)
+    }
+}
+
+impl Open {
+    fn new(kind: Kind, position: Position, anchor: Option<String>) -> Self {
+        Self {
+            node: Node {
+                kind,
+                position,
+                ..Node::NULL
+            },
+            anchor,
+            children: Vec::new(),
+            // A collection weighs more in memory than its brackets do in text.
+            extent: Extent {
+                bytes: 16,
+                depth: 1,
+            },
+        }
+    }
+}
+
+fn check_depth(depth: usize, at: Position) -> Result<(), Error> {
+    if depth <= MAX_DEPTH {
+        return Ok(());
+    }
+    Err(Error::new(format_args!("exceeded max depth of {MAX_DEPTH}")).at(at))
+}

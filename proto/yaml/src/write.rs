@@ -1,0 +1,165 @@
+//! JSON values as YAML, laid out as kubectl prints it. A string is quoted wherever a YAML 1.1 or 1.2 reader could take it
+//! for something else.
+
+use std::fmt::Write as _;
+
+use serde_json::Value;
+
+use crate::scalar::{Scalar, resolve};
+
+/// Deeper collections are written on one line, so that indentation cannot multiply the size.
+const MAX_INDENT: usize = 64;
+/// A longer key needs the explicit `? ` form.
+const MAX_SIMPLE_KEY: usize = 1000;
+
+pub fn to_string(value: &Value) -> String {
+    let mut out = String::new();
+    block(&mut out, value, 0);
+    out
+}
+
+fn is_nested(value: &Value, indent: usize) -> bool {
+    let filled = match value {
+        Value::Array(items) => !items.is_empty(),
+        Value::Object(members) => !members.is_empty(),
+        _ => false,
+    };
+    filled && indent <= MAX_INDENT
+}
+
+fn pad(out: &mut String, indent: usize) {
+    out.extend(std::iter::repeat_n(' ', indent));
+}
+
+/// Writes from the current column, which for a collection is `indent`, through the end of its last line.
+fn block(out: &mut String, value: &Value, indent: usize) {
+    match value {
+        Value::Array(items) if is_nested(value, indent) => {
+            for (index, item) in items.iter().enumerate() {
+                pad(out, if index > 0 { indent } else { 0 });
+                out.push_str("- ");
+                block(out, item, indent + 2);
+            }
+        }
+        Value::Object(members) if is_nested(value, indent) => {
+            for (index, (name, member)) in members.iter().enumerate() {
+                pad(out, if index > 0 { indent } else { 0 });
+                if key(out, name, string) {
+                    out.push('\n');
+                    pad(out, indent);
+                }
+                out.push(':');
+                let inner = indent + if member.is_array() { 0 } else { 2 };
+                if is_nested(member, inner) {
+                    out.push('\n');
+                    pad(out, inner);
+                } else {
+                    out.push(' ');
+                }
+                block(out, member, inner);
+            }
+        }
+        Value::String(text) if indent > 0 && is_literal(text) => {
+            out.push_str(if text.ends_with('\n') { "|\n" } else { "|-\n" });
+            for line in text.lines() {
+                pad(out, if line.is_empty() { 0 } else { indent });
+                out.push_str(line);
+                out.push('\n');
+            }
+        }
+        Value::String(text) => {
+            string(out, text);
+            out.push('\n');
+        }
+        _ => {
+            flow(out, value);
+            out.push('\n');
+        }
+    }
+}
+
+/// Returns whether the key took the explicit form.
+fn key(out: &mut String, name: &str, write: fn(&mut String, &str)) -> bool {
+    let start = out.len();
+    write(out, name);
+    let explicit = out.len() - start > MAX_SIMPLE_KEY;
+    if explicit {
+        out.insert_str(start, "? ");
+    }
+    explicit
+}
+
+fn flow(out: &mut String, value: &Value) {
+    match value {
+        Value::Array(items) => {
+            out.push('[');
+            for (index, item) in items.iter().enumerate() {
+                out.push_str(if index > 0 { ", " } else { "" });
+                flow(out, item);
+            }
+            out.push(']');
+        }
+        Value::Object(members) => {
+            out.push('{');
+            for (index, (name, member)) in members.iter().enumerate() {
+                out.push_str(if index > 0 { ", " } else { "" });
+                key(out, name, quoted);
+                out.push_str(": ");
+                flow(out, member);
+            }
+            out.push('}');
+        }
+        Value::String(text) => quoted(out, text),
+        other => out.push_str(&other.to_string()),
+    }
+}
+
+fn is_printable(c: char) -> bool {
+    !c.is_control()
+        && !matches!(
+            c,
+            '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}'
+        )
+}
+
+/// Several lines that a `|` block keeps exactly, without an indentation or `+` indicator.
+fn is_literal(text: &str) -> bool {
+    text.contains('\n')
+        && !text.starts_with([' ', '\n'])
+        && !text.ends_with("\n\n")
+        && text.lines().all(|line| !line.ends_with(' '))
+        && text.chars().all(|c| c == '\n' || is_printable(c))
+}
+
+fn string(out: &mut String, text: &str) {
+    // Timestamps, base 60, and numbers too large for this reader but not for others.
+    let numeric = text.starts_with(|c: char| c.is_ascii_digit())
+        && (text.contains(':') || text.get(4..5) == Some("-") || text.starts_with("0x"))
+        || text.parse::<f64>().is_ok();
+    let plain = text.starts_with(|c: char| c.is_alphanumeric() || c == '/' || c == '_')
+        && !text.ends_with([' ', ':'])
+        && !text.contains(": ")
+        && !text.contains(" #")
+        && text.chars().all(is_printable)
+        && matches!(resolve(text), Scalar::String(_));
+    if plain && !numeric {
+        out.push_str(text);
+    } else {
+        quoted(out, text);
+    }
+}
+
+fn quoted(out: &mut String, text: &str) {
+    out.push('"');
+    for c in text.chars() {
+        match c {
+            '"' | '\\' => out.extend(['\\', c]),
+            '\n' => out.push_str("\\n"),
+            '\t' => out.push_str("\\t"),
+            _ if is_printable(c) => out.push(c),
+            // Writing to a String cannot fail.
+            _ => _ = write!(out, "\\u{:04x}", u32::from(c)),
+        }
+    }
+    out.push('"');
+}
