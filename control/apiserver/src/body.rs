@@ -19,6 +19,8 @@ pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BoxError>;
 
 /// Upstream's limit of a request body, bytes.
 pub const MAX_BODY: usize = 3 * 1024 * 1024;
+/// Objects with members in one body. Parsed, each takes some 600 bytes, however short its text is.
+pub(crate) const MAX_OBJECTS: usize = 100_000;
 /// A whole body must have arrived after this.
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
 /// How much of a body that is too large is read and thrown away, and for how long.
@@ -111,15 +113,17 @@ pub async fn read(body: Body) -> Result<Bytes, ReadError> {
 }
 
 /// Reads on and throws away, up to [`DRAIN`] bytes.
-pub(crate) async fn drain(body: &mut Body) {
+/// Returns whether the body ended.
+pub(crate) async fn drain(body: &mut Body) -> bool {
     let mut left = DRAIN;
-    while let Some(Ok(frame)) = body.frame().await {
-        let size = frame.data_ref().map_or(0, Bytes::len);
-        match left.checked_sub(size) {
+    while let Some(frame) = body.frame().await {
+        let size = frame.map(|frame| frame.data_ref().map_or(0, Bytes::len));
+        match size.ok().and_then(|size| left.checked_sub(size)) {
             Some(rest) => left = rest,
-            None => return,
+            None => return false,
         }
     }
+    true
 }
 
 /// A body and its part of the room.

@@ -1,5 +1,8 @@
 //! JSON for people: the same document over several lines, nothing reordered. Go's `json.Indent`, with two spaces.
 
+/// Deeper levels are not indented further, so that nesting cannot multiply the size.
+const MAX_INDENT: usize = 32;
+
 /// `json` must be a document as serde writes it; anything else is only badly indented.
 pub(crate) fn indent(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
@@ -7,7 +10,7 @@ pub(crate) fn indent(json: &[u8]) -> Vec<u8> {
     let mut rest = json;
     let line = |out: &mut Vec<u8>, depth: usize| {
         out.push(b'\n');
-        out.resize(out.len() + 2 * depth, b' ');
+        out.resize(out.len() + 2 * depth.min(MAX_INDENT), b' ');
     };
     while let Some((&byte, after)) = rest.split_first() {
         match byte {

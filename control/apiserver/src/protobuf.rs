@@ -26,6 +26,8 @@ pub(crate) enum ProtobufError {
     Cut,
     #[error("the message is nested too deeply")]
     Deep,
+    #[error("the message has too many parts")]
+    Large,
     #[error("a field has a wrong wire type")]
     Wire,
     #[error("no kind {0:?} in version {1:?} is known")]
@@ -213,6 +215,22 @@ fn integer(raw: &Raw<'_>) -> Result<i64, ProtobufError> {
     }
 }
 
+/// How deep the decoder is, and how many more messages it may turn into JSON objects.
+struct Limits {
+    depth: usize,
+    objects: usize,
+}
+
+impl Limits {
+    fn spend(&mut self, objects: usize) -> Result<(), ProtobufError> {
+        self.objects = self
+            .objects
+            .checked_sub(objects)
+            .ok_or(ProtobufError::Large)?;
+        Ok(())
+    }
+}
+
 /// An object's bytes as JSON.
 pub(crate) fn to_json(body: &[u8]) -> Result<Value, ProtobufError> {
     let mut envelope = Reader(body.strip_prefix(MAGIC).ok_or(ProtobufError::Magic)?);
@@ -236,7 +254,11 @@ pub(crate) fn to_json(body: &[u8]) -> Result<Value, ProtobufError> {
     let fields = definition(&api_version, &kind)
         .ok_or_else(|| ProtobufError::Unknown(kind.clone(), api_version.clone()))?;
     let mut members = Map::new();
-    message(object, fields, &mut members, 0)?;
+    let limits = &mut Limits {
+        depth: 0,
+        objects: crate::body::MAX_OBJECTS,
+    };
+    message(object, fields, &mut members, limits)?;
     members.insert("apiVersion".to_owned(), api_version.into());
     members.insert("kind".to_owned(), kind.into());
     Ok(Value::Object(members))
@@ -258,11 +280,13 @@ fn message(
     wire: &[u8],
     fields: &[Field],
     members: &mut Map<String, Value>,
-    depth: usize,
+    limits: &mut Limits,
 ) -> Result<(), ProtobufError> {
-    if depth > DEPTH {
+    if limits.depth > DEPTH {
         return Err(ProtobufError::Deep);
     }
+    limits.spend(usize::from(!wire.is_empty()))?;
+    limits.depth += 1;
     let mut reader = Reader(wire);
     while let Some((number, raw)) = reader.next()? {
         let Some(field) = fields.iter().find(|field| field.number == number) else {
@@ -271,16 +295,16 @@ fn message(
         match field.form {
             Form::Embedded => {
                 if let Kind::Message(name) = field.kind {
-                    message(bytes(&raw)?, of(name), members, depth + 1)?;
+                    message(bytes(&raw)?, of(name), members, limits)?;
                 }
             }
             Form::One => {
-                if let Some(value) = value(field.kind, &raw, depth)? {
+                if let Some(value) = value(field.kind, &raw, limits)? {
                     members.insert(field.name.to_owned(), value);
                 }
             }
             Form::Omitted => {
-                let value = value(field.kind, &raw, depth)?;
+                let value = value(field.kind, &raw, limits)?;
                 if let Some(value) = value.filter(|value| !is_zero(value)) {
                     members.insert(field.name.to_owned(), value);
                 }
@@ -289,12 +313,13 @@ fn message(
                 let list = members
                     .entry(field.name)
                     .or_insert_with(|| Value::Array(Vec::new()));
-                if let (Value::Array(list), Some(value)) = (list, value(field.kind, &raw, depth)?) {
+                if let (Value::Array(list), Some(value)) = (list, value(field.kind, &raw, limits)?)
+                {
                     list.push(value);
                 }
             }
             Form::Map => {
-                let (key, value) = entry(field.kind, bytes(&raw)?, depth)?;
+                let (key, value) = entry(field.kind, bytes(&raw)?, limits)?;
                 let map = members
                     .entry(field.name)
                     .or_insert_with(|| Value::Object(Map::new()));
@@ -304,6 +329,7 @@ fn message(
             }
         }
     }
+    limits.depth -= 1;
     Ok(())
 }
 
@@ -320,13 +346,13 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-fn entry(kind: Kind, wire: &[u8], depth: usize) -> Result<(String, Value), ProtobufError> {
+fn entry(kind: Kind, wire: &[u8], limits: &mut Limits) -> Result<(String, Value), ProtobufError> {
     let (mut key, mut found) = (String::new(), None);
     let mut reader = Reader(wire);
     while let Some((number, raw)) = reader.next()? {
         match number {
             1 => key = text(&raw)?,
-            2 => found = value(kind, &raw, depth)?,
+            2 => found = value(kind, &raw, limits)?,
             _ => {}
         }
     }
@@ -341,7 +367,7 @@ fn entry(kind: Kind, wire: &[u8], depth: usize) -> Result<(String, Value), Proto
 }
 
 /// A value as JSON; `None` is a time that was never set.
-fn value(kind: Kind, raw: &Raw<'_>, depth: usize) -> Result<Option<Value>, ProtobufError> {
+fn value(kind: Kind, raw: &Raw<'_>, limits: &mut Limits) -> Result<Option<Value>, ProtobufError> {
     Ok(Some(match kind {
         Kind::Text => text(raw)?.into(),
         Kind::Bool => (integer(raw)? != 0).into(),
@@ -363,6 +389,11 @@ fn value(kind: Kind, raw: &Raw<'_>, depth: usize) -> Result<Option<Value>, Proto
             if json.is_empty() {
                 return Ok(None);
             }
+            limits.spend(
+                json.windows(2)
+                    .filter(|two| two[0] == b'{' && two[1] != b'}')
+                    .count(),
+            )?;
             serde_json::from_slice(json).map_err(|error| ProtobufError::Json(error.to_string()))?
         }
         Kind::Texts => {
@@ -376,7 +407,7 @@ fn value(kind: Kind, raw: &Raw<'_>, depth: usize) -> Result<Option<Value>, Proto
         }
         Kind::Message(name) => {
             let mut members = Map::new();
-            message(bytes(raw)?, of(name), &mut members, depth + 1)?;
+            message(bytes(raw)?, of(name), &mut members, limits)?;
             Value::Object(members)
         }
     }))

@@ -67,10 +67,10 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
     for (key, value) in ask.annotations.lock().drain(..) {
         trail.annotate(key, value);
     }
-    let response = trail
+    let mut response = trail
         .answered(response, outcome, ask.is_long_running())
         .await;
-    unread.take().await;
+    unread.take(&mut response).await;
     response
 }
 

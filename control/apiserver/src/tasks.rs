@@ -178,7 +178,8 @@ async fn connection(
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD)
+        // hyper counts from the previous response, so this is the idle timeout. `Activity` gives the first request `HEAD`.
+        .header_read_timeout(IDLE)
         .max_buf_size(256 * 1024)
         .max_headers(MAX_HEADERS)
         // Not `pipeline_flush`: with it hyper reads a whole answer into memory, however slowly its client takes it.

@@ -83,10 +83,21 @@ pub(crate) fn yaml_to_json(bytes: &[u8], ty: TypeRef<'_>) -> Result<Bytes, ApiEr
     })
 }
 
-/// Refuses nesting that no object has, before anything recursive sees it.
+/// Refuses nesting that no object has, and more objects than any has, before anything recursive sees them.
 pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
     let (mut depth, mut text, mut escaped) = (0usize, false, false);
+    let (mut objects, mut opened) = (0, false);
     for byte in json {
+        match byte {
+            b'"' if opened && objects == body::MAX_OBJECTS => {
+                return Err(ApiError::too_large(format!(
+                    "a request may contain {objects} JSON objects"
+                )));
+            }
+            b'"' if opened => objects += 1,
+            _ => {}
+        }
+        opened = !text && (*byte == b'{' || (opened && byte.is_ascii_whitespace()));
         match byte {
             _ if escaped => escaped = false,
             b'\\' if text => escaped = true,

@@ -8,8 +8,8 @@ use serde_json::Value;
 use thiserror::Error;
 
 use crate::fields::types;
-use crate::lenient;
 use crate::strategy::Strategy;
+use crate::{footprint, lenient};
 
 /// Why a body is no object of the kind; becomes 400.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -58,6 +58,7 @@ impl DecodeError {
 pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
     // The usual body needs no second pass.
     if !lenient::has_empties(json)
+        && footprint::is_small(json)
         && let Ok(object) = serde_json::from_slice(json)
     {
         return checked(object);
@@ -81,6 +82,11 @@ fn checked<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
 /// A value (a patch's result) as a `K`.
 pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
     let ty = types(K::row());
+    footprint::check(&value, ty).map_err(|cause| DecodeError::Type {
+        kind: K::row().kind.to_string(),
+        version: K::row().version.to_string(),
+        cause,
+    })?;
     lenient::fill(&mut value, ty);
     if !K::KEEPS_EMPTIES {
         lenient::drop_empties(&mut value, ty);

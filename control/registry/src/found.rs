@@ -61,7 +61,9 @@ impl Found {
     }
 
     pub fn invalid(&mut self, at: &At, value: impl Into<Value>, detail: impl Into<String>) {
-        self.0.push(FieldError::invalid(&at.path(), value, detail));
+        if !self.0.is_full() {
+            self.0.push(FieldError::invalid(&at.path(), value, detail));
+        }
     }
 
     /// As [`invalid`](Self::invalid), where the value would tell nothing.

@@ -9,6 +9,7 @@ pub mod aggregation;
 mod decode;
 mod difference;
 mod fields;
+mod footprint;
 mod found;
 mod labels;
 pub mod lenient;

@@ -2,9 +2,27 @@
 //!
 //! Follows `k8s.io/apimachinery/pkg/util/validation/field`: `spec.x[0].y: Invalid value: "v": detail`.
 
+use std::borrow::Cow;
+use std::collections::HashSet;
 use std::fmt;
 
 use serde_json::Value;
+
+/// Errors kept for one object. A body can hold a million mistakes; the first ones are enough to refuse it.
+const MAX_ERRORS: usize = 500;
+/// Longest key, and longest path, that a message shows in full. Each error below a key repeats it.
+const MAX_SHOWN: usize = 1024;
+
+/// `text`, cut short if it is too long to repeat in messages.
+pub fn abbreviated(text: &str) -> Cow<'_, str> {
+    if text.len() <= MAX_SHOWN {
+        return Cow::Borrowed(text);
+    }
+    Cow::Owned(format!(
+        "{}...",
+        &text[..text.floor_char_boundary(MAX_SHOWN)]
+    ))
+}
 
 /// The way to a field, as upstream prints it: `spec.containers[0].env[key].name`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,10 +39,11 @@ impl Path {
     }
 
     pub fn child(&self, name: &str) -> Self {
+        let name = abbreviated(name);
         if self.0.is_empty() {
-            Path(name.to_owned())
+            Path(name.into_owned())
         } else {
-            Path(format!("{}.{name}", self.0))
+            Path(format!("{}.{name}", abbreviated(&self.0)))
         }
     }
 
@@ -33,7 +52,7 @@ impl Path {
     }
 
     pub fn key(&self, key: &str) -> Self {
-        Path(format!("{}[{key}]", self.0))
+        Path(format!("{}[{}]", abbreviated(&self.0), abbreviated(key)))
     }
 
     pub fn as_str(&self) -> &str {
@@ -236,11 +255,19 @@ impl FieldErrors {
     }
 
     pub fn push(&mut self, error: FieldError) {
-        self.0.push(error);
+        if !self.is_full() {
+            self.0.push(error);
+        }
+    }
+
+    /// Whether further errors are dropped.
+    pub fn is_full(&self) -> bool {
+        self.0.len() >= MAX_ERRORS
     }
 
     pub fn extend(&mut self, others: impl IntoIterator<Item = FieldError>) {
-        self.0.extend(others);
+        let room = MAX_ERRORS.saturating_sub(self.0.len());
+        self.0.extend(others.into_iter().take(room));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -257,13 +284,9 @@ impl FieldErrors {
 
     /// As upstream's aggregate: one message, or `[a, b]`; equal messages once.
     pub fn message(&self) -> String {
-        let mut messages: Vec<String> = Vec::new();
-        for error in &self.0 {
-            let text = error.to_string();
-            if !messages.contains(&text) {
-                messages.push(text);
-            }
-        }
+        let mut seen = HashSet::new();
+        let texts = self.0.iter().map(FieldError::to_string);
+        let messages: Vec<String> = texts.filter(|text| seen.insert(text.clone())).collect();
         match messages.as_slice() {
             [one] => one.clone(),
             many => format!("[{}]", many.join(", ")),
@@ -287,13 +310,24 @@ impl IntoIterator for FieldErrors {
 
 impl FromIterator<FieldError> for FieldErrors {
     fn from_iter<I: IntoIterator<Item = FieldError>>(errors: I) -> Self {
-        FieldErrors(errors.into_iter().collect())
+        FieldErrors(errors.into_iter().take(MAX_ERRORS).collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn errors_are_bounded_in_number_and_in_path_length() {
+        let (mut errors, path) = (FieldErrors::new(), Path::new("a").key(&"é".repeat(50_000)));
+        for index in 0..10_000 {
+            errors.push(FieldError::required(&path.index(index), ""));
+        }
+        errors.extend(errors.clone());
+        assert_eq!(errors.len(), MAX_ERRORS);
+        assert!(errors.message().len() < MAX_ERRORS * 2 * MAX_SHOWN);
+    }
 
     #[test]
     fn messages_are_upstreams() {

@@ -7,6 +7,8 @@ use serde_json::Value;
 
 /// What is found at most: a path over a large object does not make it larger.
 const MAX_FOUND: usize = 1024;
+/// Brackets inside brackets: filters are parsed and evaluated by recursion.
+const MAX_NESTING: usize = 4;
 
 /// Why a text is no path.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -73,7 +75,9 @@ impl JsonPath {
         for step in &self.0 {
             let mut next = Vec::new();
             for value in found {
-                step.take(value, &mut next);
+                if next.len() < MAX_FOUND {
+                    step.take(value, &mut next);
+                }
             }
             next.truncate(MAX_FOUND);
             found = next;
@@ -226,6 +230,7 @@ fn closing(text: &str) -> Option<usize> {
             (_, Some(open)) if character == open => quote = None,
             (_, Some(_)) => {}
             ('\'' | '"', None) => quote = Some(character),
+            ('[', None) if depth == MAX_NESTING => return None,
             ('[', None) => depth += 1,
             (']', None) => {
                 depth -= 1;
@@ -304,6 +309,13 @@ fn literal(text: &str) -> Option<Value> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn nesting_is_bounded() {
+        let nested = |depth| format!(".a{}{}", "[?(@.a".repeat(depth), ")]".repeat(depth));
+        assert!(JsonPath::parse(&nested(MAX_NESTING)).is_ok());
+        assert!(JsonPath::parse(&nested(100_000)).is_err());
+    }
 
     #[test]
     fn paths() {

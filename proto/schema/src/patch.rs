@@ -3,7 +3,9 @@
 //! They work on JSON values and never decode an object: what a patch makes of it is judged afterwards by the decoder
 //! and the validation that a written object meets. Upstream: `k8s.io/apiserver/pkg/endpoints/handlers/patch.go`.
 
+mod budget;
 pub mod json;
+mod list;
 pub mod merge;
 pub mod strategic;
 

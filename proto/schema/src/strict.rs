@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt::{self, Write};
 
+use caravel_api::field::abbreviated;
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
@@ -39,8 +40,9 @@ impl Found {
     fn report(&mut self, what: &str, key: &str) {
         if self.errors.len() < MAX_FOUND {
             let dot = if self.path.is_empty() { "" } else { "." };
+            let (path, key) = (abbreviated(&self.path), abbreviated(key));
             self.errors
-                .push(format!("{what} field \"{}{dot}{key}\"", self.path));
+                .push(format!("{what} field \"{path}{dot}{key}\""));
         }
     }
 

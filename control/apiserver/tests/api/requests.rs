@@ -35,13 +35,13 @@ fn pod(name: &str) -> String {
 
 /// A client that still sends its body must not have its stream reset before it reads why it was refused.
 #[tokio::test]
-async fn a_refused_body_is_taken_over_http2() {
+async fn a_refused_body_is_taken() {
     let api = server().await;
     let (merge, text) = ("application/merge-patch+json", "text/plain");
     let one = format!("{CM}/one");
     for (version, user, method, path, kind, status, taken) in [
         (Version::HTTP_2, "nobody", "PATCH", &*one, merge, 403, 3),
-        (Version::HTTP_11, "nobody", "PATCH", &*one, merge, 403, 0),
+        (Version::HTTP_11, "nobody", "PATCH", &*one, merge, 403, 3),
         (Version::HTTP_2, "admin", "PATCH", &*one, text, 415, 3),
         (Version::HTTP_2, "admin", "PATCH", CM, merge, 405, 3),
         (

@@ -15,6 +15,9 @@ use crate::tree::TypeRef;
 /// Upstream's name of the owner of everything that was there before ownership was kept.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
+/// Managers that a refusal names.
+const MAX_NAMED_MANAGERS: usize = 20;
+
 /// See [`super::apply`].
 pub(super) fn apply(
     live: Option<&Value>,
@@ -162,7 +165,7 @@ fn prune(merged: Value, last: &Set, mine: &Set, others: &[Entry], ty: TypeRef<'_
 
 fn refuse(others: &[Entry], conflicts: &[(usize, Set)]) -> ApplyError {
     let mut by_manager: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (index, taken) in conflicts {
+    for (index, taken) in conflicts.iter().take(MAX_NAMED_MANAGERS) {
         by_manager
             .entry(name(&others[*index]))
             .or_default()
@@ -207,5 +210,5 @@ fn name(entry: &Entry) -> String {
     if !entry.apply {
         name.push_str(&format!(" using {}", entry.api_version));
     }
-    name
+    caravel_api::field::abbreviated(&name).into_owned()
 }

@@ -2,6 +2,8 @@
 //!
 //! Upstream: `managedfields/internal/managedfields.go` and `capmanagers.go`.
 
+use std::collections::{HashMap, HashSet};
+
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
@@ -161,7 +163,14 @@ fn cap(entries: &mut Vec<Entry>) {
     }
     updates.sort_by(|a, b| entries[*a].time.cmp(&entries[*b].time));
     let mut excess = updates.len() - MAX_UPDATE_MANAGERS;
-    let mut gone = Vec::new();
+    let mut gone = HashSet::new();
+    let mut buckets: HashMap<String, usize> = HashMap::new();
+    for index in updates.iter().rev() {
+        let entry = &entries[*index];
+        if entry.manager == ANCIENT && entry.subresource.is_empty() {
+            buckets.insert(entry.api_version.clone(), *index);
+        }
+    }
     for index in updates {
         if excess == 0 {
             break;
@@ -172,19 +181,20 @@ fn cap(entries: &mut Vec<Entry>) {
         }
         old.manager = ANCIENT.into();
         old.subresource = String::new();
-        match entries.iter_mut().find(|entry| entry.belongs_to(&old)) {
+        match buckets.get(&old.api_version).map(|at| &mut entries[*at]) {
             Some(bucket) => {
                 bucket.fields.union(&old.fields);
                 bucket.time = bucket.time.clone().max(old.time);
-                gone.push(index);
+                gone.insert(index);
                 excess -= 1;
             }
             // The first to melt becomes the bucket itself, so it saves nothing.
-            None => entries[index] = old,
+            None => {
+                buckets.insert(old.api_version.clone(), index);
+                entries[index] = old;
+            }
         }
     }
-    gone.sort_unstable();
-    for index in gone.into_iter().rev() {
-        entries.remove(index);
-    }
+    let mut indices = 0..;
+    entries.retain(|_| indices.next().is_none_or(|index| !gone.contains(&index)));
 }

@@ -5,7 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use caravel_api::field::abbreviated;
 use serde_json::{Map, Value};
+
+/// Conflicts that are named for one manager.
+const MAX_PATHS: usize = 1000;
 
 /// A node of the tree; as a root, the set itself.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -72,6 +76,15 @@ impl Set {
     /// Takes the members of `other` out, path by path.
     pub(crate) fn subtract(&mut self, other: &Set) {
         self.member &= !other.member;
+        // Walk the smaller side: many small managers each lose one large change.
+        if self.children.len() < other.children.len() {
+            return self.children.retain(|key, ours| {
+                if let Some(theirs) = other.children.get(key) {
+                    ours.subtract(theirs);
+                }
+                !ours.is_empty()
+            });
+        }
         for (key, theirs) in &other.children {
             if let Some(ours) = self.children.get_mut(key) {
                 ours.subtract(theirs);
@@ -100,14 +113,20 @@ impl Set {
         both
     }
 
-    /// Every member as people read it: `.spec.containers[name="web"].image`.
+    /// The first members as people read them: `.spec.containers[name="web"].image`.
     pub(crate) fn paths(&self) -> Vec<String> {
         fn walk(set: &Set, path: &str, found: &mut Vec<String>) {
             if set.member {
                 found.push(path.to_owned());
             }
             for (key, child) in &set.children {
-                walk(child, &format!("{path}{}", readable(key)), found);
+                if found.len() < MAX_PATHS {
+                    walk(
+                        child,
+                        &format!("{}{}", abbreviated(path), readable(key)),
+                        found,
+                    );
+                }
             }
         }
         let mut found = Vec::new();

@@ -348,3 +348,25 @@ fn client_side_apply_and_kubectls_server_side_apply_share_an_object() {
     let plain = applied(None, map(json!({"a": "1"})), "kubectl", false).unwrap();
     assert!(plain["metadata"].get("annotations").is_none());
 }
+
+#[test]
+fn items_that_share_a_key_conflict_only_when_they_are_applied() {
+    let deployment = |labels: Value, spec: Value| {
+        let mut object = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d", "labels": labels}});
+        if !spec.is_null() {
+            object["spec"] =
+                json!({"template": {"spec": {"containers": [{"name": "c", "env": spec}]}}});
+        }
+        object
+    };
+    let twice = json!([{"name": "A", "value": "1"}, {"name": "A", "value": "2"}]);
+    let created = deployment(json!({"a": "b"}), twice);
+    let live = tracked(None, created, DEPLOYMENT, &writer("creator"));
+    let ty = Schema::get().of(DEPLOYMENT);
+    let label = deployment(json!({"team": "blue"}), Value::Null);
+    let labelled = apply(Some(&live), &label, ty, &writer("labeller"), false).unwrap();
+    assert_eq!(labelled["spec"], live["spec"]);
+    let once = deployment(json!({}), json!([{"name": "A", "value": "3"}]));
+    let forced = apply(Some(&live), &once, ty, &writer("other"), true).unwrap();
+    assert_eq!(forced["spec"], once["spec"]);
+}

@@ -223,37 +223,33 @@ pub(crate) fn compare_maps(
     difference
 }
 
-fn compare_lists(
-    old: Option<&Vec<Value>>,
-    new: Option<&Vec<Value>>,
+fn compare_lists<'v>(
+    old: Option<&'v Vec<Value>>,
+    new: Option<&'v Vec<Value>>,
     ty: TypeRef<'_>,
 ) -> Difference {
-    let kind = ty.list_kind();
-    let mut difference = Difference::default();
-    let keyed = |list: Option<&Vec<Value>>| -> Vec<String> {
-        list.into_iter()
-            .flatten()
-            .enumerate()
-            .map(|(index, item)| item_key(item, index, kind))
-            .collect()
-    };
-    let (old_keys, new_keys) = (keyed(old), keyed(new));
-    let old_items: HashMap<&str, &Value> = old_keys
-        .iter()
-        .map(String::as_str)
-        .zip(old.into_iter().flatten())
-        .collect();
-    let new_items: HashSet<&str> = new_keys.iter().map(String::as_str).collect();
-    for (key, item) in new_keys.iter().zip(new.into_iter().flatten()) {
-        let inner = compare(old_items.get(key.as_str()).copied(), Some(item), ty.item());
-        if !inner.is_empty() {
-            difference.put(key, inner);
+    let mut by_key: HashMap<String, [Vec<&Value>; 2]> = HashMap::new();
+    for (side, list) in [old, new].into_iter().enumerate() {
+        for (index, item) in list.into_iter().flatten().enumerate() {
+            let key = item_key(item, index, ty.list_kind());
+            by_key.entry(key).or_default()[side].push(item);
         }
     }
-    for (key, item) in old_keys.iter().zip(old.into_iter().flatten()) {
-        if !new_items.contains(key.as_str()) {
-            difference.put(key, compare(Some(item), None, ty.item()));
+    let mut difference = Difference::default();
+    for (key, [old, new]) in by_key {
+        let one = |items: &[&'v Value]| items.first().copied().filter(|_| items.len() == 1);
+        // Items that share a key cannot be told apart: they are one field, without fields below it.
+        let (old_shared, new_shared) = (old.len() > 1, new.len() > 1);
+        let mut inner = Difference::default();
+        if old_shared && new_shared {
+            inner.modified.member =
+                old.len() != new.len() || !old.iter().zip(&new).all(|(a, b)| same(a, b));
+        } else {
+            inner = compare(one(&old), one(&new), ty.item());
+            inner.removed.member |= old_shared;
+            inner.added.member |= new_shared;
         }
+        difference.put(&key, inner);
     }
     difference
 }
@@ -262,7 +258,10 @@ fn compare_lists(
 pub(crate) fn merge(live: &Value, applied: &Value, ty: TypeRef<'_>) -> Value {
     match (form(live, ty), form(applied, ty)) {
         (Form::Map(live), Form::Map(applied)) => {
-            let mut merged = live.clone();
+            let kept = live.iter().filter(|(key, _)| !applied.contains_key(*key));
+            let mut merged: Map<_, _> = kept
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect();
             for (key, value) in applied {
                 let value = match live.get(key) {
                     Some(live) => merge(live, value, child(ty, key)),
@@ -289,6 +288,12 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
     let (live_keys, applied_keys) = (keys(live), keys(applied));
     let live_items: HashMap<&str, &Value> =
         live_keys.iter().map(String::as_str).zip(live).collect();
+    let mut seen = HashSet::new();
+    let repeated: HashSet<&str> = live_keys
+        .iter()
+        .map(String::as_str)
+        .filter(|key| !seen.insert(*key))
+        .collect();
     let in_applied: HashSet<&str> = applied_keys.iter().map(String::as_str).collect();
     let mut shared = applied_keys
         .iter()
@@ -316,10 +321,16 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
         }
         if right < applied.len() {
             let key = applied_keys[right].as_str();
-            merged.push(match live_items.get(key) {
-                Some(live) => merge(live, &applied[right], ty.item()),
-                None => applied[right].clone(),
-            });
+            // Live items that share a key are replaced. A key that is applied twice merges once.
+            merged.push(
+                match live_items
+                    .get(key)
+                    .filter(|_| !done.contains(key) && !repeated.contains(key))
+                {
+                    Some(live) => merge(live, &applied[right], ty.item()),
+                    None => applied[right].clone(),
+                },
+            );
             done.insert(key);
             if shared.peek() == Some(&key) {
                 shared.next();

@@ -6,11 +6,15 @@ use json_patch::PatchOperation;
 use serde_json::Value;
 
 use super::PatchError;
+use super::budget::{Budget, weight};
 
 /// Upstream's `maxJSONPatchOperations`.
 const MAX_OPERATIONS: usize = 10_000;
 /// What all copies of one patch may add together, in bytes of JSON (upstream: 1.5 MiB request limit x 2).
 const MAX_COPIED: usize = 3 * 1024 * 1024;
+
+/// List items that all insertions and removals of one patch may shift.
+const MAX_SHIFTED: usize = 50_000_000;
 
 /// What a decoder reads; moving an object into another again and again must not build what nothing can read.
 const MAX_DEPTH: usize = 127;
@@ -28,20 +32,31 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
         )));
     }
     let mut patched = original.clone();
-    let mut copied = 0;
+    let (mut copied, mut shifted) = (0, 0);
+    let mut budget = Budget::new(weight(original) + patch.len());
     // No less than the true depth; worked out anew only when it may be too much.
     let mut at_most = depth(&patched);
     let mut measured = 0;
     for operation in &operations {
         if let PatchOperation::Copy(copy) = operation {
-            copied += patched
-                .pointer(copy.from.as_str())
-                .map_or(0, |value| value.to_string().len());
+            let size = patched.pointer(copy.from.as_str()).map_or(0, weight);
+            copied += size;
+            if !budget.spend(size) {
+                return Err(PatchError::DoesNotFit(format!(
+                    "Unable to complete the copy, the accumulated size increase of copy is {copied}, many times the size of the object"
+                )));
+            }
             if copied > MAX_COPIED {
                 return Err(PatchError::DoesNotFit(format!(
                     "Unable to complete the copy, the accumulated size increase of copy is {copied}, exceeding the limit {MAX_COPIED}"
                 )));
             }
+        }
+        shifted += shifts(&patched, operation);
+        if shifted > MAX_SHIFTED {
+            return Err(PatchError::TooLarge(
+                "the patch inserts into or removes from long lists too many times".into(),
+            ));
         }
         json_patch::patch_unsafe(&mut patched, std::slice::from_ref(operation))
             .map_err(|error| PatchError::DoesNotFit(explain(operation, &error.to_string())))?;
@@ -57,6 +72,21 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
         }
     }
     Ok(patched)
+}
+
+/// How many list items an operation moves aside.
+fn shifts(document: &Value, operation: &PatchOperation) -> usize {
+    let behind = |path: &str| {
+        let (list, index) = path.rsplit_once('/')?;
+        let index: usize = index.parse().ok()?;
+        document.pointer(list)?.as_array()?.len().checked_sub(index)
+    };
+    let paths = match operation {
+        PatchOperation::Move(moved) => [Some(moved.path.as_str()), Some(moved.from.as_str())],
+        PatchOperation::Replace(_) | PatchOperation::Test(_) => [None, None],
+        other => [Some(other.path().as_str()), None],
+    };
+    paths.into_iter().flatten().filter_map(behind).sum()
 }
 
 /// How deep the document can be where the operation put something.
@@ -164,6 +194,18 @@ mod tests {
         };
         assert_eq!(depth(&nest(100).unwrap()), 102);
         assert_eq!(nest(3000).unwrap_err().code(), 422);
+    }
+
+    #[test]
+    fn shifts_are_bounded() {
+        let patch =
+            |path| json!(vec![json!({"op": "add", "path": path, "value": 0}); 1000]).to_string();
+        let long = json!({"a": vec![0; 100_000]});
+        assert!(apply(&long, patch("/a/-").as_bytes()).is_ok());
+        assert_eq!(
+            apply(&long, patch("/a/0").as_bytes()).unwrap_err().code(),
+            413
+        );
     }
 
     #[test]

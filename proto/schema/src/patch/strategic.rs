@@ -3,9 +3,13 @@
 //!
 //! Upstream: `k8s.io/apimachinery/pkg/util/strategicpatch/patch.go` (`StrategicMergeMapPatchUsingLookupPatchMeta`).
 
+use std::collections::{HashMap, HashSet};
+
 use serde_json::{Map, Value};
 
 use super::PatchError;
+use super::budget::{Budget, weight};
+use super::list::{identity, in_order, positions};
 use crate::tree::{Field, TypeRef};
 
 const PATCH: &str = "$patch";
@@ -17,11 +21,13 @@ type Object = Map<String, Value>;
 
 /// Applies a strategic merge patch to an object of type `ty`.
 pub fn apply(original: &Value, patch: &Value, ty: TypeRef<'_>) -> Result<Value, PatchError> {
+    let budget = &mut Budget::new(weight(original) + weight(patch));
     match (original, patch) {
         (Value::Object(original), Value::Object(patch)) => Ok(Value::Object(merge_map(
             original.clone(),
             patch.clone(),
             ty,
+            budget,
         )?)),
         (_, other) => Err(PatchError::Malformed(format!(
             "json: cannot unmarshal {} into Go value of type map[string]interface {{}}",
@@ -40,6 +46,7 @@ fn merge_map(
     mut original: Object,
     mut patch: Object,
     ty: TypeRef<'_>,
+    budget: &mut Budget,
 ) -> Result<Object, PatchError> {
     match patch.remove(PATCH) {
         None => {}
@@ -51,11 +58,13 @@ fn merge_map(
         },
     }
     retain_keys(&mut original, &mut patch)?;
-    order_lists(&mut original, &mut patch, ty)?;
+    order_lists(&mut original, &mut patch, ty, budget)?;
     for (key, value) in patch {
         if let Some(list) = key.strip_prefix(DELETE) {
             if let Some(Value::Array(items)) = original.get_mut(list) {
                 let gone = value.as_array().ok_or_else(|| bad_list(&key))?;
+                let gone: HashSet<&Value> = gone.iter().collect();
+                charge(budget, items)?;
                 items.retain(|item| !gone.contains(item));
             }
             continue;
@@ -70,18 +79,28 @@ fn merge_map(
                 if !field.is_some_and(|field| field.replace) =>
             {
                 let below = ty.child(&key).unwrap_or_else(|| crate::Schema::untyped());
-                Value::Object(merge_map(old, new, below)?)
+                Value::Object(merge_map(old, new, below, budget)?)
             }
             (Some(Value::Array(old)), Value::Array(new))
                 if field.is_some_and(|field| field.merge) =>
             {
-                Value::Array(merge_list(old, new, field, list_item(ty, &key))?)
+                Value::Array(merge_list(old, new, field, list_item(ty, &key), budget)?)
             }
             (_, new) => plain(new),
         };
         original.insert(key, merged);
     }
     Ok(original)
+}
+
+/// Pays for one pass over a list of the object.
+fn charge(budget: &mut Budget, list: &[Value]) -> Result<(), PatchError> {
+    if budget.spend(list.iter().map(weight).sum()) {
+        return Ok(());
+    }
+    Err(PatchError::TooLarge(
+        "the patch merges into the same lists too many times: name each item once".into(),
+    ))
 }
 
 fn list_item<'a>(ty: TypeRef<'a>, key: &str) -> TypeRef<'a> {
@@ -97,8 +116,8 @@ fn retain_keys(original: &mut Object, patch: &mut Object) -> Result<(), PatchErr
     let Value::Array(keys) = keys else {
         return Err(bad_list(RETAIN_KEYS));
     };
-    let named =
-        |key: &String| keys.iter().any(|one| one.as_str() == Some(key)) || key.starts_with('$');
+    let keys: HashSet<&str> = keys.iter().filter_map(Value::as_str).collect();
+    let named = |key: &String| keys.contains(key.as_str()) || key.starts_with('$');
     if !patch
         .iter()
         .filter(|(_, value)| !value.is_null())
@@ -117,6 +136,7 @@ fn order_lists(
     original: &mut Object,
     patch: &mut Object,
     ty: TypeRef<'_>,
+    budget: &mut Budget,
 ) -> Result<(), PatchError> {
     let directives: Vec<String> = patch
         .keys()
@@ -132,14 +152,17 @@ fn order_lists(
         let field = ty.field(name);
         let key = field.map_or("", |field| &field.merge_key);
         let before = match original.get(name) {
-            Some(Value::Array(list)) => Some(list.clone()),
+            Some(Value::Array(list)) => {
+                charge(budget, list)?;
+                Some(list.clone())
+            }
             _ => None,
         };
         let deletions = patch.remove(&format!("{DELETE}{name}"));
         let merged = match (before.clone(), patch.remove(name)) {
             (Some(old), Some(Value::Array(new))) => {
                 check_order(&new, &order, key, name)?;
-                merge_list(old, new, field, list_item(ty, name))?
+                merge_list(old, new, field, list_item(ty, name), budget)?
             }
             (None, Some(Value::Array(new))) => {
                 check_order(&new, &order, key, name)?;
@@ -153,10 +176,11 @@ fn order_lists(
             (Some(old), None) => old,
             (None, None) => continue,
         };
-        let gone = deletions
-            .as_ref()
-            .and_then(Value::as_array)
-            .map_or(&[][..], Vec::as_slice);
+        let gone: HashSet<&Value> = deletions
+            .iter()
+            .filter_map(Value::as_array)
+            .flatten()
+            .collect();
         let merged = merged
             .into_iter()
             .filter(|item| !gone.contains(item))
@@ -173,7 +197,8 @@ fn order_lists(
 fn check_order(patch: &[Value], order: &[Value], key: &str, name: &str) -> Result<(), PatchError> {
     let mut rest = order.iter();
     for item in patch.iter().filter(|item| item.get(PATCH).is_none()) {
-        if !rest.any(|next| is_same(next, item, key)) {
+        let wanted = identity(item, key);
+        if !rest.any(|next| wanted.is_some() && identity(next, key) == wanted) {
             return Err(PatchError::Malformed(format!(
                 "The order in patch list:\n{}\n doesn't match {ORDER}{name} list:\n{}\n",
                 Value::from(patch),
@@ -189,18 +214,20 @@ fn merge_list(
     patch: Vec<Value>,
     field: Option<&Field>,
     item: TypeRef<'_>,
+    budget: &mut Budget,
 ) -> Result<Vec<Value>, PatchError> {
     let key = field.map_or("", |field| &*field.merge_key);
     if original.is_empty() && patch.is_empty() {
         return Ok(original);
     }
+    charge(budget, &original)?;
     if !original.iter().chain(&patch).any(Value::is_object) {
-        let mut merged: Vec<Value> = Vec::new();
-        for value in original.iter().chain(&patch) {
-            if !merged.contains(value) {
-                merged.push(value.clone());
-            }
-        }
+        let mut seen = HashSet::new();
+        let distinct = original
+            .iter()
+            .chain(&patch)
+            .filter(|value| seen.insert(*value));
+        let merged = distinct.cloned().collect();
         return Ok(in_order(merged, &patch, &original, ""));
     }
     if key.is_empty() {
@@ -209,7 +236,7 @@ fn merge_list(
             "cannot merge lists without merge key for {name}"
         )));
     }
-    let mut merged = original.clone();
+    let mut deleted = HashSet::new();
     let mut plain_patch = Vec::new();
     let mut replace = false;
     for value in patch {
@@ -232,10 +259,8 @@ fn merge_list(
                 }
             }
             Some((_, directive)) if directive == "delete" => {
-                if value.get(key).is_none() {
-                    return Err(no_merge_key(&value, key));
-                }
-                merged.retain(|old| !is_same(old, &value, key));
+                let name = value.get(key).ok_or_else(|| no_merge_key(&value, key))?;
+                deleted.insert(name.clone());
             }
             Some((_, directive)) if directive == "merge" => plain_patch.push(value),
             Some((directive, _)) => return Err(bad_directive(&directive, &value)),
@@ -244,57 +269,24 @@ fn merge_list(
     if replace {
         return Ok(plain_list(plain_patch));
     }
+    let kept = |old: &&Value| old.get(key).is_none_or(|name| !deleted.contains(name));
+    let mut merged: Vec<Value> = original.iter().filter(kept).cloned().collect();
+    let places = positions(&merged, key).into_iter();
+    let mut places: HashMap<Value, usize> = places.map(|(name, at)| (name.clone(), at)).collect();
     for value in &plain_patch {
-        if value.get(key).is_none() {
-            return Err(no_merge_key(value, key));
-        }
-        match merged.iter_mut().find(|old| is_same(old, value, key)) {
+        let name = value.get(key).ok_or_else(|| no_merge_key(value, key))?;
+        let at = *places.entry(name.clone()).or_insert(merged.len());
+        match merged.get_mut(at) {
             Some(Value::Object(old)) => {
                 let Value::Object(new) = value else {
                     return Err(no_merge_key(value, key));
                 };
-                *old = merge_map(std::mem::take(old), new.clone(), item)?;
+                *old = merge_map(std::mem::take(old), new.clone(), item, budget)?;
             }
             _ => merged.push(plain(value.clone())),
         }
     }
     Ok(in_order(merged, &plain_patch, &original, key))
-}
-
-/// The items that the patch names in its order, the others where they stood among them.
-fn in_order(merged: Vec<Value>, order: &[Value], before: &[Value], key: &str) -> Vec<Value> {
-    let place =
-        |list: &[Value], item: &Value| list.iter().position(|other| is_same(other, item, key));
-    let (mut named, mut others): (Vec<Value>, Vec<Value>) = merged
-        .into_iter()
-        .partition(|item| place(order, item).is_some());
-    named.sort_by_key(|item| place(order, item));
-    others.sort_by_key(|item| place(before, item).unwrap_or(usize::MAX));
-    let mut result = Vec::with_capacity(named.len() + others.len());
-    let (mut named, mut others) = (named.into_iter().peekable(), others.into_iter().peekable());
-    loop {
-        let other_first = match (others.peek(), named.peek()) {
-            (None, None) => return result,
-            (Some(_), None) => true,
-            (None, Some(_)) => false,
-            (Some(other), Some(named)) => {
-                matches!((place(before, other), place(before, named)), (Some(other), Some(named)) if other < named)
-            }
-        };
-        result.extend(if other_first {
-            others.next()
-        } else {
-            named.next()
-        });
-    }
-}
-
-fn is_same(a: &Value, b: &Value, key: &str) -> bool {
-    if key.is_empty() {
-        a == b
-    } else {
-        a.get(key).is_some() && a.get(key) == b.get(key)
-    }
 }
 
 /// A value from a patch as it stands in an object: without directives and nulls.
@@ -354,6 +346,19 @@ mod tests {
     const POD: &str = "io.k8s.api.core.v1.PodSpec";
     const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
     const DEPLOYMENT: &str = "io.k8s.api.apps.v1.DeploymentSpec";
+
+    #[test]
+    fn long_lists_merge_and_repeated_items_are_refused() {
+        let env = |names: std::ops::Range<usize>| -> Value {
+            names.map(|n| json!({"name": format!("v{n}")})).collect()
+        };
+        let pod = |env: Value, times: usize| json!({"containers": vec![json!({"name": "c", "env": env}); times]});
+        let (original, ty) = (pod(env(0..20_000), 1), Schema::get().of(POD));
+        let merged = apply(&original, &pod(env(10_000..30_000), 1), ty).unwrap();
+        assert!(merged == pod(env(0..30_000), 1));
+        let refused = apply(&original, &pod(env(0..1), 1000), ty).unwrap_err();
+        assert_eq!(refused.code(), 413);
+    }
 
     #[test]
     fn examples() {

@@ -3,6 +3,7 @@
 //! Follows `k8s.io/kube-openapi/pkg/validation/validate` and `apiextensions-apiserver/pkg/apiserver/validation`. What was wrong before
 //! an update and did not change may stay (ratcheting): the old value goes along wherever it can be told which it is.
 
+use caravel_api::field::abbreviated;
 use caravel_api::{FieldError, Path};
 use caravel_cel::formats;
 use serde_json::{Map, Number, Value};
@@ -29,7 +30,7 @@ impl At<'_> {
                 parent if parent.is_empty() => (*name).to_owned(),
                 parent => format!("{parent}.{name}"),
             },
-            At::Key(parent, name) => format!("{}.{name}", parent.name()),
+            At::Key(parent, name) => format!("{}.{}", parent.name(), abbreviated(name)),
             At::Item(parent, at) => format!("{}[{at}]", parent.name()),
         }
     }

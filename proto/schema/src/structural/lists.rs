@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use caravel_api::{FieldError, Path};
 use serde_json::{Map, Value};
 
-use super::{List, Structural};
+use super::{List, MAX_FAULTS, Structural};
 
 impl Structural {
     /// What stands twice in lists that hold everything once.
@@ -18,6 +18,9 @@ impl Structural {
     }
 
     fn look(&self, value: &Value, path: &Path, found: &mut Vec<FieldError>) {
+        if found.len() >= MAX_FAULTS {
+            return;
+        }
         match value {
             Value::Object(members) => {
                 for (key, value) in members {
@@ -74,7 +77,7 @@ fn twice(values: impl Iterator<Item = Value>, path: &Path, found: &mut Vec<Field
     for (at, value) in values.enumerate() {
         let times = seen.entry(value.to_string()).or_default();
         *times += 1;
-        if *times == 2 {
+        if *times == 2 && found.len() < MAX_FAULTS {
             found.push(FieldError::duplicate(&path.index(at), value));
         }
     }

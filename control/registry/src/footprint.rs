@@ -1,0 +1,100 @@
+//! Estimates the memory that a body takes once it is decoded, and refuses it before that memory is allocated.
+//!
+//! A Rust struct holds all its fields inline, so the three bytes `{},` in a list of volumes become kilobytes.
+
+use caravel_schema::tree::{Shape, TypeRef};
+use serde_json::Value;
+
+/// For the list items of one object: about 8,000 volumes or 60,000 environment variables.
+const MAX_FOOTPRINT: usize = 32 << 20;
+/// No API type is larger.
+const LARGEST_STRUCT: usize = 16 << 10;
+/// A string, a list or a map, without its content.
+const FIELD: usize = size_of::<String>();
+
+/// Whether `json` has too few objects to exceed the limit, whatever their types.
+pub(crate) fn is_small(json: &[u8]) -> bool {
+    memchr::memchr_iter(b'{', json).count() <= MAX_FOOTPRINT / LARGEST_STRUCT
+}
+
+pub(crate) fn check(value: &Value, ty: TypeRef<'_>) -> Result<(), String> {
+    if of_lists(value, ty) <= MAX_FOOTPRINT {
+        return Ok(());
+    }
+    Err(format!(
+        "too many list items: the decoded object would take more than {} MiB",
+        MAX_FOOTPRINT >> 20
+    ))
+}
+
+fn of_lists(value: &Value, ty: TypeRef<'_>) -> usize {
+    match (ty.shape(), value) {
+        (Shape::List { .. }, Value::Array(items)) if !items.is_empty() => {
+            let own = inline(ty.item());
+            items
+                .iter()
+                .map(|item| own + of_lists(item, ty.item()))
+                .sum()
+        }
+        (Shape::Struct { .. } | Shape::Map { .. }, Value::Object(members)) => members
+            .iter()
+            .filter_map(|(name, member)| Some(of_lists(member, ty.child(name)?)))
+            .sum(),
+        _ => 0,
+    }
+}
+
+fn inline(ty: TypeRef<'_>) -> usize {
+    let Shape::Struct { fields, .. } = ty.shape() else {
+        return FIELD;
+    };
+    let types = fields.iter().filter_map(|field| ty.child(&field.name));
+    // A type that contains itself is boxed there.
+    let boxed = |field: TypeRef<'_>| std::ptr::eq(field.shape(), ty.shape());
+    types
+        .map(|field| if boxed(field) { FIELD } else { inline(field) })
+        .sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_api::Kind;
+    use k8s_openapi::api::core::v1::{Container, Pod, Volume};
+
+    #[test]
+    fn the_estimate_is_close_to_the_size_of_the_types() {
+        for (name, size) in [
+            ("Volume", size_of::<Volume>()),
+            ("Container", size_of::<Container>()),
+        ] {
+            let estimate =
+                inline(caravel_schema::Schema::get().of(&format!("io.k8s.api.core.v1.{name}")));
+            assert!(
+                (size / 2..size * 2).contains(&estimate),
+                "{name}: {estimate} for {size}"
+            );
+            assert!(size < LARGEST_STRUCT);
+        }
+    }
+
+    #[test]
+    fn a_small_body_cannot_decode_into_a_huge_object() {
+        for item in ["{}", "null", r#"{"name":"v"}"#] {
+            let decode = |count| {
+                let body = format!(
+                    r#"{{"spec":{{"volumes":[{}]}}}}"#,
+                    vec![item; count].join(",")
+                );
+                crate::resource(Pod::row()).decode(body.as_bytes()).err()
+            };
+            assert_eq!(decode(3000), None);
+            assert!(
+                decode(30_000)
+                    .unwrap()
+                    .to_string()
+                    .contains("too many list items")
+            );
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! The work that one patch may cause: a small multiple of the object and the patch together.
+//!
+//! A patch can name the same large list thousands of times, so neither size alone bounds the cost.
+
+use serde_json::Value;
+
+pub(super) struct Budget(usize);
+
+/// About the length of a value as JSON.
+pub(super) fn weight(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text.len() + 3,
+        Value::Array(items) => 3 + items.iter().map(weight).sum::<usize>(),
+        Value::Object(members) => {
+            let members = members
+                .iter()
+                .map(|(key, value)| key.len() + 3 + weight(value));
+            3 + members.sum::<usize>()
+        }
+        _ => 2,
+    }
+}
+
+impl Budget {
+    /// For an object and a patch of `input` bytes together.
+    pub(super) fn new(input: usize) -> Self {
+        Self(16 * input + (256 << 10))
+    }
+
+    /// False once the budget is used up.
+    pub(super) fn spend(&mut self, bytes: usize) -> bool {
+        self.0 = self.0.saturating_sub(bytes);
+        self.0 > 0
+    }
+}
