@@ -10,6 +10,7 @@ mod ingress;
 mod legacy_token;
 mod limit_range;
 pub(crate) mod lists;
+mod mountable_secrets;
 mod namespace;
 mod node;
 mod pod;

@@ -77,6 +77,11 @@ impl NodeView for View<'_> {
             .collect()
     }
 
+    fn uid_of_node(&self, node: &str) -> Option<String> {
+        let key = <k8s_openapi::api::core::v1::Node as caravel_api::Kind>::row().key("", node);
+        Some(self.0.entry(&key)?.meta.uid.to_string())
+    }
+
     /// Only where both name each other: a claim may name any volume.
     fn volume_of_claim(&self, namespace: &str, name: &str) -> Option<String> {
         let claim = self.get::<PersistentVolumeClaim>(namespace, name)?;

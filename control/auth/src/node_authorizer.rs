@@ -15,6 +15,15 @@ pub trait NodeView {
     fn pods_on(&self, node: &str) -> Vec<Arc<Pod>>;
     /// The PersistentVolume that a claim is bound to.
     fn volume_of_claim(&self, namespace: &str, claim: &str) -> Option<String>;
+    /// The UID of a registered Node.
+    fn uid_of_node(&self, node: &str) -> Option<String>;
+}
+
+pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
+
+pub fn is_mirror(pod: &Pod) -> bool {
+    let annotations = pod.metadata.annotations.as_ref();
+    annotations.is_some_and(|all| all.contains_key(MIRROR))
 }
 
 const NODE_LEASES: &str = "kube-node-lease";
@@ -24,7 +33,7 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
         return Decision::NoOpinion(String::new());
     };
     let no = |reason: &str| Decision::NoOpinion(reason.to_owned());
-    let related = |uses: &dyn Fn(&Pod) -> bool| {
+    let any_pod = |uses: &dyn Fn(&Pod) -> bool| {
         if view.pods_on(node).iter().any(|pod| uses(pod)) {
             Decision::Allow(String::new())
         } else {
@@ -33,6 +42,8 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             ))
         }
     };
+    // A node creates mirror pods itself, so they relate it to nothing.
+    let related = |uses: &dyn Fn(&Pod) -> bool| any_pod(&|pod| !is_mirror(pod) && uses(pod));
     let in_namespace =
         |pod: &Pod| pod.metadata.namespace.as_deref().unwrap_or_default() == request.namespace;
     match (request.group, request.resource) {
@@ -131,7 +142,7 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             ("create" | "delete", "") | ("update" | "patch", "status") | ("create", "eviction") => {
                 Decision::Allow(String::new())
             }
-            ("get", "" | "status") => related(&|pod| {
+            ("get", "" | "status") => any_pod(&|pod| {
                 in_namespace(pod) && pod.metadata.name.as_deref() == Some(request.name)
             }),
             ("list" | "watch", "") => {
@@ -189,7 +200,7 @@ fn refers(pod: &Pod, kind: Reference, name: &str) -> bool {
 }
 
 /// The names of all secrets or config maps in a pod's spec: pull secrets, environment, volumes.
-pub(crate) fn secret_names(spec: &PodSpec) -> Vec<&str> {
+pub fn secret_names(spec: &PodSpec) -> Vec<&str> {
     pod_names(spec, Reference::Secret)
 }
 
@@ -319,6 +330,40 @@ mod tests {
         }
         fn volume_of_claim(&self, _: &str, claim: &str) -> Option<String> {
             Some(format!("pv-{claim}"))
+        }
+        fn uid_of_node(&self, _: &str) -> Option<String> {
+            None
+        }
+    }
+
+    #[test]
+    fn a_mirror_pod_relates_its_node_only_to_itself() {
+        for mirror in [false, true] {
+            let annotations = serde_json::json!({if mirror { MIRROR } else { "other" }: "x"});
+            let view = View(vec![serde_json::from_value(serde_json::json!({
+                "metadata": {"name": "p", "namespace": "ns", "annotations": annotations},
+                "spec": {"nodeName": "n1", "imagePullSecrets": [{"name": "s"}],
+                    "volumes": [{"name": "0", "ephemeral": {}}, {"name": "c", "configMap": {"name": "c"}}]}
+            })).unwrap()]);
+            let node = UserInfo::node("n1");
+            let ask = |verb, resource, name| {
+                Attributes::resource(&node, verb, "", resource, "ns").named(name)
+            };
+            for request in [
+                ask("get", "secrets", "s"),
+                ask("get", "configmaps", "c"),
+                ask("patch", "persistentvolumeclaims", "p-0").sub("status"),
+                ask("get", "persistentvolumes", "pv-p-0"),
+                ask("create", "serviceaccounts", "default").sub("token"),
+            ] {
+                assert_eq!(
+                    authorize(&request, &view).is_allowed(),
+                    !mirror,
+                    "{}",
+                    request.denial("")
+                );
+            }
+            assert!(authorize(&ask("get", "pods", "p"), &view).is_allowed());
         }
     }
 

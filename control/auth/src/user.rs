@@ -11,7 +11,7 @@ pub const AUTHENTICATED: &str = "system:authenticated";
 pub const MASTERS: &str = "system:masters";
 pub const NODES: &str = "system:nodes";
 pub const SERVICE_ACCOUNTS: &str = "system:serviceaccounts";
-const NODE_PREFIX: &str = "system:node:";
+pub(crate) const NODE_PREFIX: &str = "system:node:";
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
 /// `status.userInfo` of a SelfSubjectReview, in the same words.

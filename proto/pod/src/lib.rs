@@ -7,3 +7,4 @@ pub mod qos;
 pub mod resources;
 pub mod spec;
 pub mod status;
+pub mod unsupported;

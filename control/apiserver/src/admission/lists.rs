@@ -2,8 +2,8 @@
 
 use super::{
     Admission, New, Old, access, allocate, budget, definition, ingress, legacy_token, limit_range,
-    namespace, node, pod, pod_preset, pod_security, priority, quota, runtime_class,
-    service_account, storage,
+    mountable_secrets, namespace, node, pod, pod_preset, pod_security, priority, quota,
+    runtime_class, service_account, storage,
 };
 use Plugin::{Now, Waits};
 use caravel_api::ApiError;
@@ -47,6 +47,7 @@ const CHANGE: &[(&str, Plugin)] = &[
 const JUDGE: &[(&str, Plugin)] = &[
     ("SupportedFields", Now(pod::supported)),
     ("LimitRanger", Now(limit_range::enforce)),
+    ("ServiceAccount", Now(mountable_secrets::enforce)),
     ("PodSecurity", Now(pod_security::enforce)),
     ("PodSecurityLabels", Now(pod_security::labels)),
     ("PriorityClass", Now(priority::classes)),

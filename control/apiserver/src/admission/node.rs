@@ -15,9 +15,6 @@ pub(super) fn restriction(
     object: &mut Option<&mut dyn Object>,
     old: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    if write.user.as_node().is_none() {
-        return Ok(());
-    }
     let target = write.target;
     let change = node_restriction::Change {
         user: write.user,

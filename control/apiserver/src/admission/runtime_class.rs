@@ -16,12 +16,20 @@ pub(super) fn apply(
     else {
         return Ok(());
     };
+    // Only a RuntimeClass gives overhead: a pod's own would get around the maximum of a LimitRange.
+    let states_overhead = spec.overhead.as_ref().is_some_and(|it| !it.is_empty());
+    let without_overhead = || match states_overhead {
+        true => Err(write.forbidden(
+            "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
+        )),
+        false => Ok(()),
+    };
     let Some(name) = spec
         .runtime_class_name
         .as_deref()
         .filter(|name| !name.is_empty())
     else {
-        return Ok(());
+        return without_overhead();
     };
     let class = write
         .snapshot
@@ -29,7 +37,11 @@ pub(super) fn apply(
     let class = class
         .map_err(ApiError::internal)?
         .ok_or_else(|| write.forbidden(format!("pod rejected: RuntimeClass {name:?} not found")))?;
-    if let Some(fixed) = class.overhead.as_ref().and_then(|it| it.pod_fixed.as_ref())
+    let fixed = class.overhead.as_ref().and_then(|it| it.pod_fixed.as_ref());
+    if fixed.is_none() {
+        without_overhead()?;
+    }
+    if let Some(fixed) = fixed
         && spec.overhead.get_or_insert_with(|| fixed.clone()) != fixed
     {
         return Err(write.forbidden(

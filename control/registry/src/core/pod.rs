@@ -141,6 +141,7 @@ impl Strategy for Pod {
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
         let mut found = Found::new();
+        update::annotations(&mut found, self, old);
         status::validate(&mut found, self, old);
         found.into_errors()
     }

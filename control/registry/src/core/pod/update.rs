@@ -87,6 +87,21 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
     }
 }
 
+/// A status update may change annotations, but not those that say what the pod is or how it is confined.
+pub(super) fn annotations(found: &mut Found, new: &Pod, old: &Pod) {
+    mirror(found, new, old);
+    fn profiles(pod: &Pod) -> impl Iterator<Item = (&String, &String)> {
+        let all = pod.metadata.annotations.iter().flatten();
+        all.filter(|(key, _)| key.starts_with(caravel_pod::unsupported::APPARMOR_ANNOTATION))
+    }
+    if !profiles(new).eq(profiles(old)) {
+        found.forbidden(
+            &At::Root.child("metadata").child("annotations"),
+            "may not add, remove or update AppArmor annotations",
+        );
+    }
+}
+
 fn mirror(found: &mut Found, new: &Pod, old: &Pod) {
     let value = |pod: &Pod| {
         pod.metadata

@@ -1,0 +1,33 @@
+//! A node reports the progress of a resize in a claim's status, and changes nothing else of it.
+
+use super::change::{Operation, Request};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+
+pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
+    if request.change.subresource != "status" {
+        return Err("may only update PVC status".into());
+    }
+    if request.change.operation != Operation::Update {
+        return Err(request.unexpected_operation());
+    }
+    if protected(request.old()?) == protected(request.object()?) {
+        return Ok(());
+    }
+    Err(format!(
+        "node {:?} is not allowed to update fields other than status.capacity, status.conditions and the allocated resources",
+        request.node
+    ))
+}
+
+/// The claim without what a node may change.
+fn protected(claim: &PersistentVolumeClaim) -> PersistentVolumeClaim {
+    let mut claim = claim.clone();
+    claim.metadata.resource_version = None;
+    claim.metadata.managed_fields = None;
+    let status = claim.status.get_or_insert_default();
+    status.capacity = None;
+    status.conditions = None;
+    status.allocated_resources = None;
+    status.allocated_resource_statuses = None;
+    claim
+}

@@ -1,0 +1,94 @@
+//! A node registers and updates its own Node, but cannot attract pods through taints or reserved labels.
+
+use super::change::{Operation, Request};
+use k8s_openapi::api::core::v1::{Node, Taint};
+use std::collections::BTreeMap;
+
+pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
+    let Request { node, change, .. } = request;
+    if change.name != *node {
+        return Err(format!(
+            "node {node:?} is not allowed to modify node {:?}",
+            change.name
+        ));
+    }
+    let old: Option<&Node> = match change.operation {
+        Operation::Create => None,
+        Operation::Update => Some(request.old()?),
+        Operation::Delete => return Ok(()),
+    };
+    let new: &Node = request.object()?;
+    let config_source = |of: &Node| of.spec.as_ref()?.config_source.clone();
+    if config_source(new).is_some_and(|source| Some(source) != old.and_then(config_source)) {
+        return Err(format!(
+            "node {node:?} is not allowed to set a new non-nil configSource"
+        ));
+    }
+    let labels = |of: &Node| of.metadata.labels.clone().unwrap_or_default();
+    let mut forbidden = changed(&old.map(labels).unwrap_or_default(), &labels(new));
+    forbidden.retain(|label| !may_label(label));
+    let forbidden = forbidden.join(", ");
+    let owners = |of: &Node| of.metadata.owner_references.clone().unwrap_or_default();
+    match old {
+        Some(old) if taints(old) != taints(new) => {
+            Err(format!("node {node:?} is not allowed to modify taints"))
+        }
+        Some(old) if owners(old) != owners(new) => Err(format!(
+            "node {node:?} is not allowed to modify ownerReferences"
+        )),
+        _ if forbidden.is_empty() => Ok(()),
+        Some(_) => Err(format!("is not allowed to modify labels: {forbidden}")),
+        None => Err(format!(
+            "node {node:?} is not allowed to set the following labels: {forbidden}"
+        )),
+    }
+}
+
+fn taints(node: &Node) -> &[Taint] {
+    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref());
+    taints.unwrap_or_default()
+}
+
+fn changed(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Vec<String> {
+    let mut keys: Vec<String> = old
+        .keys()
+        .chain(new.keys())
+        .filter(|k| old.get(*k) != new.get(*k))
+        .cloned()
+        .collect();
+    keys.sort();
+    keys.dedup();
+    keys
+}
+
+/// Labels outside Kubernetes' own domains are free; of its own only the kubelet's, and never those kept for isolation.
+pub(super) fn may_label(label: &str) -> bool {
+    const OWN: &[&str] = &[
+        "beta.kubernetes.io/arch",
+        "beta.kubernetes.io/instance-type",
+        "beta.kubernetes.io/os",
+        "failure-domain.beta.kubernetes.io/region",
+        "failure-domain.beta.kubernetes.io/zone",
+        "failure-domain.kubernetes.io/region",
+        "failure-domain.kubernetes.io/zone",
+        "kubernetes.io/arch",
+        "kubernetes.io/hostname",
+        "kubernetes.io/instance-type",
+        "kubernetes.io/os",
+        "node.kubernetes.io/instance-type",
+        "topology.kubernetes.io/region",
+        "topology.kubernetes.io/zone",
+        "node.kubernetes.io/exclude-from-external-load-balancers",
+    ];
+    let Some((domain, _)) = label.split_once('/') else {
+        return true;
+    };
+    let within = |suffix: &str| domain == suffix || domain.ends_with(&format!(".{suffix}"));
+    if within("node-restriction.kubernetes.io") {
+        return false;
+    }
+    if !within("kubernetes.io") && !within("k8s.io") {
+        return true;
+    }
+    OWN.contains(&label) || within("kubelet.kubernetes.io") || within("node.kubernetes.io")
+}

@@ -1,0 +1,271 @@
+//! What the node `n1` may write: a table of cases for each row of the rules.
+
+use super::node::may_label;
+use super::*;
+use crate::user::UserInfo;
+use k8s_openapi::api::authentication::v1::TokenRequest;
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
+use serde_json::{Value, json};
+use std::any::Any;
+use std::sync::Arc;
+
+/// One pod on n1; who is bound to the one role may ask for tokens for `vault`.
+struct View(Arc<Pod>);
+
+fn object<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
+    serde_json::from_value(value).unwrap()
+}
+
+impl NodeView for View {
+    fn pods_on(&self, node: &str) -> Vec<Arc<Pod>> {
+        (node == "n1").then(|| self.0.clone()).into_iter().collect()
+    }
+    fn uid_of_node(&self, node: &str) -> Option<String> {
+        Some(format!("uid-{node}"))
+    }
+    fn volume_of_claim(&self, _: &str, _: &str) -> Option<String> {
+        None
+    }
+}
+
+impl RbacView for View {
+    fn cluster_role(&self, _: &str) -> Option<Arc<ClusterRole>> {
+        Some(object(json!({"metadata": {"name": "vault"}, "rules": [
+                {"apiGroups": [""], "resources": ["vault"], "verbs": ["request-serviceaccounts-token-audience"]}]})))
+    }
+    fn role(&self, _: &str, _: &str) -> Option<Arc<Role>> {
+        None
+    }
+    fn cluster_role_bindings(&self) -> Vec<Arc<ClusterRoleBinding>> {
+        vec![object(json!({"metadata": {"name": "vault"},
+                "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "vault"},
+                "subjects": [{"kind": "Group", "name": "system:nodes"}]}))]
+    }
+    fn role_bindings(&self, _: &str) -> Vec<Arc<RoleBinding>> {
+        Vec::new()
+    }
+}
+
+#[test]
+fn tokens_a_node_may_ask_for() {
+    let view = View(object(json!({
+        "metadata": {"name": "p", "namespace": "ns", "uid": "u"},
+        "spec": {"nodeName": "n1", "containers": [], "volumes": [{"name": "v", "projected": {"sources": [
+            {"serviceAccountToken": {"path": "token"}}, {"serviceAccountToken": {"path": "b", "audience": "bank"}}]}}]}
+    })));
+    let other = "is not authorized to request tokens for audience \"shop\"";
+    for (node, uid, audiences, refusal) in [
+        ("n1", "u", json!([]), None),
+        ("n1", "u", json!(["bank"]), None),
+        ("n1", "u", json!(["vault"]), None),
+        ("n1", "u", json!(["shop"]), Some(other)),
+        (
+            "n1",
+            "u",
+            json!(["bank", "shop"]),
+            Some("node may only request 0 or 1 audiences"),
+        ),
+        (
+            "n1",
+            "w",
+            json!([]),
+            Some("does not match the UID in record"),
+        ),
+        (
+            "n2",
+            "u",
+            json!([]),
+            Some("bound to a pod scheduled on a different node"),
+        ),
+    ] {
+        let user = UserInfo::node(node);
+        let request: TokenRequest = object(json!({"spec": {"audiences": audiences,
+                "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid}}}));
+        let change = Change {
+            user: &user,
+            operation: Operation::Create,
+            group: "",
+            resource: "serviceaccounts",
+            subresource: "token",
+            namespace: "ns",
+            name: "default",
+            object: Some(&request),
+            old: None,
+        };
+        match (admit(&change, &view), refusal) {
+            (Ok(()), None) => {}
+            (Err(why), Some(end)) => assert!(why.ends_with(end), "{why}"),
+            (got, _) => panic!("{node} {uid} {audiences}: {got:?}"),
+        }
+    }
+}
+
+#[test]
+fn labels_a_node_may_give_itself() {
+    for (label, may) in [
+        ("disk", true),
+        ("example.com/x", true),
+        ("kubernetes.io/hostname", true),
+        ("node.kubernetes.io/size", true),
+        ("kubelet.kubernetes.io/x", true),
+        ("node-restriction.kubernetes.io/x", false),
+        ("team.node-restriction.kubernetes.io/x", false),
+        ("node-role.kubernetes.io/control-plane", false),
+        ("kubernetes.io/other", false),
+        ("x.k8s.io/y", false),
+    ] {
+        assert_eq!(may_label(label), may, "{label}");
+    }
+}
+
+/// A valid object of `n1`, with each JSON pointer of `edits` set to its value.
+fn sample(resource: &str, edits: &Value) -> Box<dyn Any> {
+    let mut value = json!({"metadata": {"name": "n1"}, "spec": {"nodeName": "n1"}, "status": {}});
+    if resource == "pods" {
+        value["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
+        value["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": "uid-n1", "controller": true}]);
+    }
+    for (pointer, new) in edits.as_object().into_iter().flatten() {
+        let (parent, name) = pointer.rsplit_once('/').unwrap();
+        value.pointer_mut(parent).unwrap()[name] = new.clone();
+    }
+    match resource {
+        "pods" => Box::new(object::<Pod>(value)),
+        "nodes" => Box::new(object::<Node>(value)),
+        "persistentvolumeclaims" => Box::new(object::<PersistentVolumeClaim>(value)),
+        "resourceslices" => Box::new(object::<ResourceSlice>(value)),
+        "certificatesigningrequests" => Box::new(object::<CertificateSigningRequest>(value)),
+        _ => Box::new(()),
+    }
+}
+
+fn csr(signer: &str, name: &str) -> Value {
+    let mut parameters = rcgen::CertificateParams::default();
+    parameters
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, name);
+    let request = parameters.serialize_request(&rcgen::KeyPair::generate().unwrap());
+    let pem = k8s_openapi::ByteString(request.unwrap().pem().unwrap().into_bytes());
+    json!({"/spec/signerName": signer, "/spec/request": pem})
+}
+
+#[test]
+fn each_row_admits_and_refuses() {
+    use Operation::{Create, Delete, Update};
+    let volume = |volume: Value| json!({"/spec/volumes": [volume]});
+    let projected =
+        |source: Value| volume(json!({"projected": {"sources": [{"downwardAPI": {}}, source]}}));
+    let owner =
+        |field: &str, value: Value| json!({format!("/metadata/ownerReferences/0/{field}"): value});
+    let (same, foreign) = (json!({}), json!({"/spec/nodeName": "n2"}));
+    let serving = "kubernetes.io/kubelet-serving";
+    // Operation, path below the namespace, edits, and a part of the refusal. For a deletion or a foreign object, the old one is edited.
+    #[rustfmt::skip]
+    let cases = [
+        (Create, "ns/pods/p", same.clone(), ""),
+        (Create, "ns/pods/p", json!({"/metadata/annotations": {}}), "can only create mirror pods"),
+        (Create, "ns/pods/p", foreign.clone(), "spec.nodeName set to itself"),
+        (Create, "ns/pods/p", json!({"/metadata/ownerReferences": []}), "with an owner reference"),
+        (Create, "ns/pods/p", json!({"/metadata/ownerReferences": [{}, {}]}), "a single owner"),
+        (Create, "ns/pods/p", owner("name", json!("n2")), "with an owner reference"),
+        (Create, "ns/pods/p", owner("controller", json!(false)), "a controller owner"),
+        (Create, "ns/pods/p", owner("blockOwnerDeletion", json!(true)), "blockOwnerDeletion"),
+        (Create, "ns/pods/p", owner("uid", json!("other")), "UID mismatch"),
+        (Create, "ns/pods/p", json!({"/spec/serviceAccountName": "a"}), "serviceaccounts"),
+        (Create, "ns/pods/p", json!({"/spec/imagePullSecrets": [{"name": "a"}]}), "secrets"),
+        (Create, "ns/pods/p", json!({"/spec/initContainers": [{"envFrom": [{"configMapRef": {"name": "a"}}]}]}), "configmaps"),
+        (Create, "ns/pods/p", json!({"/spec/resourceClaims": [{"name": "a"}]}), "resourceclaims"),
+        (Create, "ns/pods/p", volume(json!({"hostPath": {}})), ""),
+        (Create, "ns/pods/p", volume(json!({"gitRepo": {}})), ""),
+        (Create, "ns/pods/p", volume(json!({"flexVolume": {"secretRef": {"name": "a"}}})), "secrets"),
+        (Create, "ns/pods/p", volume(json!({"secret": {}})), "secrets"),
+        (Create, "ns/pods/p", volume(json!({"azureFile": {}})), "secrets"),
+        (Create, "ns/pods/p", volume(json!({"csi": {}})), "csidrivers"),
+        (Create, "ns/pods/p", volume(json!({"glusterfs": {}})), "endpoints"),
+        (Create, "ns/pods/p", volume(json!({"persistentVolumeClaim": {}})), "persistentvolumeclaims"),
+        (Create, "ns/pods/p", volume(json!({"emptyDir": {}, "ephemeral": {}})), "ephemeral volumes"),
+        (Create, "ns/pods/p", projected(json!({"downwardAPI": {}})), ""),
+        (Create, "ns/pods/p", projected(json!({"configMap": {}})), "configmaps"),
+        (Create, "ns/pods/p", projected(json!({"serviceAccountToken": {}})), "serviceaccounts"),
+        (Create, "ns/pods/p", projected(json!({"clusterTrustBundle": {}})), "clustertrustbundles"),
+        (Create, "ns/pods/p", projected(json!({"podCertificate": {}})), "podcertificates"),
+        (Update, "ns/pods/p", same.clone(), "unexpected operation \"UPDATE\""),
+        (Delete, "ns/pods/p", same.clone(), ""),
+        (Delete, "ns/pods/p", foreign.clone(), "can only delete"),
+        (Create, "ns/pods/p/eviction", same.clone(), ""),
+        (Create, "ns/pods/p/eviction", foreign.clone(), "can only evict"),
+        (Update, "ns/pods/p/binding", same.clone(), "unexpected pod subresource"),
+        (Update, "ns/pods/p/status", json!({"/status/conditions": [{"type": "DisruptionTarget"}]}), ""),
+        (Update, "ns/pods/p/status", foreign.clone(), "can only update pod status"),
+        (Update, "ns/pods/p/status", json!({"/metadata/labels": {"a": "b"}}), "labels"),
+        (Update, "ns/pods/p/status", json!({"/status/resourceClaimStatuses": [{"name": "a"}]}), "resource claim statuses"),
+        (Update, "ns/pods/p/status", json!({"/status/extendedResourceClaimStatus": {}}), "extended resource claim"),
+        (Create, "/nodes/n1", json!({"/spec/taints": [{"key": "a"}], "/metadata/labels": {"disk": "ssd"}}), ""),
+        (Create, "/nodes/n2", same.clone(), "not allowed to modify node"),
+        (Create, "/nodes/n1", json!({"/spec/configSource": {}}), "configSource"),
+        (Create, "/nodes/n1", json!({"/metadata/labels": {"node-role.kubernetes.io/a": ""}}), "following labels"),
+        (Update, "/nodes/n1/status", json!({"/status/addresses": [{"address": "10.0.0.1"}]}), ""),
+        (Update, "/nodes/n1/status", json!({"/metadata/labels": {"node-restriction.kubernetes.io/a": ""}}), "modify labels"),
+        (Update, "/nodes/n1", json!({"/spec/configSource": {}}), "configSource"),
+        (Update, "/nodes/n1", json!({"/spec/taints": [{"key": "a"}]}), "taints"),
+        (Update, "/nodes/n1", json!({"/metadata/ownerReferences": [{}]}), "ownerReferences"),
+        (Delete, "/nodes/n2", same.clone(), "not allowed to modify node"),
+        (Update, "ns/persistentvolumeclaims/c/status", json!({"/status/capacity": {"storage": "1"}, "/status/conditions": [{}], "/status/allocatedResources": {}, "/status/allocatedResourceStatuses": {}}), ""),
+        (Update, "ns/persistentvolumeclaims/c/status", json!({"/status/phase": "Lost"}), "fields other than"),
+        (Update, "ns/persistentvolumeclaims/c/status", json!({"/metadata/finalizers": ["a"]}), "fields other than"),
+        (Update, "ns/persistentvolumeclaims/c/status", json!({"/metadata/ownerReferences": [{}]}), "fields other than"),
+        (Update, "ns/persistentvolumeclaims/c/status", json!({"/metadata/annotations": {"a": "b"}}), "fields other than"),
+        (Delete, "ns/persistentvolumeclaims/c", same.clone(), "only update PVC status"),
+        (Update, "ns/serviceaccounts/a", same.clone(), ""),
+        (Create, "ns/serviceaccounts/a/token", same.clone(), "unexpected type"),
+        (Create, "kube-node-lease/leases/n1", same.clone(), ""),
+        (Update, "kube-node-lease/leases/n2", same.clone(), "same name"),
+        (Create, "kube-system/leases/n1", same.clone(), "system namespace"),
+        (Create, "/csinodes/n1", same.clone(), ""),
+        (Delete, "/csinodes/n2", same.clone(), "same name"),
+        (Create, "/resourceslices/s", same.clone(), ""),
+        (Create, "/resourceslices/s", foreign.clone(), "same NodeName"),
+        (Delete, "/resourceslices/s", foreign.clone(), "same NodeName"),
+        (Create, "/certificatesigningrequests/r", csr(serving, "system:node:n1"), ""),
+        (Create, "/certificatesigningrequests/r", csr(serving, "system:node:n2"), "CN=system:node:n1"),
+        (Create, "/certificatesigningrequests/r", csr("example.com/other", "anybody"), ""),
+        (Create, "/certificatesigningrequests/r", json!({"/spec/signerName": serving}), "unable to parse"),
+        (Create, "ns/podcertificaterequests/r", same.clone(), "not supported"),
+    ];
+    let view = View(Arc::default());
+    let mut refusing = std::collections::BTreeSet::new();
+    for (operation, path, edits, refusal) in cases {
+        let parts: Vec<&str> = path.split('/').collect();
+        let resource = parts[1];
+        let new = sample(resource, &edits);
+        let old = sample(resource, if edits == foreign { &foreign } else { &same });
+        let judge = |user: &UserInfo| {
+            let change = Change {
+                user,
+                operation,
+                group: RULES.iter().find(|rule| rule.1 == resource).unwrap().0,
+                resource,
+                subresource: parts.get(3).unwrap_or(&""),
+                namespace: parts[0],
+                name: parts[2],
+                object: (operation != Delete).then_some(&*new),
+                old: Some(&*old),
+            };
+            admit(&change, &view).err().unwrap_or_default()
+        };
+        let why = judge(&UserInfo::node("n1"));
+        assert!(
+            why.contains(refusal) && why.is_empty() == refusal.is_empty(),
+            "{operation:?} {path} {edits}: {why:?}"
+        );
+        assert_eq!(judge(&UserInfo::new("jane", &[])), "");
+        assert!(judge(&UserInfo::node("")).contains("could not determine node"));
+        refusing.extend((!why.is_empty()).then_some(resource));
+    }
+    assert_eq!(
+        refusing.len(),
+        RULES.len(),
+        "a row has no case that it refuses"
+    );
+}

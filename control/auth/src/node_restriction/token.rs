@@ -1,0 +1,80 @@
+//! A node gets service account tokens only for its own pods, bound to them.
+
+use super::change::{Change, Operation, Request, View};
+use crate::attributes::Attributes;
+use crate::authz::Authorizer;
+use k8s_openapi::api::authentication::v1::TokenRequest;
+use k8s_openapi::api::core::v1::Pod;
+
+pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
+    let Request { node, change, view } = *request;
+    if (change.operation, change.subresource) != (Operation::Create, "token") {
+        return Ok(());
+    }
+    let request: &TokenRequest = request.object()?;
+    let bound = request
+        .spec
+        .as_ref()
+        .and_then(|s| s.bound_object_ref.as_ref());
+    let Some(bound) = bound.filter(|b| {
+        b.api_version.as_deref() == Some("v1")
+            && b.kind.as_deref() == Some("Pod")
+            && b.name.is_some()
+    }) else {
+        return Err("node requested token not bound to a pod".into());
+    };
+    if bound.uid.as_deref().unwrap_or_default().is_empty() {
+        return Err("node requested token with a pod binding without a uid".into());
+    }
+    let pods = view.pods_on(node);
+    let pod = pods.iter().find(|p| {
+        p.metadata.name == bound.name && p.metadata.namespace.as_deref() == Some(change.namespace)
+    });
+    match pod {
+        None => Err("node requested token bound to a pod scheduled on a different node".into()),
+        Some(pod) if pod.metadata.uid != bound.uid => Err(format!(
+            "the UID in the bound object reference ({}) does not match the UID in record",
+            bound.uid.as_deref().unwrap_or_default()
+        )),
+        Some(pod) => admit_audience(change, request, pod, view),
+    }
+}
+
+/// A node asks for the audiences that its pods' volumes name, so that one that is taken over cannot speak for them to anybody else.
+fn admit_audience(
+    change: &Change<'_>,
+    request: &TokenRequest,
+    pod: &Pod,
+    view: &dyn View,
+) -> Result<(), String> {
+    let audiences = request.spec.as_ref().and_then(|s| s.audiences.as_deref());
+    let audience = match audiences.unwrap_or_default() {
+        [] => "",
+        [one] => one.as_str(),
+        _ => return Err("node may only request 0 or 1 audiences".into()),
+    };
+    let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
+    let named = volumes
+        .filter_map(|v| v.projected.as_ref()?.sources.as_ref())
+        .flatten()
+        .filter_map(|source| source.service_account_token.as_ref())
+        .any(|token| token.audience.as_deref().unwrap_or_default() == audience);
+    let asked = Attributes::resource(
+        change.user,
+        "request-serviceaccounts-token-audience",
+        change.group,
+        audience,
+        change.namespace,
+    );
+    if named
+        || Authorizer
+            .authorize(&asked.named(change.name), view)
+            .is_allowed()
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "{} is not authorized to request tokens for audience {audience:?}",
+        change.user.name
+    ))
+}
