@@ -1,42 +1,75 @@
-//! Refuses by name the fields that nothing would enforce. `support.tsv` says for every field of a pod, a workload and a
-//! Service where it takes effect or why it is refused; `tests/tidy` checks the table against the schema.
+//! Finds the fields of a pod or a workload that Caravel does not honour yet. The API accepts them with a warning, and
+//! `caravel doctor` lists them. `support.tsv` has a verdict for every field; `tests/tidy` checks the table against the schema.
 
-use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::LazyLock;
 
-use caravel_api::{FieldError, FieldErrors, Row};
+use caravel_api::Row;
+use caravel_pod::unsupported::APPARMOR_ANNOTATION;
 use caravel_schema::{Schema, TypeRef};
 use serde_json::Value;
 
-use crate::found::{At, Found};
-use crate::object::Object;
+use crate::found::At;
 
-struct Refused {
+/// Fields that are reported for one object.
+const MAX_FOUND: usize = 20;
+
+/// A field that is set and not honoured.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unsupported {
+    pub path: String,
+    pub feature: &'static str,
+    /// Whether the pod stays Pending. Otherwise it runs without the field.
+    pub blocks: bool,
+}
+
+impl fmt::Display for Unsupported {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let effect = match self.blocks {
+            true => "nodes will not start the pod",
+            false => "the field is ignored",
+        };
+        write!(
+            f,
+            "{}: Caravel does not support {}; {effect}",
+            self.path, self.feature
+        )
+    }
+}
+
+struct Rule {
     of: TypeRef<'static>,
     field: &'static str,
     /// Only values that begin so.
     value: &'static str,
-    why: &'static str,
+    feature: &'static str,
+    blocks: bool,
 }
 
-static REFUSED: LazyLock<Vec<Refused>> = LazyLock::new(|| {
+fn rules(verdicts: &[&str]) -> Vec<Rule> {
     let mut all = Vec::new();
     for line in include_str!("support.tsv").lines() {
-        if let [name, "refused", why, fields] = line.split('\t').collect::<Vec<_>>()[..] {
+        if let [name, verdict, feature, fields] = line.split('\t').collect::<Vec<_>>()[..]
+            && verdicts.contains(&verdict)
+        {
             let of = Schema::get().of(&format!("io.k8s.api.{name}"));
             for field in fields.split(' ') {
                 let (field, value) = field.split_once('=').unwrap_or((field, ""));
-                all.push(Refused {
+                let blocks = verdict != "ignored";
+                all.push(Rule {
                     of,
                     field,
                     value,
-                    why,
+                    feature,
+                    blocks,
                 });
             }
         }
     }
     all
-});
+}
+
+static RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| rules(&["ignored", "blocks", "fails"]));
 
 /// Where objects of this kind hold a pod or its template, as a JSON pointer.
 pub fn pod_in(row: &Row) -> Option<&'static str> {
@@ -53,27 +86,30 @@ pub fn pod_in(row: &Row) -> Option<&'static str> {
     }
 }
 
-/// What `old` had already is let be: an object that an earlier release stored can still be changed and deleted.
-pub fn refused(row: &Row, new: &dyn Object, old: Option<&dyn Object>) -> FieldErrors {
-    let Some(pod) = pod_in(row) else {
-        return FieldErrors::new();
-    };
-    let look = |object: &dyn Object| {
-        let mut found = Found::new();
-        let value = object.to_value();
-        apparmor_annotations(&value, pod, &mut found);
-        loopback_ports(&value, pod, &mut found);
-        walk(&value, crate::fields::types(row), &At::Root, &mut found);
-        found.into_errors()
-    };
-    let mut errors = look(new);
-    if let Some(before) = old.filter(|_| !errors.is_empty()).map(look) {
-        // Without indexes: a container or volume may move in its list.
-        let field = |error: &FieldError| error.path.replace(|c: char| c.is_ascii_digit(), "");
-        let before: BTreeSet<String> = before.0.iter().map(field).collect();
-        errors.0.retain(|error| !before.contains(&field(error)));
+/// The unsupported fields of an object of this kind.
+pub fn unsupported(row: &Row, object: &Value) -> Vec<Unsupported> {
+    let mut found = Found(Vec::new());
+    if let Some(pod) = pod_in(row) {
+        walk(object, crate::fields::types(row), &At::Root, &mut found);
+        apparmor_annotations(object, pod, &mut found);
+        loopback_ports(object, pod, &mut found);
     }
-    errors
+    found.0
+}
+
+struct Found(Vec<Unsupported>);
+
+impl Found {
+    fn add(&mut self, at: &At, feature: &'static str, blocks: bool) {
+        if self.0.len() < MAX_FOUND {
+            let path = at.path().to_string();
+            self.0.push(Unsupported {
+                path,
+                feature,
+                blocks,
+            });
+        }
+    }
 }
 
 /// The older way to name a profile.
@@ -85,14 +121,14 @@ fn apparmor_annotations(object: &Value, pod: &str, found: &mut Found) {
         .into_iter()
         .flatten()
     {
-        if key.starts_with("container.apparmor.security.beta.kubernetes.io/")
-            && profile != ""
-            && profile != "unconfined"
-        {
+        if key.starts_with(APPARMOR_ANNOTATION) && profile != "" && profile != "unconfined" {
             let field = pointer[1..].replace('/', ".");
-            found.forbidden(
+            found.add(
                 &At::Root.child(&field).key(key),
-                "Caravel does not support AppArmor profiles",
+                "AppArmor profiles",
+                profile
+                    .as_str()
+                    .is_some_and(|it| it.starts_with("localhost/")),
             );
         }
     }
@@ -118,14 +154,15 @@ fn loopback_ports(object: &Value, pod: &str, found: &mut Found) {
                         .as_str()
                         .is_some_and(|ip| ip.starts_with("127."))
                 {
-                    found.forbidden(
+                    found.add(
                         &At::Root
                             .child(&field)
                             .index(container)
                             .child("ports")
                             .index(index)
                             .child("hostIP"),
-                        "Caravel does not support host ports on a loopback address",
+                        "host ports on a loopback address",
+                        false,
                     );
                 }
             }
@@ -141,7 +178,7 @@ fn walk(value: &Value, of: TypeRef<'_>, at: &At, found: &mut Found) {
             }
         }
         Value::Object(members) => {
-            for rule in REFUSED
+            for rule in RULES
                 .iter()
                 .filter(|rule| std::ptr::eq(rule.of.shape(), of.shape()))
             {
@@ -152,10 +189,7 @@ fn walk(value: &Value, of: TypeRef<'_>, at: &At, found: &mut Found) {
                             .trim_start_matches('"')
                             .starts_with(rule.value)
                 }) {
-                    found.forbidden(
-                        &at.child(rule.field),
-                        format!("Caravel does not support {}", rule.why),
-                    );
+                    found.add(&at.child(rule.field), rule.feature, rule.blocks);
                 }
             }
             for (name, member) in members
@@ -168,5 +202,75 @@ fn walk(value: &Value, of: TypeRef<'_>, at: &At, found: &mut Found) {
             }
         }
         _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_api::Kind;
+    use caravel_schema::tree::{Scalar, Shape};
+    use k8s_openapi::api::core::v1::Pod;
+    use serde_json::json;
+
+    /// A value of `ty` that sets the rule's field somewhere, if that type can contain it.
+    fn using(rule: &Rule, ty: TypeRef<'_>) -> Option<Value> {
+        match ty.shape() {
+            Shape::List { .. } => Some(json!([using(rule, ty.item())?])),
+            shape if std::ptr::eq(shape, rule.of.shape()) => {
+                let value = match ty.child(rule.field)?.shape() {
+                    Shape::Scalar(Scalar::Boolean) => json!(rule.value == "true"),
+                    Shape::Scalar(Scalar::Number) => json!(1),
+                    Shape::Scalar(_) => json!(rule.value),
+                    Shape::List { .. } => json!([null]),
+                    _ => json!({}),
+                };
+                Some(json!({rule.field: value}))
+            }
+            Shape::Struct { fields, .. } => fields.iter().find_map(|field| {
+                Some(json!({&*field.name: using(rule, ty.child(&field.name)?)?}))
+            }),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn the_api_warns_of_every_row_and_nodes_block_the_same_rows() {
+        let mut tried = 0;
+        for rule in rules(&["ignored", "blocks"]) {
+            let Some(spec) = using(&rule, crate::types(Pod::row()).child("spec").unwrap()) else {
+                continue;
+            };
+            let pod = crate::resource(Pod::row())
+                .from_value(json!({"spec": spec}))
+                .unwrap();
+            let found = unsupported(Pod::row(), &pod.to_value());
+            assert_eq!(
+                Vec::from_iter(found.iter().map(|it| it.blocks)),
+                [rule.blocks],
+                "{spec}"
+            );
+            let by_node = caravel_pod::unsupported::of_pod(pod.typed().unwrap());
+            assert_eq!(by_node.is_some(), rule.blocks, "{spec}");
+            tried += 1;
+        }
+        assert!(tried > 20, "{tried}");
+    }
+
+    #[test]
+    fn apparmor_annotations_count_as_the_field_does() {
+        for (profile, blocks) in [
+            ("unconfined", None),
+            ("runtime/default", Some(false)),
+            ("localhost/a", Some(true)),
+        ] {
+            let pod = json!({"metadata": {"annotations": {format!("{APPARMOR_ANNOTATION}c"): profile}}, "spec": {}});
+            assert_eq!(
+                unsupported(Pod::row(), &pod).first().map(|it| it.blocks),
+                blocks
+            );
+            let by_node = caravel_pod::unsupported::of_pod(&serde_json::from_value(pod).unwrap());
+            assert_eq!(by_node.is_some(), blocks == Some(true));
+        }
     }
 }

@@ -7,6 +7,7 @@ mod bundle;
 mod facts;
 mod findings;
 mod redact;
+mod unsupported;
 
 use crate::cli::{DoctorArgs, Output};
 use crate::member;
@@ -18,7 +19,10 @@ use std::process::ExitCode;
 pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let kubeconfig = member::kubeconfig(&args.admin)?;
     let facts = facts::gather(&kubeconfig).await;
-    let findings = findings::findings(&facts);
+    let mut findings = findings::findings(&facts);
+    if facts.nodes.is_ok() {
+        findings.extend(unsupported::findings(&kubeconfig).await);
+    }
     match args.output {
         Output::Table => print!("{}", table(&facts, &findings)),
         Output::Json => println!("{:#}", document(&facts, &findings)),

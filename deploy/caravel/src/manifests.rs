@@ -38,8 +38,7 @@ fn pod(value: Value) -> Result<Pod, String> {
         .namespace
         .get_or_insert_with(|| "default".into());
     rules.apply_defaults(&mut *pod);
-    let mut errors = rules.validate(&*pod);
-    errors.extend(caravel_registry::support::refused(row, &*pod, None));
+    let errors = rules.validate(&*pod);
     if !errors.is_empty() {
         let name = pod.meta().name.as_deref().unwrap_or_default();
         return Err(caravel_api::ApiError::invalid(row, name, &errors).message);
@@ -60,6 +59,7 @@ mod tests {
             (format!("\u{feff}{}", POD.replace('\n', "\r\n")), 1),
             (format!("---\n{POD}---\n{POD}---\n"), 2),
             (list.to_owned(), 1),
+            (POD.replace("spec:", "spec:\n  hostUsers: false"), 1),
             (POD.replace("nginx", "nginx, tty: no, args: [no, 0123]"), 1),
             ("# none\n".to_owned(), 0),
             (String::new(), 0),
@@ -80,7 +80,6 @@ mod tests {
             ("kind: Pod", "kind: Service", "kind must be"),
             ("image:", "imgae:", "unknown field"),
             ("name: c", "name: C", "spec.containers[0].name"),
-            ("spec:", "spec:\n  hostUsers: false", "hostUsers"),
             ("[", "[[", "line"),
         ] {
             let why = decode(POD.replace(from, to).as_bytes()).unwrap_err();

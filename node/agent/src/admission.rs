@@ -6,6 +6,7 @@
 pub(crate) mod confinement;
 mod requests;
 pub(crate) mod sysctls;
+pub(crate) mod unsupported;
 
 use std::collections::BTreeMap;
 

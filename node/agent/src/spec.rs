@@ -186,6 +186,7 @@ pub(crate) fn container(
     if !message_path.is_empty() && !taken(message_path, &all) {
         all.push(Mount::bind(parts.termination, message_path, false));
     }
+    crate::admission::unsupported::admit_ephemeral(spec, container).map_err(SpecError::config)?;
     if let Some(device) = container.volume_devices.iter().flatten().next() {
         // `devicePath` is a place in the container and names no device of this machine.
         return Err(SpecError::config(format!(

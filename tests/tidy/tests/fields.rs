@@ -22,7 +22,7 @@ fn unlisted(table: &str) -> BTreeSet<String> {
     for line in table.lines().filter(|line| !line.starts_with('#')) {
         let [
             name,
-            verdict @ ("enforced" | "refused" | "fails" | "inert"),
+            verdict @ ("enforced" | "ignored" | "blocks" | "fails" | "checked" | "inert"),
             _,
             fields,
         ] = line.split('\t').collect::<Vec<_>>()[..]
@@ -67,7 +67,7 @@ fn walk(of: TypeRef<'static>, parent: &str, lines: &[Line], missing: &mut BTreeS
 }
 
 #[test]
-fn every_field_is_enforced_or_refused() {
+fn every_field_has_a_verdict() {
     assert_eq!(unlisted(TABLE), BTreeSet::new());
 }
 

@@ -1,9 +1,9 @@
-//! A pod's patience with nodes that fail, and fields that nothing would enforce.
+//! A pod's patience with nodes that fail, and warnings about fields that Caravel does not honour.
 //! Upstream: plugin/pkg/admission/defaulttolerationseconds.
 
 use super::{Admission, New, Old};
 use caravel_api::ApiError;
-use caravel_registry::Object;
+use caravel_registry::{Object, support};
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 
 /// Seconds that a pod stays on a node that is not ready or unreachable.
@@ -56,16 +56,17 @@ pub(super) fn tolerations(
 pub(super) fn supported(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
-    old: Old<'_>,
+    _: Old<'_>,
 ) -> Result<(), ApiError> {
     let target = write.target;
     let Some(object) = object
         .as_deref()
+        .filter(|_| support::pod_in(&target.row).is_some())
         .filter(|_| matches!(target.subresource, "" | "ephemeralcontainers"))
     else {
         return Ok(());
     };
-    // A controller copies a template that was accepted, perhaps by an earlier release. Its workload must go on.
+    // Nobody reads the warnings of a controller that copies a template.
     let account = write
         .user
         .name
@@ -73,10 +74,9 @@ pub(super) fn supported(
     if account.is_some_and(|name| COPY_TEMPLATES.contains(&name)) {
         return Ok(());
     }
-    let errors = caravel_registry::support::refused(&target.row, object, old);
-    if errors.is_empty() {
-        Ok(())
-    } else {
-        Err(ApiError::invalid(&target.row, &target.name, &errors))
-    }
+    let fields = support::unsupported(&target.row, &object.to_value());
+    write
+        .warnings
+        .extend(fields.iter().map(ToString::to_string));
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Quotas, budgets and refused fields, with no controller to correct a wrong count.
+//! Quotas, budgets and admission of pods, with no controller to correct a wrong count.
 
 use crate::ask::{ask, prepared};
 use crate::server::{authority, config};
@@ -107,35 +107,37 @@ async fn concurrent_evictions_spend_a_budget_exactly() {
 }
 
 #[tokio::test]
-async fn what_nothing_enforces_is_refused_by_name() {
+async fn an_unsupported_field_is_accepted_with_a_warning() {
     let [api, _] = servers().await;
-    for (field, value, refused) in [
+    let profile = |kind: &str| json!({"appArmorProfile": {"type": kind}});
+    let pages = json!([{"name": "v", "emptyDir": {"medium": "HugePages-2Mi"}}]);
+    for (field, value, expected) in [
         ("hostUsers", json!(true), None),
-        ("hostUsers", json!(false), Some("spec.hostUsers")),
+        (
+            "hostUsers",
+            json!(false),
+            Some("spec.hostUsers: Caravel does not support user namespaces; nodes will not start"),
+        ),
+        ("securityContext", profile("Unconfined"), None),
         (
             "securityContext",
-            json!({"appArmorProfile": {"type": "Unconfined"}}),
-            None,
+            profile("RuntimeDefault"),
+            Some("AppArmor profiles; the field is ignored"),
         ),
-        (
-            "securityContext",
-            json!({"appArmorProfile": {"type": "RuntimeDefault"}}),
-            Some("spec.securityContext.appArmorProfile.type"),
-        ),
-        (
-            "volumes",
-            json!([{"name": "v", "emptyDir": {"medium": "HugePages-2Mi"}}]),
-            Some("spec.volumes[0].emptyDir.medium"),
-        ),
+        ("volumes", pages, Some("spec.volumes[0].emptyDir.medium: ")),
     ] {
         let mut pod = pod(0);
         pod["spec"][field] = value;
-        let (_, answer) = post(&api, format!("{CORE}/pods?dryRun=All"), pod).await;
-        assert_eq!(
-            answer["details"]["causes"][0]["field"].as_str(),
-            refused,
-            "{answer}"
-        );
+        let request = http::Request::post(format!("{CORE}/pods?dryRun=All"))
+            .extension(caravel_auth::UserInfo::new("admin", &["system:masters"]))
+            .body(caravel_apiserver::full_body(pod.to_string()));
+        let response = api.handle(request.unwrap()).await;
+        assert_eq!(response.status(), 201, "{pod}");
+        let warning = response.headers().get("warning");
+        match (warning.map(|it| it.to_str().unwrap()), expected) {
+            (Some(warning), Some(expected)) => assert!(warning.contains(expected), "{warning}"),
+            (warning, expected) => assert_eq!(warning, expected),
+        }
     }
 }
 
@@ -155,17 +157,87 @@ async fn a_legacy_token_secret_is_made_and_mounted() {
 }
 
 #[tokio::test]
-async fn a_controller_may_copy_what_a_user_is_refused() {
+async fn a_pod_has_no_overhead_of_its_own_and_only_the_secrets_its_account_lists() {
     let [api, _] = servers().await;
-    let mut pod = pod(0);
-    pod["metadata"]["annotations"] =
-        json!({"container.apparmor.security.beta.kubernetes.io/c": "runtime/default"});
-    assert_eq!(post(&api, format!("{CORE}/pods"), pod.clone()).await.0, 422);
-    let mut controller = caravel_auth::UserInfo::controller("replicaset-controller");
-    controller.groups.push("system:masters".into());
-    let pods = caravel_api::kinds::by_resource("", "v1", "pods").unwrap();
-    api.internal(controller, None)
-        .create(pods, "default", pod)
-        .await
-        .unwrap();
+    let class = json!({"metadata": {"name": "plain"}, "handler": "runc"});
+    assert_eq!(
+        post(&api, "/apis/node.k8s.io/v1/runtimeclasses".into(), class)
+            .await
+            .0,
+        201
+    );
+    let annotations = json!({"kubernetes.io/enforce-mountable-secrets": "true"});
+    let account = json!({"metadata": {"name": "bound", "annotations": annotations}, "secrets": [{"name": "listed"}]});
+    assert_eq!(
+        post(&api, format!("{CORE}/serviceaccounts"), account)
+            .await
+            .0,
+        201
+    );
+    let volume = |name: &str| json!({"volumes": [{"name": "v", "secret": {"secretName": name}}]});
+    let from = json!([{"name": "e", "image": "a", "envFrom": [{"secretRef": {"name": "other"}}]}]);
+    let variable =
+        json!([{"name": "A", "valueFrom": {"secretKeyRef": {"name": "other", "key": "k"}}}]);
+    for (more, code) in [
+        (json!({"overhead": {"cpu": "1"}}), 403),
+        (
+            json!({"overhead": {"cpu": "1"}, "runtimeClassName": "plain"}),
+            403,
+        ),
+        (volume("other"), 403),
+        (json!({"initContainers": from}), 403),
+        (
+            json!({"containers": [{"name": "c", "image": "a", "env": variable}]}),
+            403,
+        ),
+        (json!({"imagePullSecrets": [{"name": "listed"}]}), 403),
+        (volume("listed"), 201),
+    ] {
+        let mut pod = pod(0);
+        pod["spec"]["serviceAccountName"] = json!("bound");
+        pod["spec"]
+            .as_object_mut()
+            .unwrap()
+            .extend(more.as_object().unwrap().clone());
+        let (got, answer) = post(&api, format!("{CORE}/pods"), pod).await;
+        assert_eq!(got, code, "{more}: {answer}");
+    }
+    let annotate = |key: &str| json!({"metadata": {"annotations": {key: "unconfined"}}});
+    for (part, patch, code) in [
+        (
+            "ephemeralcontainers",
+            json!({"spec": {"ephemeralContainers": from}}),
+            403,
+        ),
+        ("status", annotate("kubernetes.io/config.mirror"), 422),
+        (
+            "status",
+            annotate("container.apparmor.security.beta.kubernetes.io/c"),
+            422,
+        ),
+        ("status", annotate("other"), 200),
+    ] {
+        let path = format!("merge:{CORE}/pods/p0/{part}");
+        let (got, answer) = ask(&api, "PATCH", &path, &patch.to_string()).await;
+        assert_eq!(got, code, "{patch}: {answer}");
+    }
+}
+
+#[tokio::test]
+async fn bodies_are_read_as_kubernetes_reads_them_and_cannot_expand() {
+    let [api, _] = servers().await;
+    let path = format!("yaml:{CORE}/pods?dryRun=All");
+    let pod = "\u{feff}metadata: {name: p}\nspec:\n  enableServiceLinks: no\n  containers: [{name: c, image: a, args: [no]}]\n  volumes: [{name: v, secret: {secretName: s, defaultMode: 0400}}]\n";
+    let spec = ask(&api, "POST", &path, pod).await.1["spec"].take();
+    assert_eq!(spec["enableServiceLinks"], false);
+    assert_eq!(spec["containers"][0]["args"], json!(["no"]));
+    assert_eq!(spec["volumes"][0]["secret"]["defaultMode"], 256);
+    let aliases = format!(
+        "{pod}a: &a {}\nb: [{}]",
+        "x".repeat(10_000),
+        "*a,".repeat(1000)
+    );
+    assert_eq!(ask(&api, "POST", &path, &aliases).await.0, 400);
+    let objects = json!({"a": vec![json!({"b": 1}); 100_001]});
+    assert_eq!(post(&api, format!("{CORE}/pods"), objects).await.0, 413);
 }

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::backoff;
-use super::observed::{Attempt, ImageState, Observed};
+use super::observed::{Attempt, ImageState, Observed, Stage};
 use super::order::{self, Role};
 use super::plan::{self, image};
 use crate::conditions::{self, Facts};
@@ -476,7 +476,10 @@ fn why_waiting(
             "ContainerCreating"
         }
         .into(),
-        None,
+        match &seen.sandbox {
+            Stage::Failed { message, .. } => Some(message.clone()),
+            _ => None,
+        },
     )
 }
 

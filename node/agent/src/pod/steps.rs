@@ -38,13 +38,7 @@ pub(crate) struct Made {
 
 /// Namespaces, cgroup and address.
 pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
-    if pod.spec.as_ref().and_then(|s| s.host_users) == Some(false) {
-        // What was to run apart from this machine's users must not run as them.
-        return Err(
-            "can't set `spec.hostUsers: false`: RuntimeClass handler \"\" does not support user namespaces"
-                .into(),
-        );
-    }
+    crate::admission::unsupported::admit(pod)?;
     has_runtime(world, pod).await?;
     let hostname = {
         let files = world.machine_files();

@@ -1,0 +1,111 @@
+//! Lists the pods and workloads that use a field which Caravel does not honour yet.
+
+use super::findings::{Finding, Severity};
+use caravel_api::Row;
+use caravel_api::kinds::KINDS;
+use caravel_client::{Kubeconfig, connect};
+use caravel_registry::support;
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use serde_json::Value;
+use std::time::Duration;
+
+const PAGE: u32 = 500;
+const WITHIN: Duration = Duration::from_secs(30);
+const CODE: &str = "unsupported-field";
+
+/// The findings so far, and a notice if the search did not finish.
+pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let why = match tokio::time::timeout(WITHIN, search(kubeconfig, &mut found)).await {
+        Ok(Ok(())) => return found,
+        Ok(Err(error)) => match error.downcast_ref() {
+            Some(kube::Error::Api(status)) => status.message.clone(),
+            _ => format!("{error:#}"),
+        },
+        Err(_) => format!("not finished within {} s", WITHIN.as_secs()),
+    };
+    found.push(Finding {
+        severity: Severity::Notice,
+        code: "workloads-unread",
+        subject: String::new(),
+        message: format!("not all workloads were checked for unsupported fields: {why}"),
+        remedy: "run doctor again, as a user who may list pods and workloads".to_owned(),
+    });
+    found
+}
+
+async fn search(kubeconfig: &Kubeconfig, found: &mut Vec<Finding>) -> anyhow::Result<()> {
+    let client = connect::connect(&kubeconfig.config()).await?;
+    let rows = KINDS.iter().filter(|row| row.conversion.is_none());
+    for row in rows.filter(|row| support::pod_in(row).is_some()) {
+        let kind = GroupVersionKind::gvk(&row.group, &row.version, &row.kind);
+        let resource = ApiResource::from_gvk_with_plural(&kind, &row.plural);
+        let api = Api::<DynamicObject>::all_with(client.clone(), &resource);
+        let mut page = Some(ListParams::default().limit(PAGE));
+        while let Some(params) = page {
+            let list = api.list(&params).await?;
+            for object in &list.items {
+                found.extend(of_object(row, &serde_json::to_value(object)?));
+            }
+            let token = list.metadata.continue_.filter(|token| !token.is_empty());
+            page = token.map(|token| params.continue_token(&token));
+        }
+    }
+    Ok(())
+}
+
+/// What a built-in controller made from a template is reported at that template.
+fn of_object(row: &Row, object: &Value) -> Vec<Finding> {
+    let mut owners = object["metadata"]["ownerReferences"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let from_template = owners.any(|owner| {
+        let is_it = |row: &&Row| {
+            owner["kind"] == row.kind.as_str() && owner["apiVersion"] == row.api_version()
+        };
+        let row = KINDS.iter().copied().find(is_it);
+        owner["controller"] == true && row.and_then(support::pod_in).is_some()
+    });
+    if from_template {
+        return Vec::new();
+    }
+    let meta = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
+    let subject = format!("{} {}/{}", row.kind, meta("namespace"), meta("name"));
+    let fields = support::unsupported(row, object).into_iter();
+    let findings = fields.map(|field| Finding {
+        severity: Severity::Notice,
+        code: CODE,
+        subject: subject.clone(),
+        message: format!("{subject}: {field}"),
+        remedy: match field.blocks {
+            true => "remove the field if the workload can run without it",
+            false => "check that the workload does not depend on the field",
+        }
+        .to_owned(),
+    });
+    findings.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_api::Kind;
+    use k8s_openapi::api::core::v1::Pod;
+    use serde_json::json;
+
+    #[test]
+    fn an_object_is_listed_unless_its_template_is() {
+        for (owner, listed) in [("apps/v1", false), ("example.com/v1", true)] {
+            let owners = json!([{"apiVersion": owner, "kind": "ReplicaSet", "controller": true}]);
+            let pod = json!({"metadata": {"namespace": "a", "name": "b", "ownerReferences": owners}, "spec": {"hostUsers": false}});
+            let found = of_object(Pod::row(), &pod);
+            assert_eq!(found.len(), usize::from(listed));
+            assert!(
+                found
+                    .iter()
+                    .all(|it| it.message.starts_with("Pod a/b: spec.hostUsers: "))
+            );
+        }
+    }
+}
