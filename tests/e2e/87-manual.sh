@@ -12,6 +12,7 @@ mkdir "$work/bin" "$work/no-images"
 DPKG_DEB_COMPRESSOR_TYPE=none "$docs/../deploy/package/make-deb" "$CARAVEL" "$work/package" > /dev/null
 dpkg-deb --extract "$work"/package/caravel_*.deb "$work/package"
 (cd "$work/package" && ls lib/systemd/system/caravel{,-server,-node}.service usr/share/man/man1/caravel.1.gz usr/share/bash-completion/completions/caravel) > /dev/null
+dpkg-deb --info "$work"/package/caravel_*.deb postinst > /dev/null
 mv "$work/package/usr/bin/caravel" "$work/bin/caravel"
 grep -ohP '(`|^# )\K(caravel|kubectl) [^`]+' "$docs"/{install,operate}.md | sort -u > "$work/documented"
 lab up --servers 1 --nodes 2 --images "$work/no-images"
