@@ -128,7 +128,11 @@ pub(crate) fn adapter(config: &MetricsConfig, hurry: Arc<Notify>) -> Result<Adap
         Some(file) => {
             let shown = || format!("read the metrics rules {}", file.display());
             let text = caravel_yaml::read_file(file).with_context(shown)?;
-            Rules::parse(&text, source).with_context(shown)?
+            let rules = Rules::parse(&text, source).with_context(shown)?;
+            if rules.selectors().is_empty() {
+                tracing::warn!(file = %file.display(), "the metrics rules file has no rules, so no custom metrics are served; omit it for the default rules");
+            }
+            rules
         }
     };
     Ok(match &config.prometheus {

@@ -312,7 +312,7 @@ pub struct NodeArgs {
 #[derive(Args, Debug, Clone)]
 pub struct NodeSettings {
     /// The node's name in the cluster. Default: the machine's host name.
-    #[arg(long, env = "CARAVEL_NODE_NAME")]
+    #[arg(long, env = "CARAVEL_NODE_NAME", value_parser = |name: &str| anyhow::Ok(name.to_ascii_lowercase()))]
     pub node_name: Option<String>,
     /// The address under which the other machines reach this one. Default: that of the interface with the default route.
     #[arg(long, env = "CARAVEL_NODE_IP")]

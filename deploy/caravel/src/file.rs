@@ -219,7 +219,14 @@ fn hint(cli: &Command, key: &str) -> String {
                 .filter_map(|a| a.get_long())
                 .map(str::to_owned)
         });
-    let near = all.map(|name| (distance(&name, key), name)).min();
+    let all: std::collections::BTreeSet<String> = all.collect();
+    // `data-dir` is spelled like `etc-dir`, but means `server-data-dir` or `node-data-dir`.
+    let longer = all.iter().filter(|name| name.ends_with(&format!("-{key}")));
+    let longer: Vec<String> = longer.map(|name| format!("{name:?}")).collect();
+    if (1..=3).contains(&longer.len()) {
+        return format!(" (did you mean {}?)", longer.join(" or "));
+    }
+    let near = all.iter().map(|name| (distance(name, key), name)).min();
     near.filter(|(d, _)| *d <= 3)
         .map(|(_, name)| format!(" (did you mean {name:?}?)"))
         .unwrap_or_default()
@@ -353,6 +360,11 @@ mod tests {
                 "server",
                 "tls-sans: a",
                 "unknown key \"tls-sans\" (did you mean \"tls-san\"?)",
+            ),
+            (
+                "server",
+                "data-dir: a",
+                "\"node-data-dir\" or \"server-data-dir\"",
             ),
             ("server", "- a", "no YAML mapping"),
             ("server", "name: [a]", "name cannot be a list"),

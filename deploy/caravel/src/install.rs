@@ -1,7 +1,7 @@
 //! `caravel install`: makes this machine a server, a node, or both, and says what to type on the next one.
 //!
 //! What is to be done is a list of steps, decided before the first is taken: `--dry-run` prints it. A configuration that
-//! is there is added to, never replaced; doing it again changes nothing.
+//! is there is added to; only the join settings of a daemon that never joined are replaced. Doing it again changes nothing.
 
 pub mod settings;
 
@@ -169,8 +169,16 @@ pub async fn run(args: &InstallArgs, config: &Path) -> anyhow::Result<ExitCode> 
         read => read.with_context(|| format!("read {}", config.display()))?,
     };
     let given = settings::of_flags(command, &flags)?;
-    let after = settings::added(&before, &given, config)?;
-    let daemon = settings::daemon(command, &after)?;
+    let after = settings::added(
+        &settings::without_earlier_join(&before, &given),
+        &given,
+        config,
+    )?;
+    let daemon = settings::daemon(command, &after, config)?;
+    if settings::has_joined(&daemon) {
+        // Fails if a setting would have been replaced.
+        settings::added(&before, &given, config)?;
+    }
     settings::complete(&daemon)?;
     let lacking = check::lacking();
     if !lacking.is_empty() && !dry_run {
@@ -296,6 +304,12 @@ fn next(daemon: &Command) -> anyhow::Result<()> {
         "\nThe cluster answers:\n\n    kubectl --kubeconfig {} get nodes",
         config.kubeconfig_path().display()
     );
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    if !std::env::split_paths(&path).any(|dir| dir.join("kubectl").exists()) {
+        println!(
+            "\nkubectl is not installed here and is not part of Caravel: https://kubernetes.io/docs/tasks/tools/"
+        );
+    }
     let token = match fs::read_to_string(config.node_token_path()) {
         Ok(token) => token.trim().to_owned(),
         Err(_) => "$(caravel token create)".to_owned(),

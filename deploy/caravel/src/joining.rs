@@ -167,7 +167,17 @@ async fn renew(dir: &Path, old: &Identity, addresses: &[IpAddr]) -> anyhow::Resu
     Ok(new)
 }
 
+/// Fails for a name that no Node can have.
+pub fn check_name(name: &str) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        caravel_api::names::dns_subdomain(name).is_empty(),
+        "{name:?} is not a valid node name: set --node-name to a name of letters, digits, '-' and '.', such as rack1-box"
+    );
+    Ok(())
+}
+
 async fn first_join(joining: Joining<'_>) -> anyhow::Result<Identity> {
+    check_name(joining.node)?;
     anyhow::ensure!(
         !joining.servers.is_empty(),
         "this node has not joined yet: give --server https://ADDRESS:6443 and --token"

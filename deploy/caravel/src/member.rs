@@ -33,10 +33,12 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
                 true => kubeconfig.server.clone(),
                 false => urls.join(","),
             };
-            println!("caravel server --join {urls} --token {token}");
+            let flags = format!("--join {urls} --token {token}");
             eprintln!(
-                "Run this on the new machine; it is good for {ttl_hours} h, once or more often."
+                "Run this on the new machine. The token expires in {ttl_hours} h.\n\n    caravel install server {flags}\n\nOr, in the foreground and without a systemd unit:\n"
             );
+            // Scripts run or parse this line.
+            println!("caravel server {flags}");
         }
         MemberCommand::Remove { admin, server } => {
             let (_, mut client) = connect(&admin).await?;

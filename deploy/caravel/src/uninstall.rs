@@ -39,7 +39,7 @@ impl Places {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             read => read.with_context(|| format!("read {}", config.display()))?,
         };
-        let Command::Up(args) = settings::daemon("up", &text)? else {
+        let Command::Up(args) = settings::daemon("up", &text, config)? else {
             anyhow::bail!("`caravel up` is not understood");
         };
         Ok(Self {

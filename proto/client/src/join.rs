@@ -36,6 +36,8 @@ pub enum JoinError {
     Later { server: String, message: String },
     #[error("{server} refused: {message}")]
     Refused { server: String, message: String },
+    #[error("{0}; write it as https://ADDRESS:6443")]
+    Address(String),
     #[error("no server to join is given")]
     NoServers,
 }
@@ -94,6 +96,21 @@ pub async fn join_server(
     first_that_answers(target, None, ask).await
 }
 
+/// Fails if none of `servers` is a valid URL, which no retry would change.
+///
+/// # Errors
+/// [`JoinError::Address`].
+pub fn check_servers(servers: &[String]) -> Result<(), JoinError> {
+    let errors: Option<Vec<_>> = servers
+        .iter()
+        .map(|server| crate::connect::authority(server).err())
+        .collect();
+    match errors.as_deref() {
+        Some([first, ..]) => Err(JoinError::Address(first.to_string())),
+        _ => Ok(()),
+    }
+}
+
 /// A certificate and its key, PEM.
 type Shown<'a> = Option<(&'a str, &'a str)>;
 
@@ -102,6 +119,7 @@ async fn first_that_answers<A>(
     shown: Shown<'_>,
     ask: impl AsyncFn(JoinClient<Channel>) -> Result<tonic::Response<A>, tonic::Status>,
 ) -> Result<A, JoinError> {
+    check_servers(&target.servers)?;
     let mut last = JoinError::NoServers;
     for server in &target.servers {
         match tokio::time::timeout(DEADLINE, join_at(server, &target.ca_hash, shown, &ask)).await {

@@ -10,13 +10,26 @@ use std::path::Path;
 
 type Mapping = Map<String, Value>;
 
+/// What a failed first join may have got wrong, each with the key that says the same in another way.
+const JOIN_KEYS: [(&str, &str); 6] = [
+    ("server", "server"),
+    ("join", "join"),
+    ("token", "token-file"),
+    ("token-file", "token"),
+    ("node-name", "node-name"),
+    ("node-ip", "node-ip"),
+];
+
 /// The settings that `flags` of `caravel <command>` say, and the environment, which a unit does not inherit.
 pub fn of_flags(command: &str, flags: &[&String]) -> anyhow::Result<Mapping> {
     let cli = Cli::command();
     let words = ["caravel", command]
         .into_iter()
         .chain(flags.iter().map(|flag| flag.as_str()));
-    let matches = cli.clone().try_get_matches_from(words)?;
+    let matches = cli
+        .clone()
+        .try_get_matches_from(words)
+        .map_err(|error| anyhow::anyhow!(one_line(&error)))?;
     let (_, given) = matches
         .subcommand()
         .context("a command was given, and is not found")?;
@@ -45,6 +58,57 @@ pub fn of_flags(command: &str, flags: &[&String]) -> anyhow::Result<Mapping> {
     Ok(settings)
 }
 
+/// clap's message without its usage paragraphs.
+fn one_line(error: &clap::Error) -> String {
+    let text = error.to_string();
+    let first = text.split("\n\n").next().unwrap_or_default();
+    let words = first.trim_start_matches("error: ").split_whitespace();
+    words.collect::<Vec<_>>().join(" ")
+}
+
+/// The file's text without the join settings that `settings` gives anew.
+pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
+    let Ok(mut expected) = caravel_yaml::from_str::<Mapping>(before) else {
+        return before.to_owned();
+    };
+    let given = JOIN_KEYS
+        .iter()
+        .filter(|(key, _)| settings.contains_key(*key));
+    let stale: Vec<&str> = given
+        .flat_map(|(key, other)| [*key, *other])
+        .filter(|key| expected.get(*key) != settings.get(*key))
+        .collect();
+    expected.retain(|key, _| !stale.contains(&key.as_str()));
+    let mut dropping = false;
+    let kept = before.split_inclusive('\n').filter(|line| {
+        if line.trim().is_empty() || line.starts_with('#') {
+            return true;
+        }
+        if !line.starts_with([' ', '-']) {
+            dropping = stale.contains(&line.split(':').next().unwrap_or_default().trim());
+        }
+        !dropping
+    });
+    let text: String = kept.collect();
+    // A file in another layout stays as it is, and `added` reports the conflict.
+    match caravel_yaml::from_str(&text) == Ok(expected) {
+        true => text,
+        false => before.to_owned(),
+    }
+}
+
+/// Whether this daemon has been part of a cluster on this machine.
+pub fn has_joined(daemon: &Command) -> bool {
+    let node = |dir: &Path| joining::identity_file(dir).exists();
+    let server = |args: &crate::cli::ServerArgs| args.etc_dir.join("peer/server.json").exists();
+    match daemon {
+        Command::Node(args) => node(&args.settings.node_data_dir),
+        Command::Server(args) => server(args),
+        Command::Up(args) => server(&args.server) || node(&args.node.node_data_dir),
+        _ => true,
+    }
+}
+
 /// Numbers as numbers, where they read back as they were written.
 fn scalar(text: &str) -> Value {
     match text.parse::<i64>() {
@@ -63,7 +127,7 @@ pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<St
         match there.as_ref().and_then(|there| there.get(key)) {
             Some(old) if old == value => continue,
             Some(_) => anyhow::bail!(
-                "{name} sets {key} already, to something else: edit that line, or leave the flag away"
+                "{name} already sets a different {key}: edit the file or omit the flag"
             ),
             None => {}
         }
@@ -78,26 +142,40 @@ pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<St
     Ok(text)
 }
 
-/// `caravel <command>` as the configuration makes it.
-pub fn daemon(command: &str, config: &str) -> anyhow::Result<Command> {
+/// `caravel <command>` as the configuration makes it. `path` is where `config` is from, for messages.
+pub fn daemon(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
     let cli = Cli::command();
-    let words = vec!["caravel".into(), command.into()];
+    let from = format!("--config={}", path.display());
+    let words = vec!["caravel".into(), from.into(), command.into()];
     let words = file::merge(words, &cli, &|_| false, &|_| Ok(config.to_owned()))?;
-    let matches = cli.try_get_matches_from(words)?;
+    let matches = cli.try_get_matches_from(words);
+    let matches =
+        matches.map_err(|error| anyhow::anyhow!("{}: {}", path.display(), one_line(&error)))?;
     Ok(Cli::from_arg_matches(&matches)?.command)
 }
 
 /// Is everything said that a first start needs?
 pub fn complete(daemon: &Command) -> anyhow::Result<()> {
-    if let Command::Node(args) = daemon
-        && !joining::identity_file(&args.settings.node_data_dir).exists()
-    {
-        anyhow::ensure!(
-            !args.server.is_empty() && (args.token.is_some() || args.token_file.is_some()),
-            "a node needs to know whom to join: --server=https://ADDRESS:6443 and --token, as `caravel token create` prints it on a server"
-        );
+    if has_joined(daemon) {
+        return Ok(());
     }
-    Ok(())
+    let (servers, node) = match daemon {
+        Command::Node(args) => {
+            anyhow::ensure!(
+                !args.server.is_empty() && (args.token.is_some() || args.token_file.is_some()),
+                "a node needs to know whom to join: --server=https://ADDRESS:6443 and --token, as `caravel token create` prints it on a server"
+            );
+            (&args.server, Some(&args.settings))
+        }
+        Command::Server(args) => (&args.join, None),
+        Command::Up(args) => (&args.server.join, Some(&args.node)),
+        _ => return Ok(()),
+    };
+    caravel_client::join::check_servers(servers)?;
+    match node.map(|node| node.node_name.clone()) {
+        Some(name) => joining::check_name(&name.map_or_else(crate::server::host_name, Ok)?),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -138,7 +216,7 @@ mod tests {
         assert!(
             set("name: b\n", &["--name=a"])
                 .unwrap_err()
-                .contains("sets name already")
+                .contains("already sets a different name")
         );
         assert!(
             set("{name: b}", &["--peer-port=1"])
@@ -149,9 +227,48 @@ mod tests {
     }
 
     #[test]
+    fn a_second_try_replaces_only_the_join_settings_that_it_gives() {
+        let given = json!({"token": "new", "server": ["https://b"], "mtu": 1});
+        for (before, kept) in [
+            (
+                "server:\n- https://a\n# mine\nmtu: 2\ntoken: old\n",
+                "# mine\nmtu: 2\n",
+            ),
+            ("token-file: /t\r\nnode-name: a\r\n", "node-name: a\r\n"),
+            ("token: new\n", "token: new\n"),
+            ("{token: old}", "{token: old}"),
+        ] {
+            assert_eq!(
+                without_earlier_join(before, given.as_object().unwrap()),
+                kept
+            );
+        }
+    }
+
+    #[test]
+    fn mistakes_end_the_installation_with_one_line() {
+        for (lines, expected) in [
+            ("server: https://a\nnode-name: Rack1-Box", ""),
+            ("server: [a:6443, https://b]\nnode-name: a", ""),
+            ("server: https://a\nnode-name: my_box", "--node-name"),
+            ("server: 10.0.0.1:6443", "https://"),
+            ("server: http://a", "https://"),
+            ("mtu: abc", "other.yaml: invalid value 'abc' for '--mtu"),
+            ("junk: 1", "other.yaml has an unknown key"),
+        ] {
+            let text = format!("node-data-dir: /nonexistent\ntoken: t\n{lines}");
+            let result =
+                daemon("node", &text, Path::new("other.yaml")).and_then(|it| complete(&it));
+            let error = result.err().map(|it| format!("{it:#}")).unwrap_or_default();
+            assert!(error.contains(expected) && !error.contains('\n'), "{error}");
+            assert_eq!(error.is_empty(), expected.is_empty(), "{lines}: {error}");
+        }
+    }
+
+    #[test]
     fn the_daemon_reads_what_was_written() {
         let text = set("", &["--https-listen-port=8443", "--tls-san=x"]).unwrap();
-        let Command::Server(args) = daemon("server", &text).unwrap() else {
+        let Command::Server(args) = daemon("server", &text, Path::new("c.yaml")).unwrap() else {
             panic!("another command");
         };
         assert_eq!(
