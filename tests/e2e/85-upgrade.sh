@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # What a released program stored opens whole in this one: its data directory and its backup, under its configuration file.
-# Then this program is used as that one was (tests/upgrade/drive).
+# So do the disks of its node (tests/upgrade/open-node). Then this program is used as that one was (tests/upgrade/drive).
 # shellcheck disable=SC2154 # lib.bash sets $work
 set -Eeuo pipefail
 trap 'echo "failed at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
@@ -31,5 +31,6 @@ for release in *.tar.xz; do
   same "the backup of $release restored"
   stop
   echo "ok   ${release%.tar.xz}: its data and its backup open whole, and are written on"
+  [[ ! -f ${release%.tar.xz}/machines.tar.xz ]] || ./open-node "${release%.tar.xz}/machines.tar.xz"
   ./drive "${release%.tar.xz}"
 done
