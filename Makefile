@@ -8,7 +8,7 @@ LAB := /var/lib/caravel-lab/default
 IMAGES := /var/lib/caravel-lab/images
 export CARAVEL LAB IMAGES
 
-.PHONY: help build up down test test-release sim lint bench chaos vm deps images package
+.PHONY: help build up down test test-release sim fuzz lint bench chaos vm deps images package
 
 help:
 	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer"
@@ -16,6 +16,7 @@ help:
 	@echo "make test   everything that is tested, on a debug build; PARTS=e2e ONLY='4*' for less"
 	@echo "make test-release  the tests on real clusters, with the release program"
 	@echo "make sim    the quorum on simulated time, SEEDS=500 seeds of faults (minutes)"
+	@echo "make fuzz   mutated input for every parser, FUZZ_SECONDS=10 each"
 	@echo "make lint   formatting, lints, licences"
 	@echo "make bench  speed beside a peer measured in the same run"
 	@echo "make chaos  every fault under load, at length; ARGS='--kills 1000' for more"
@@ -52,6 +53,12 @@ SEEDS ?= 500
 sim: deps
 	cargo run --profile sim --locked -p caravel-sim -- --seeds $(SEEDS) --twice 20 --jobs $(shell nproc)
 	CARAVEL_SEEDS=50 cargo test --locked -p caravel-server workloads_keep
+
+FUZZ_SECONDS ?= 10
+FUZZ_SEED ?= $(shell date +%s)
+# With --workspace, the build of `make test` is reused.
+fuzz: deps
+	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_SEED=$(FUZZ_SEED) cargo test --workspace --locked --test fuzz -- --nocapture $(ONLY)
 
 package: build
 	@deploy/package/make-deb $(CARAVEL) $(TARGET)/package

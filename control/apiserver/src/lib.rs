@@ -62,4 +62,5 @@ pub use kubelet::{Endpoint, KubeletError, endpoint};
 pub use leader::{Leader, Leads};
 pub use peer::Peer;
 pub use server::ApiServer;
+pub use verbs::protobuf_to_json;
 pub use write::{DeleteOptions, Propagation, Written};

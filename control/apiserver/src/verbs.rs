@@ -54,7 +54,7 @@ pub(crate) async fn json_body(ask: &Ask, body: Body, ty: TypeRef<'_>) -> Result<
 }
 
 /// A protobuf body as JSON bytes.
-pub(crate) fn protobuf_to_json(bytes: &[u8]) -> Result<Bytes, ApiError> {
+pub fn protobuf_to_json(bytes: &[u8]) -> Result<Bytes, ApiError> {
     let bad = |error: &dyn std::fmt::Display| {
         ApiError::bad_request(format!("the object provided is unrecognized: {error}"))
     };

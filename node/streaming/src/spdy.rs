@@ -7,6 +7,4 @@ mod frame;
 mod headers;
 
 pub use connection::{Connection, Stream, StreamWriter};
-#[cfg(test)]
-pub(crate) use frame::{Decoder, Encoder};
-pub use frame::{Frame, FrameError};
+pub use frame::{Decoder, Encoder, Frame, FrameError};

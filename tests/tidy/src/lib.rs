@@ -71,6 +71,16 @@ pub fn complaints(path: &str, text: &str) -> Vec<(usize, String)> {
         if code.contains("println!(") && !path.starts_with("deploy/") && name != "build.rs" {
             complain("libraries log with `tracing`; only the program prints");
         }
+        let readers = [
+            "Kubeconfig::read",
+            "Kubeconfig::from_yaml",
+            "Kubeconfig::from_env",
+            "Config::infer",
+            "Config::from_kubeconfig",
+        ];
+        if readers.iter().any(|reader| code.contains(reader)) {
+            complain("this reads YAML with kube's parser: use `caravel_yaml`");
+        }
         let spawns = [
             "tokio::spawn(",
             "task::spawn(",

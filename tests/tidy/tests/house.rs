@@ -175,3 +175,24 @@ fn every_dependency_is_used() {
         unused.join("\n")
     );
 }
+
+/// Two parsers would read `no` and `0644` differently, and only one of them bounds aliases.
+#[test]
+fn yaml_has_one_reader() {
+    for member in members().iter().filter(|member| *member != "proto/yaml") {
+        let manifest = manifest(member);
+        let tables = ["dependencies", "dev-dependencies", "build-dependencies"];
+        let tables = tables
+            .iter()
+            .filter_map(|table| manifest.get(*table)?.as_table());
+        for name in tables.flat_map(toml::Table::keys) {
+            let parser = ["yaml", "yml", "saphyr", "granit", "norway"]
+                .iter()
+                .any(|word| name.contains(word));
+            assert!(
+                !parser || name == "caravel-yaml",
+                "{member} depends on {name}: use caravel-yaml"
+            );
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! A seeded mutation fuzzer that needs no instrumentation, so it runs on the stable toolchain and on the tests' own build.
+//!
+//! An input fails if it panics, or if it allocates more than a multiple of its size. `make test` tries a fixed set of inputs.
+//! `make fuzz` tries new ones for `FUZZ_SECONDS` per target, and also limits their CPU time.
+
+mod cost;
+mod mutate;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+
+/// Inputs per target in `make test`.
+const CASES: usize = 150;
+/// Bytes that any input may have in memory at once, beyond its target's factor.
+const SLACK: usize = 16 << 20;
+/// All allocations together may be this many times the peak's limit. Quadratic copying exceeds it.
+const CHURN: usize = 16;
+/// CPU time of an unoptimized build: for any input, and for each byte.
+const TIME: (Duration, Duration) = (Duration::from_millis(500), Duration::from_micros(20));
+
+fn setting(name: &str) -> Option<u64> {
+    let value = std::env::var(name).ok()?;
+    Some(
+        value
+            .parse()
+            .unwrap_or_else(|_| panic!("{name} must be a number")),
+    )
+}
+
+/// Feeds `target` mutations of `seeds`. `factor`: bytes of memory that it may use per byte of input.
+///
+/// # Panics
+/// On the first input that fails, which is saved to a file.
+pub fn fuzz(name: &str, factor: usize, seeds: &[impl AsRef<[u8]>], target: impl Fn(&[u8])) {
+    let seeds: Vec<&[u8]> = seeds.iter().map(AsRef::as_ref).collect();
+    // Tables that are built on first use are not charged to an input.
+    seeds.iter().for_each(|seed| target(seed));
+    let seed = setting("FUZZ_SEED").unwrap_or(0);
+    let end = setting("FUZZ_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let longest = if end.is_some() { 512 << 10 } else { 32 << 10 };
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut case = 0;
+    while end.map_or(case < CASES, |end| Instant::now() < end) {
+        let start = seeds.choose(&mut random).expect("a target has seeds");
+        let input = mutate::mutated(start, &seeds, longest, &mut random);
+        let (result, cost) = cost::of(|| catch_unwind(AssertUnwindSafe(|| target(&input))));
+        let memory = SLACK + factor * input.len();
+        let failure = if result.is_err() {
+            "panicked"
+        } else if cost.peak > memory || cost.total > CHURN * memory {
+            "allocated too much"
+        } else if end.is_some() && cost.time > TIME.0 + TIME.1 * input.len() as u32 {
+            "took too long"
+        } else {
+            case += 1;
+            continue;
+        };
+        let file = std::env::temp_dir().join(format!("caravel-fuzz-{name}-{seed}-{case}"));
+        std::fs::write(&file, &input).expect("the input is saved");
+        panic!(
+            "{name} {failure} for the {} bytes in {}: {cost:?}",
+            input.len(),
+            file.display()
+        );
+    }
+    println!("{name}: {case} inputs from FUZZ_SEED={seed}");
+}

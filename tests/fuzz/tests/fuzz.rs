@@ -1,0 +1,339 @@
+//! The fuzz targets: one test for each parser or expander that reads a tenant's input, with its seeds and its memory factor.
+
+use caravel_api::{ApiError, Quantity, Selector};
+use caravel_fuzz::fuzz;
+use caravel_schema::{Schema, managed, patch};
+use caravel_scrape::exposition::{self, Format};
+use caravel_streaming::spdy::{Decoder, Encoder, Frame};
+use serde_json::{Value, json};
+
+/// Memory per byte for what builds JSON values, whose smallest objects take some 600 bytes, and copies them.
+const JSON: usize = 400;
+const OBJECTS: &str = include_str!("objects.yaml");
+
+fn text(target: impl Fn(&str)) -> impl Fn(&[u8]) {
+    move |bytes| target(&String::from_utf8_lossy(bytes))
+}
+
+fn objects() -> Vec<Vec<u8>> {
+    caravel_yaml::documents_to_json(OBJECTS.as_bytes(), &|_| false).unwrap()
+}
+
+fn pod() -> Value {
+    serde_json::from_slice(&objects()[0]).unwrap()
+}
+
+/// A length-delimited protobuf field.
+fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let body = parts.concat();
+    [
+        &[number << 3 | 2, u8::try_from(body.len()).unwrap()][..],
+        &body,
+    ]
+    .concat()
+}
+
+#[test]
+fn yaml() {
+    let seeds = [
+        "a: &a {b: [1, 0x1f, no], c: \"x\\n\"}\nd: [*a, *a]\ne: &e\n  <<: [*a, {f: 1.5}]\n? g\n: !!binary aGk=\nh: *e\n",
+        "%YAML 1.1\n---\n- |+\n  text\n- >-\n  folded # not a comment\n- - 'it''s' # a comment\n...\n---\n{\"a\": [{}]}\n",
+    ];
+    fuzz("yaml", JSON, &seeds, |bytes| {
+        let json = caravel_yaml::to_json(bytes, &|_| false);
+        if let Some(value) = json
+            .ok()
+            .and_then(|json| serde_json::from_slice::<Value>(&json).ok())
+        {
+            let written = caravel_yaml::to_string(&value);
+            caravel_yaml::to_json(written.as_bytes(), &|_| false).unwrap();
+        }
+        _ = caravel_yaml::from_str::<Value>(&String::from_utf8_lossy(bytes));
+    });
+}
+
+/// Decoding, defaults, validation, the error's text and the warnings, for several kinds.
+#[test]
+fn objects_of_the_api() {
+    fuzz("objects", 4 * JSON, &objects(), |bytes| {
+        let value: Value = serde_json::from_slice(bytes).unwrap_or_default();
+        let mut rows = caravel_api::kinds::KINDS.iter();
+        let Some(row) =
+            rows.find(|row| value["kind"] == row.kind.as_str() && row.conversion.is_none())
+        else {
+            return;
+        };
+        caravel_registry::unknown_fields(row, bytes);
+        let Some(resource) = caravel_registry::resource_for(row) else {
+            return;
+        };
+        let Ok(mut object) = resource.decode(bytes) else {
+            return;
+        };
+        resource.apply_defaults(&mut *object);
+        resource.validate_status(&*object, &*object);
+        resource.prepare_create(&mut *object);
+        _ = ApiError::invalid(row, "a", &resource.validate(&*object));
+        resource.validate_update(&*object, &*object);
+        resource.warnings(&*object, None);
+        caravel_registry::support::unsupported(row, &object.to_value());
+    });
+}
+
+#[test]
+fn json_patch() {
+    let seed = json!([
+        {"op": "copy", "from": "/spec/containers", "path": "/spec/containers/0/args"},
+        {"op": "add", "path": "/spec/volumes/0", "value": {"a": [1]}},
+        {"op": "move", "from": "/spec/volumes/1", "path": "/spec/volumes/0/a/-"},
+        {"op": "test", "path": "/kind", "value": "Pod"},
+        {"op": "remove", "path": "/metadata/labels/app"},
+    ]);
+    let pod = pod();
+    // Copies may add 16 times the input.
+    fuzz("json-patch", 4 * JSON, &[seed.to_string()], |bytes| {
+        _ = patch::json::apply(&pod, bytes)
+    });
+}
+
+/// The second application meets the lists that the first one made long.
+#[test]
+fn strategic_merge_patch() {
+    let directives = json!({
+        "metadata": {"finalizers": ["a/b"], "$deleteFromPrimitiveList/finalizers": ["a/c"]},
+        "spec": {
+            "$setElementOrder/containers": [{"name": "c"}, {"name": "d"}],
+            "containers": [{"name": "c", "env": [{"name": "A", "$patch": "delete"}, {"name": "B"}]}],
+            "volumes": [{"name": "v", "$retainKeys": ["name", "emptyDir"], "emptyDir": {}}],
+        },
+    });
+    let (pod, ty) = (pod(), Schema::get().of("io.k8s.api.core.v1.Pod"));
+    fuzz(
+        "strategic",
+        JSON,
+        &[directives.to_string(), pod.to_string()],
+        |bytes| {
+            let patch = serde_json::from_slice(bytes).unwrap_or_default();
+            _ = patch::strategic::apply(&pod, &patch, ty)
+                .and_then(|once| patch::strategic::apply(&once, &patch, ty));
+        },
+    );
+}
+
+#[test]
+fn managed_fields() {
+    let (pod, ty) = (pod(), Schema::get().of("io.k8s.api.core.v1.Pod"));
+    let writer = |manager| managed::Writer {
+        manager,
+        api_version: "v1",
+        subresource: "",
+        status_apart: true,
+        now: Default::default(),
+    };
+    let mut owned = pod.clone();
+    managed::track_update(None, &mut owned, ty, &writer("first"));
+    fuzz(
+        "managed",
+        2 * JSON,
+        &[pod.to_string(), owned.to_string()],
+        |bytes| {
+            let Ok(sent @ Value::Object(_)) = serde_json::from_slice(bytes) else {
+                return;
+            };
+            let mut live = sent.clone();
+            managed::track_update(Some(&owned), &mut live, ty, &writer("second"));
+            _ = managed::apply(Some(&live), &pod, ty, &writer("third"), false);
+            _ = managed::apply(Some(&live), &sent, ty, &writer("third"), true);
+        },
+    );
+}
+
+#[test]
+fn protobuf_bodies() {
+    let container = field(2, &[&field(1, &[b"c"]), &field(7, &[&field(1, &[b"A"])])]);
+    let meta = field(
+        1,
+        &[
+            &field(1, &[b"p"]),
+            &field(8, &[b"\x08\x01"]),
+            &field(11, &[&field(1, &[b"k"])]),
+        ],
+    );
+    let kind = field(1, &[&field(1, &[b"v1"]), &field(2, &[b"Pod"])]);
+    let seed = [meta, field(2, &[&container])].concat();
+    // The envelope is added here, so that its length fits whatever the mutation made.
+    let decode = |object: &[u8]| {
+        let length = [0, 7, 14, 21]
+            .map(|shift| (object.len() >> shift) as u8 & 0x7f | u8::from(shift < 21) << 7);
+        caravel_apiserver::protobuf_to_json(
+            &[b"k8s\0", &kind[..], b"\x12", &length, object].concat(),
+        )
+    };
+    assert!(decode(&seed).is_ok());
+    fuzz("protobuf", JSON, &[seed], |bytes| _ = decode(bytes));
+}
+
+#[test]
+fn selectors() {
+    let seeds = [
+        "a=b,c!=d,!e,f in (g, h),i notin (j),k>1",
+        "metadata.name=a\\,b,spec.nodeName!=c",
+    ];
+    fuzz(
+        "selectors",
+        JSON,
+        &seeds,
+        text(|text| {
+            if let Ok(selector) = Selector::parse(text) {
+                assert_eq!(Selector::parse(&selector.to_string()), Ok(selector));
+            }
+            _ = caravel_api::selector::parse_fields(text);
+        }),
+    );
+}
+
+#[test]
+fn json_paths() {
+    let seeds = [
+        ".spec.containers[?(@.name==\"c\")].ports[0:2]['name']",
+        "{$..name}",
+        ".spec.*[*]..[?(@.a[-1]>=1)]",
+    ];
+    let pod = pod();
+    fuzz(
+        "jsonpath",
+        200,
+        &seeds,
+        text(|text| {
+            _ = caravel_api::jsonpath::JsonPath::parse(text).map(|path| path.find(&pod));
+        }),
+    );
+}
+
+#[test]
+fn quantities() {
+    fuzz(
+        "quantity",
+        8,
+        &["100m", "-1.5Gi", "12e-3", "+.5E", "8Ei"],
+        text(|text| {
+            if let Ok(quantity) = Quantity::parse(text) {
+                assert_eq!(Quantity::parse(&quantity.canonical()), Ok(quantity));
+                quantity.add(&quantity).milli();
+            }
+        }),
+    );
+}
+
+#[test]
+fn cron_schedules() {
+    let seeds = [
+        "*/5 1-3,7 30 FEB ?",
+        "@every 1h30m",
+        "@daily",
+        "TZ=Europe/Berlin 30 2 * * SUN-tue/2",
+    ];
+    let [now, later] =
+        ["2026-03-29T00:00:00Z", "2036-01-01T00:00:00Z"].map(|time| time.parse().unwrap());
+    fuzz(
+        "cron",
+        64,
+        &seeds,
+        text(|text| {
+            _ = caravel_api::cron::Schedule::parse(text)
+                .map(|it| (it.next(now), it.latest(now, later)));
+        }),
+    );
+}
+
+#[test]
+fn cel_rules() {
+    let seeds = [
+        "[1, 2, 3].map(x, [x, -x * 2]).all(l, l.size() > 1 && l[0] in {1: 'a'}) ? 1u : 2u",
+        "'a,b'.split(',').join('-').replace('a', 'bb').substring(1).matches('^(b|c)+.{1,3}$')",
+        "quantity('1Gi').add(1).isInteger() || url('https://a/b?c').getHost() == cidr('10.0.0.0/8').ip().family()",
+        "timestamp('2026-01-01T00:00:00Z') + duration('1h') > timestamp(1) && !(optional.of(1.5).hasValue())",
+    ];
+    // A rule is at most 32 KiB long, and its budget and patterns have limits of their own.
+    fuzz(
+        "cel",
+        4 * JSON,
+        &seeds,
+        text(|text| {
+            caravel_cel::with_stack(|| {
+                if let Ok(program) = caravel_cel::Program::parse(text) {
+                    _ = program.check(&[], &mut Default::default());
+                    _ = program.evaluate(&[], &mut Default::default());
+                }
+            });
+        }),
+    );
+}
+
+#[test]
+fn metrics_as_text() {
+    let seeds = [
+        "# HELP a b\n# TYPE a counter\na{b=\"c\\n\",pod=\"d\"} 1e3 17\nh_bucket{le=\"+Inf\"} NaN\n",
+        "# TYPE a histogram\na_bucket{le=\"1\"} 1 # {id=\"x\"} 0.5 1.5\n{\"a.b\",c=\"d\"} 2\n# EOF\n",
+    ];
+    fuzz("metrics-text", 64, &seeds, |bytes| {
+        for format in [Format::Text, Format::OpenMetrics] {
+            _ = exposition::parse(format, bytes, true, 10_000);
+        }
+    });
+}
+
+#[test]
+fn metrics_as_protobuf() {
+    let label = field(1, &[&field(1, &[b"a"]), &field(2, &[b"b"])]);
+    let one = 1f64.to_le_bytes();
+    let histogram = field(7, &[b"\x08\x02", &field(3, &[b"\x08\x01\x11", &one])]);
+    let seeds = [
+        [
+            field(1, &[b"h"]),
+            b"\x18\x04".to_vec(),
+            field(4, &[&label, &histogram]),
+        ]
+        .concat(),
+        [
+            field(1, &[b"g"]),
+            b"\x18\x01".to_vec(),
+            field(4, &[&label, &field(2, &[b"\x09", &one])]),
+        ]
+        .concat(),
+    ];
+    let parse = |family: &[u8]| {
+        let length = [0, 7, 14, 21]
+            .map(|shift| (family.len() >> shift) as u8 & 0x7f | u8::from(shift < 21) << 7);
+        exposition::parse(Format::Protobuf, &[&length, family].concat(), true, 10_000)
+    };
+    assert!(seeds.iter().all(|seed| parse(seed).is_ok()));
+    fuzz("metrics-protobuf", 64, &seeds, |bytes| _ = parse(bytes));
+}
+
+#[test]
+fn spdy_frames() {
+    let headers = [("streamtype".to_owned(), "stdin".to_owned())].into();
+    let frames = [
+        Frame::Open {
+            id: 1,
+            fin: false,
+            headers,
+        },
+        Frame::Reply { id: 1 },
+        Frame::Data {
+            id: 1,
+            fin: true,
+            bytes: "abc".into(),
+        },
+        Frame::Ping(1),
+        Frame::Reset { id: 1, status: 5 },
+        Frame::GoAway,
+    ];
+    let mut encoder = Encoder::default();
+    let seed = frames.map(|frame| encoder.encode(&frame).unwrap()).concat();
+    fuzz("spdy", 8, &[seed], |bytes| {
+        let (mut decoder, mut buffer) = (Decoder::default(), bytes::BytesMut::from(bytes));
+        while let Ok(Some(_)) = decoder.take(&mut buffer) {}
+    });
+}
