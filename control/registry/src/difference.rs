@@ -15,14 +15,14 @@ pub fn difference(path: &str, old: &Value, new: &Value) -> String {
 
 fn compare(path: &str, old: &Value, new: &Value, lines: &mut Vec<String>) {
     match (old, new) {
-        _ if old == new => {}
+        _ if lines.len() >= LINES || old == new => {}
         (Value::Object(a), Value::Object(b)) => {
             let mut names: Vec<&String> = a.keys().chain(b.keys()).collect();
             names.sort();
             names.dedup();
             for name in names {
                 compare(
-                    &format!("{path}.{name}"),
+                    &format!("{path}.{}", caravel_api::field::abbreviated(name)),
                     a.get(name).unwrap_or(&Value::Null),
                     b.get(name).unwrap_or(&Value::Null),
                     lines,

@@ -87,7 +87,7 @@ pub fn validate_update(new: &ObjectMeta, old: &ObjectMeta) -> FieldErrors {
     let mut found = Found::new();
     let at = At::Root.child("metadata");
     if old.deletion_timestamp.is_some() {
-        let before = old.finalizers.as_deref().unwrap_or_default();
+        let before: std::collections::BTreeSet<&String> = old.finalizers.iter().flatten().collect();
         let mut added: Vec<&String> = new
             .finalizers
             .iter()

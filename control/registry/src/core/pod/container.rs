@@ -24,7 +24,7 @@ pub struct Around<'a> {
     /// The valid volumes, by name.
     pub volumes: &'a BTreeMap<&'a str, &'a Volume>,
     /// Names in `resourceClaims`.
-    pub claims: &'a [&'a str],
+    pub claims: &'a BTreeSet<&'a str>,
 }
 
 impl Around<'_> {
@@ -286,7 +286,9 @@ fn host_port_conflicts(found: &mut Found, containers: &[Container], at: &At) {
 }
 
 fn mounts(found: &mut Found, container: &Container, around: &Around, at: &At) {
-    let devices = container.volume_devices.as_deref().unwrap_or_default();
+    let devices = container.volume_devices.iter().flatten();
+    let (device_names, device_paths): (BTreeSet<_>, BTreeSet<_>) =
+        devices.map(|it| (&it.name, &it.device_path)).unzip();
     let privileged = container
         .security_context
         .as_ref()
@@ -309,17 +311,14 @@ fn mounts(found: &mut Found, container: &Container, around: &Around, at: &At) {
         if !paths.insert(mount.mount_path.as_str()) {
             found.invalid(&path_at, mount.mount_path.as_str(), "must be unique");
         }
-        if devices.iter().any(|device| device.name == mount.name) {
+        if device_names.contains(&mount.name) {
             found.invalid(
                 &name_at,
                 mount.name.as_str(),
                 "must not already exist in volumeDevices",
             );
         }
-        if devices
-            .iter()
-            .any(|device| device.device_path == mount.mount_path)
-        {
+        if device_paths.contains(&mount.mount_path) {
             found.invalid(
                 &path_at,
                 mount.mount_path.as_str(),

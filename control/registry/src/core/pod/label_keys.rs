@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, WeightedPodAffinityTerm};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement;
 
+const MAX_LABEL_VALUE: usize = 63;
+
 /// Puts them into the selectors of a new pod.
 pub fn apply(pod: &mut Pod) {
     let labels = pod.metadata.labels.clone().unwrap_or_default();
@@ -45,8 +47,13 @@ fn terms(
             (&term.match_label_keys, "In"),
             (&term.mismatch_label_keys, "NotIn"),
         ] {
-            for key in keys.iter().flatten() {
-                let Some(value) = labels.get(key) else {
+            // Validation comes later. Until then a repeated key or an overlong value must not multiply the pod.
+            let mut seen = std::collections::BTreeSet::new();
+            for key in keys.iter().flatten().filter(|key| seen.insert(*key)) {
+                let Some(value) = labels
+                    .get(key)
+                    .filter(|value| value.len() <= MAX_LABEL_VALUE)
+                else {
                     continue;
                 };
                 let rules = selector.match_expressions.get_or_insert_default();

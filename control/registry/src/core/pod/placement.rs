@@ -3,7 +3,7 @@
 //! Follows `validateAffinity`, `ValidateTolerations`, `validateTopologySpreadConstraints` of
 //! `pkg/apis/core/validation`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{
     Affinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodAffinityTerm,
@@ -206,13 +206,9 @@ fn pod_term(found: &mut Found, term: &PodAffinityTerm, at: &At) {
             &at.child(name),
         );
     }
+    let mismatched: BTreeSet<&String> = term.mismatch_label_keys.iter().flatten().collect();
     for (index, key) in term.match_label_keys.iter().flatten().enumerate() {
-        if term
-            .mismatch_label_keys
-            .iter()
-            .flatten()
-            .any(|other| other == key)
-        {
+        if mismatched.contains(key) {
             found.invalid(
                 &at.child("matchLabelKeys").index(index),
                 key.as_str(),
@@ -307,6 +303,10 @@ pub fn validate_gates(found: &mut Found, gates: &[PodSchedulingGate], at: &At) {
 pub fn validate_spread(found: &mut Found, constraints: &[TopologySpreadConstraint], at: &At) {
     const ACTIONS: &[&str] = &["DoNotSchedule", "ScheduleAnyway"];
     const POLICIES: &[&str] = &["Honor", "Ignore"];
+    let keyed = constraints.iter().enumerate();
+    let last: BTreeMap<_, _> = keyed
+        .map(|(index, it)| ((&it.topology_key, &it.when_unsatisfiable), index))
+        .collect();
     for (index, constraint) in constraints.iter().enumerate() {
         let at = at.index(index);
         if constraint.max_skew <= 0 {
@@ -323,11 +323,7 @@ pub fn validate_spread(found: &mut Found, constraints: &[TopologySpreadConstrain
         if !ACTIONS.contains(&action) {
             found.not_supported(&at.child("whenUnsatisfiable"), action, ACTIONS);
         }
-        let same = |other: &&TopologySpreadConstraint| {
-            other.topology_key == constraint.topology_key
-                && other.when_unsatisfiable == constraint.when_unsatisfiable
-        };
-        if constraints[index + 1..].iter().any(|other| same(&other)) {
+        if last[&(&constraint.topology_key, &constraint.when_unsatisfiable)] > index {
             found.duplicate(
                 &at.child("{topologyKey, whenUnsatisfiable}"),
                 format!("{{{}, {action}}}", constraint.topology_key),

@@ -3,7 +3,7 @@
 //! Follows `ValidatePodSpec`, `ValidatePodTemplateSpec` and `ValidatePodSpecificAnnotations` of
 //! `pkg/apis/core/validation`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{
     HostAlias, PodDNSConfig, PodResourceClaim, PodSpec, PodTemplateSpec,
@@ -241,8 +241,12 @@ pub fn validate(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
     }
 }
 
-fn resource_claims<'a>(found: &mut Found, claims: &'a [PodResourceClaim], at: &At) -> Vec<&'a str> {
-    let mut seen: Vec<&str> = Vec::new();
+fn resource_claims<'a>(
+    found: &mut Found,
+    claims: &'a [PodResourceClaim],
+    at: &At,
+) -> BTreeSet<&'a str> {
+    let mut seen = BTreeSet::new();
     for (index, claim) in claims.iter().enumerate() {
         let at = at.index(index);
         let name_at = at.child("name");
@@ -252,7 +256,7 @@ fn resource_claims<'a>(found: &mut Found, claims: &'a [PodResourceClaim], at: &A
             found.duplicate(&name_at, claim.name.as_str());
         } else {
             found.faults(&name_at, &claim.name, names::dns_label(&claim.name));
-            seen.push(&claim.name);
+            seen.insert(claim.name.as_str());
         }
         match (
             &claim.resource_claim_name,

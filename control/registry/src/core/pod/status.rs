@@ -120,6 +120,20 @@ fn transitions(
     if policy == "Always" {
         return;
     }
+    let running = new.iter().filter(|status| {
+        status
+            .state
+            .as_ref()
+            .is_none_or(|state| state.terminated.is_none())
+    });
+    let running: BTreeSet<&String> = running.map(|status| &status.name).collect();
+    let sidecars = init
+        .iter()
+        .flat_map(|spec| spec.init_containers.iter().flatten());
+    let sidecars: BTreeSet<&String> = sidecars
+        .filter(|it| caravel_pod::spec::is_sidecar(it))
+        .map(|it| &it.name)
+        .collect();
     for (index, before) in old.iter().enumerate() {
         let Some(ended) = before
             .state
@@ -128,24 +142,10 @@ fn transitions(
         else {
             continue;
         };
-        let again = |spec: &PodSpec| {
-            let mut all = spec.init_containers.iter().flatten();
-            all.any(|container| {
-                container.name == before.name
-                    && container.restart_policy.as_deref() == Some("Always")
-            })
-        };
-        if (ended.exit_code != 0 && policy == "OnFailure") || init.is_some_and(again) {
+        if (ended.exit_code != 0 && policy == "OnFailure") || sidecars.contains(&before.name) {
             continue;
         }
-        let running = |status: &&ContainerStatus| {
-            status.name == before.name
-                && status
-                    .state
-                    .as_ref()
-                    .is_none_or(|state| state.terminated.is_none())
-        };
-        if new.iter().any(|status| running(&status)) {
+        if running.contains(&before.name) {
             found.forbidden(
                 &at.index(index).child("state"),
                 "may not be transitioned to non-terminated state",

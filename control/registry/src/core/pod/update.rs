@@ -2,7 +2,9 @@
 //!
 //! Follows `ValidatePodUpdate` of `pkg/apis/core/validation`.
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Toleration};
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::{Container, NodeSelectorRequirement, Pod, PodSpec, Toleration};
 use serde_json::{Value, json};
 
 use super::placement;
@@ -158,15 +160,12 @@ fn deadline(found: &mut Found, new: Option<i64>, old: Option<i64>, at: &At) -> b
 }
 
 fn tolerations(found: &mut Found, new: &[Toleration], old: &[Toleration], at: &At) {
-    let kept = |before: &Toleration| {
-        new.iter().any(|after| {
-            Toleration {
-                toleration_seconds: after.toleration_seconds,
-                ..before.clone()
-            } == *after
-        })
+    let untimed = |list: &[Toleration]| {
+        let list = list.iter().cloned();
+        list.map(|it| (it.key, it.operator, it.value, it.effect))
+            .collect::<BTreeSet<_>>()
     };
-    if !old.iter().all(kept) {
+    if !untimed(old).is_subset(&untimed(new)) {
         return found.forbidden(
             at,
             "existing toleration can not be modified except its tolerationSeconds",
@@ -176,13 +175,14 @@ fn tolerations(found: &mut Found, new: &[Toleration], old: &[Toleration], at: &A
 }
 
 fn gates(found: &mut Found, new: &PodSpec, old: &PodSpec, at: &At) {
+    let before: BTreeSet<&String> = old
+        .scheduling_gates
+        .iter()
+        .flatten()
+        .map(|gate| &gate.name)
+        .collect();
     for (index, gate) in new.scheduling_gates.iter().flatten().enumerate() {
-        if !old
-            .scheduling_gates
-            .iter()
-            .flatten()
-            .any(|before| before.name == gate.name)
-        {
+        if !before.contains(&gate.name) {
             let said = format!(
                 "only deletion is allowed, but found new scheduling gate '{}'",
                 gate.name
@@ -236,16 +236,13 @@ fn gated(found: &mut Found, munged: &mut PodSpec, old: &PodSpec, at: &At) {
             found.push(caravel_api::FieldError::invalid(&at, json!(terms), said));
         } else {
             for (index, (new, old)) in terms.iter().zip(&before.node_selector_terms).enumerate() {
-                let kept = old.match_expressions.iter().flatten().all(|rule| {
-                    new.match_expressions
-                        .iter()
-                        .flatten()
-                        .any(|other| other == rule)
-                }) && old
-                    .match_fields
-                    .iter()
-                    .flatten()
-                    .all(|rule| new.match_fields.iter().flatten().any(|other| other == rule));
+                let rules = |list: &Option<Vec<NodeSelectorRequirement>>| {
+                    let list = list.iter().flatten().cloned();
+                    list.map(|it| (it.key, it.operator, it.values))
+                        .collect::<BTreeSet<_>>()
+                };
+                let kept = rules(&old.match_expressions).is_subset(&rules(&new.match_expressions))
+                    && rules(&old.match_fields).is_subset(&rules(&new.match_fields));
                 if !kept {
                     let said = "only additions are allowed (no mutations or deletions)";
                     found.push(caravel_api::FieldError::invalid(

@@ -2,7 +2,7 @@
 //!
 //! Follows `pkg/api/pod/warnings.go`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{ContainerPort, PodSpec};
 
@@ -49,14 +49,9 @@ pub fn of_spec(spec: &PodSpec, at: &At) -> Vec<String> {
             warnings.push(format!("{}: deprecated in v1.25, this feature will be removed soon after in a subsequent release", at.child("glusterfs").path()));
         }
     }
+    let mut seen = BTreeSet::new();
     for (index, alias) in spec.host_aliases.iter().flatten().enumerate() {
-        let earlier = spec
-            .host_aliases
-            .iter()
-            .flatten()
-            .take(index)
-            .any(|other| other.ip == alias.ip);
-        if earlier {
+        if !seen.insert(&alias.ip) {
             warnings.push(format!(
                 "{}: duplicate ip {:?}",
                 at.child("hostAliases").index(index).child("ip").path(),
@@ -64,17 +59,12 @@ pub fn of_spec(spec: &PodSpec, at: &At) -> Vec<String> {
             ));
         }
     }
+    seen.clear();
     for (index, secret) in spec.image_pull_secrets.iter().flatten().enumerate() {
         let at = at.child("imagePullSecrets").index(index).path();
         if secret.name.is_empty() {
             warnings.push(format!("{at}: invalid empty name {:?}", secret.name));
-        } else if spec
-            .image_pull_secrets
-            .iter()
-            .flatten()
-            .take(index)
-            .any(|other| other.name == secret.name)
-        {
+        } else if !seen.insert(&secret.name) {
             warnings.push(format!("{at}: duplicate name {:?}", secret.name));
         }
     }
@@ -104,8 +94,9 @@ fn containers(spec: &PodSpec, at: &At, warnings: &mut Vec<String>) {
             let list_at = at.child(list);
             let at = list_at.index(index);
             let vars = container.env.as_deref().unwrap_or_default();
+            let mut names = BTreeSet::new();
             for (index, var) in vars.iter().enumerate() {
-                if vars[..index].iter().any(|earlier| earlier.name == var.name) {
+                if !names.insert(&var.name) {
                     let at = at.child("env").index(index).path();
                     warnings.push(format!("{at}: hides previous definition of {:?}, which may be dropped when using apply", var.name));
                 }
