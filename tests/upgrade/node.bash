@@ -8,6 +8,7 @@ for taken in 10.200.{1.0/24,2.0/23,4.0/22,8.0/21,16.0/20,32.0/19,64.0/18,128.0/1
 done
 : "${IMAGES:=/var/lib/caravel-lab/images}"
 work=$(mktemp -d)
+# shellcheck disable=SC2034 # for the scripts that source this
 hosts=$work/lab/hosts
 lab() { "$CARAVEL" lab "$1" --dir "$work/lab" "${@:2}"; }
 trap '(($? == 0)) || tail -n 15 "$work"/lab/logs/*.log || true; lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
