@@ -166,7 +166,7 @@ pub(crate) async fn handle(
         ["portForward", namespace, pod] | ["portForward", namespace, pod, _] => {
             forwarding::answer(&state, namespace, pod, &query, request).await
         }
-        ["volumes", name] => volumes::answer(&state, &method, name).await,
+        ["volumes", name] => volumes::answer(&state, &method, name, &query).await,
         [
             "healthz" | "pods" | "metrics" | "stats" | "containerLogs",
             ..,

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Release 0.2 moved volumes here to remove them, and may have left some.
-pub const GOING: &str = ".going";
+const GOING: &str = ".going";
 
 /// The directory `name` below `root`, which anyone in a pod may write.
 ///
@@ -41,9 +41,8 @@ pub fn remove(root: &Path, name: &str) -> io::Result<PathBuf> {
 }
 
 fn place(root: &Path, name: &str) -> io::Result<PathBuf> {
-    let good = !name.is_empty()
+    let good = name.starts_with("pvc-")
         && name.len() <= 255
-        && !name.starts_with('.')
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
@@ -52,7 +51,7 @@ fn place(root: &Path, name: &str) -> io::Result<PathBuf> {
     } else {
         Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("{name:?} is no name of a volume's directory"),
+            format!("{name:?} is not a directory of the local-path provisioner"),
         ))
     }
 }
@@ -65,12 +64,14 @@ mod tests {
     fn directories_come_and_go_and_nothing_else() {
         let top = tempfile::tempdir().unwrap();
         let root = top.path().join("volumes");
-        assert_eq!(remove(&root, "a").unwrap(), root.join("a"));
+        assert_eq!(remove(&root, "pvc-a").unwrap(), root.join("pvc-a"));
         let made = make(&root, "pvc-1_n_c").unwrap();
         fs::write(made.join("file"), "kept").unwrap();
         assert_eq!(make(&root, "pvc-1_n_c").unwrap(), made);
         assert_eq!(fs::read_to_string(made.join("file")).unwrap(), "kept");
-        for bad in ["", ".", "..", "a/b", "../x", ".going", "a b"] {
+        for bad in [
+            "", ".", "..", "pvc-a/b", "../x", ".going", "pvc-a b", "photos",
+        ] {
             assert!(
                 make(&root, bad).is_err() && remove(&root, bad).is_err(),
                 "{bad}"

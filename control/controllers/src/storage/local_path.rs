@@ -243,17 +243,27 @@ fn only(node: &Node, name: &str) -> NodeSelector {
         .labels
         .as_ref()
         .and_then(|labels| labels.get(HOSTNAME));
-    let term = match label {
-        Some(hostname) => NodeSelectorTerm {
-            match_expressions: Some(vec![rule(HOSTNAME, hostname)]),
-            ..NodeSelectorTerm::default()
-        },
-        None => NodeSelectorTerm {
-            match_fields: Some(vec![rule("metadata.name", name)]),
-            ..NodeSelectorTerm::default()
-        },
+    // A node sets its own labels, but not its name. The label is there for the tools that read it.
+    let term = NodeSelectorTerm {
+        match_expressions: label.map(|hostname| vec![rule(HOSTNAME, hostname)]),
+        match_fields: Some(vec![rule("metadata.name", name)]),
     };
     NodeSelector {
         node_selector_terms: vec![term],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn a_label_cannot_move_a_volume_to_another_node() {
+        let node = json!({"metadata": {"labels": {super::HOSTNAME: "victim"}}});
+        let selector = super::only(&serde_json::from_value(node).unwrap(), "own");
+        let term = caravel_pod::placement::NodeTerm::read(&selector.node_selector_terms[0]);
+        let labels = [(super::HOSTNAME.to_owned(), "victim".to_owned())].into();
+        assert!(term.matches("own", &labels));
+        assert!(!term.matches("victim", &labels));
     }
 }

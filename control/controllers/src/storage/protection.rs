@@ -3,7 +3,7 @@
 //! Follows `pkg/controller/volume/{pvcprotection,pvprotection}`. Admission gives new ones the finalizer; here it is taken off
 //! when nothing needs the object any more.
 
-use caravel_api::storage::{CLAIM_PROTECTION, VOLUME_PROTECTION, claims_of};
+use caravel_api::storage::{CLAIM_PROTECTION, VOLUME_PROTECTION, claim_of, claims_of};
 use caravel_api::{Kind, ObjectName};
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -27,9 +27,9 @@ pub const VOLUMES: Row = Row {
     reconcile: volume,
 };
 
-/// A pod that is gone may have been the last to use its claims.
+/// A pod that is deleted, or being deleted, may have been the last to use its claims.
 fn of_gone(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if !changed.deleted {
+    if !changed.deleted && !changed.meta().is_terminating() {
         return Vec::new();
     }
     let Ok(pod) = changed.entry.decode::<Pod>() else {
@@ -48,7 +48,7 @@ fn claim(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan
     Ok(guard(
         &*claim,
         CLAIM_PROTECTION,
-        deleted && !is_used(cluster, key)?,
+        deleted && !is_used(cluster, key, &claim)?,
     ))
 }
 
@@ -85,14 +85,35 @@ fn guard<K: Kind>(object: &K, finalizer: &str, free: bool) -> Plan {
 }
 
 /// Does a pod on some node have the claim? One without a node will get none while the claim is being deleted.
-fn is_used(cluster: &Snapshot, claim: &ObjectName) -> Result<bool, Undecodable> {
-    let pods = cluster.list(&Pod::row().prefix(Some(&claim.namespace)));
+fn is_used(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    claim: &PersistentVolumeClaim,
+) -> Result<bool, Undecodable> {
+    let pods = cluster.list(&Pod::row().prefix(Some(&key.namespace)));
     for entry in pods.filter(|entry| entry.meta.node.is_some()) {
-        if claims_of(&*entry.decode::<Pod>()?).any(|name| name == claim.name) {
+        if uses(&*entry.decode::<Pod>()?, claim) {
             return Ok(true);
         }
     }
     Ok(false)
+}
+
+/// An ephemeral volume uses only a claim that its pod owns, and only until the pod has shut down: a pod that is deleted in the
+/// foreground waits for that claim.
+fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+    let meta = &pod.metadata;
+    let shut_down =
+        meta.deletion_timestamp.is_some() && meta.deletion_grace_period_seconds == Some(0);
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    let owned = owners.any(|owner| Some(&owner.uid) == meta.uid.as_ref());
+    let volumes = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten());
+    volumes
+        .filter(|volume| volume.persistent_volume_claim.is_some() || (owned && !shut_down))
+        .any(|volume| claim_of(meta, volume) == claim.metadata.name)
 }
 
 #[cfg(test)]
@@ -123,6 +144,24 @@ mod tests {
             ),
         ] {
             assert_eq!(plan(&super::CLAIMS, "a/c", &objects).await, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_ephemeral_claim_does_not_wait_for_a_pod_that_has_shut_down() {
+        let deleted = "deletionTimestamp: 2026-01-01T00:00:00Z";
+        let released = "update persistentvolumeclaim a/p-v\n";
+        for (owner, grace, expected) in [("p", 30, ""), ("p", 0, released), ("q", 30, released)] {
+            let objects = [
+                format!(
+                    "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: p-v, namespace: a, uid: c, {deleted}, finalizers: [kubernetes.io/pvc-protection], ownerReferences: [{{apiVersion: v1, kind: Pod, name: p, uid: {owner}}}]}}}}"
+                ),
+                format!(
+                    "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p, {deleted}, deletionGracePeriodSeconds: {grace}, finalizers: [foregroundDeletion]}}, spec: {{nodeName: n1, containers: [], volumes: [{{name: v, ephemeral: {{}}}}]}}}}"
+                ),
+            ];
+            let planned = plan(&super::CLAIMS, "a/p-v", &objects).await;
+            assert_eq!(planned, expected, "owner {owner}, grace {grace}");
         }
     }
 }

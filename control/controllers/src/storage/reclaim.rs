@@ -15,6 +15,40 @@ use crate::storage::claim::COMPONENT;
 use crate::storage::local_path::{FINALIZER, ON_NODE};
 use crate::storage::{binding, recycler};
 
+/// The volume with the deletion finalizer added or removed, where it does not match the reclaim policy.
+///
+/// Only the deletion of a released volume's data takes the finalizer off otherwise, so a volume must not keep it on any other path.
+/// A volume that is deleted while it is Available keeps its data, as upstream.
+pub fn with_matching_finalizer(volume: &PersistentVolume) -> Option<PersistentVolume> {
+    let (meta, spec) = (&volume.metadata, volume.spec.as_ref()?);
+    let deletes = spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
+    let claim = spec
+        .claim_ref
+        .as_ref()
+        .and_then(|claim| claim.uid.as_deref());
+    let claimed = claim.is_some_and(|uid| !uid.is_empty());
+    let phase = volume
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    let own = annotation(meta, PROVISIONED_BY) == Some(LOCAL_PATH) && spec.local.is_some();
+    let deleted = meta.deletion_timestamp.is_some();
+    let held = meta
+        .finalizers
+        .iter()
+        .flatten()
+        .any(|name| name == FINALIZER);
+    let release = held && (!deletes || (deleted && !(claimed && own)));
+    let hold = !held && deletes && own && !deleted && phase == Some("Bound");
+    (release || hold).then(|| {
+        let mut changed = volume.clone();
+        let finalizers = changed.metadata.finalizers.get_or_insert_default();
+        finalizers.retain(|name| name != FINALIZER);
+        finalizers.extend(hold.then(|| FINALIZER.to_owned()));
+        changed
+    })
+}
+
 /// One step for a volume that no claim has.
 pub fn released(
     cluster: &Snapshot,

@@ -3,6 +3,7 @@
 //! Follows `pkg/volume/util/recyclerclient` and `NewPersistentVolumeRecyclerPodTemplate`. Only what has no owner among
 //! provisioners can be emptied: paths of machines and NFS.
 
+use caravel_api::storage::annotation;
 use caravel_api::{ObjectName, time};
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{
@@ -19,6 +20,8 @@ use crate::workload::{claim, pods};
 
 const NAMESPACE: &str = "default";
 const PREFIX: &str = "recycler-for-";
+/// On the pod: the UID of the claim whose data it deletes.
+const CLAIM: &str = "caravel.io/recycled-claim";
 const IMAGE: &str = "busybox:1.36";
 const SCRUB: &str = "test -e /scrub && find /scrub -mindepth 1 -maxdepth 1 -exec rm -rf {} + && test -z \"$(ls -A /scrub)\" || exit 1";
 /// Seconds that one try has, and between two of them.
@@ -48,6 +51,16 @@ pub fn recycle(
     let Some(pod) = cluster.get::<Pod>(&ObjectName::new(NAMESPACE, name))? else {
         return Ok(Plan::of(vec![Action::create(&wanted)]));
     };
+    let owner = |pod: &Pod| Some(pod.metadata.owner_references.as_ref()?.first()?.uid.clone());
+    if annotation(&pod.metadata, CLAIM) != annotation(&wanted.metadata, CLAIM)
+        || owner(&pod) != owner(&wanted)
+    {
+        // Left from an earlier release of the volume, or not ours: its result says nothing about the present data.
+        let stale = pod.metadata.deletion_timestamp.is_none();
+        return Ok(Plan::of(Vec::from_iter(
+            stale.then(|| Action::delete(&*pod)),
+        )));
+    }
     let told = |reason: &str, message: &str| {
         Action::Emit(EventRecord::normal(
             reference(volume),
@@ -92,6 +105,10 @@ fn pod(volume: &PersistentVolume) -> Option<Pod> {
         return None;
     }
     let name = "vol".to_owned();
+    let claim_uid = spec
+        .claim_ref
+        .and_then(|claim| claim.uid)
+        .unwrap_or_default();
     let affinity = spec.node_affinity.map(|affinity| Affinity {
         node_affinity: Some(NodeAffinity {
             required_during_scheduling_ignored_during_execution: affinity.required,
@@ -106,6 +123,7 @@ fn pod(volume: &PersistentVolume) -> Option<Pod> {
                 volume.metadata.name.as_deref().unwrap_or_default()
             )),
             namespace: Some(NAMESPACE.to_owned()),
+            annotations: Some([(CLAIM.to_owned(), claim_uid)].into()),
             owner_references: Some(vec![claim::controller_reference(volume)]),
             ..ObjectMeta::default()
         },

@@ -117,6 +117,14 @@ async fn what_a_volume_comes_to() {
             .replace("hostPath", "local")
             .replace("uid: v}", "uid: v, annotations: {pv.kubernetes.io/provisioned-by: rancher.io/local-path, local.path.provisioner/selected-node: n1}}")
     };
+    let recycled = |claim: &str, owner: &str| {
+        vec![
+            a_volume("", &of("gone"), "Released").replace("Retain", "Recycle"),
+            format!(
+                "{{apiVersion: v1, kind: Pod, metadata: {{name: recycler-for-v, namespace: default, uid: p, annotations: {{caravel.io/recycled-claim: {claim}}}, ownerReferences: [{{apiVersion: v1, kind: PersistentVolume, name: v, uid: {owner}}}]}}, spec: {{containers: []}}, status: {{phase: Succeeded}}}}"
+            ),
+        ]
+    };
     for (story, objects, expected) in [
         (
             "free",
@@ -159,6 +167,21 @@ async fn what_a_volume_comes_to() {
             "create pod default/recycler-for-v\n",
         ),
         (
+            "a recycler pod of this claim has succeeded",
+            recycled("gone", "v"),
+            "update persistentvolume v\nevent Normal VolumeRecycled: Volume recycled\ndelete pod default/recycler-for-v\n",
+        ),
+        (
+            "a recycler pod of an earlier claim is left",
+            recycled("earlier", "v"),
+            "delete pod default/recycler-for-v\n",
+        ),
+        (
+            "somebody else's pod has the recycler's name",
+            recycled("gone", "other"),
+            "delete pod default/recycler-for-v\n",
+        ),
+        (
             "its claim took another",
             vec![
                 a_volume("", &of("c"), "Available"),
@@ -172,6 +195,41 @@ async fn what_a_volume_comes_to() {
             expected,
             "{story}"
         );
+    }
+}
+
+#[test]
+fn the_deletion_finalizer_follows_the_reclaim_policy() {
+    // Policy, phase, is being deleted, has the finalizer, has it afterwards.
+    for row @ (policy, phase, deleted, held, expected) in [
+        ("Delete", "Bound", false, true, true),
+        ("Delete", "Bound", false, false, true),
+        ("Delete", "Bound", true, true, true),
+        ("Delete", "Bound", true, false, false),
+        ("Delete", "Released", true, true, true),
+        ("Delete", "Released", false, false, false),
+        ("Delete", "Available", true, true, false),
+        ("Retain", "Bound", false, true, false),
+        ("Retain", "Released", true, true, false),
+        ("Recycle", "Failed", true, true, false),
+    ] {
+        let volume: PersistentVolume = serde_json::from_value(json!({
+            "metadata": {
+                "annotations": {"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"},
+                "finalizers": Vec::from_iter(held.then_some(super::local_path::FINALIZER)),
+                "deletionTimestamp": deleted.then_some("2026-01-01T00:00:00Z"),
+            },
+            "spec": {
+                "persistentVolumeReclaimPolicy": policy,
+                "local": {"path": "/v"},
+                "claimRef": (phase != "Available").then(|| json!({"uid": "c"})),
+            },
+            "status": {"phase": phase},
+        }))
+        .unwrap();
+        let after = super::reclaim::with_matching_finalizer(&volume).unwrap_or(volume);
+        let finalizers = after.metadata.finalizers.unwrap_or_default();
+        assert_eq!(finalizers.len(), usize::from(expected), "{row:?}");
     }
 }
 

@@ -72,6 +72,9 @@ fn reconcile(
     let Some(volume) = cluster.get::<PersistentVolume>(key)? else {
         return Ok(Plan::nothing());
     };
+    if let Some(changed) = reclaim::with_matching_finalizer(&volume) {
+        return Ok(Plan::of(vec![Action::update(&changed)]));
+    }
     let of = volume
         .spec
         .as_ref()
