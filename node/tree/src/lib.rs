@@ -1,7 +1,7 @@
 //! Removes, measures and visits directory trees that a tenant wrote: volumes, writable layers, image layers.
 //!
 //! Such a tree has any depth and changes while it is read. Nothing here recurses, builds a path, follows a symlink below the top or
-//! enters a mount, and the number of open files is fixed. Use it in place of `std::fs::remove_dir_all`. Every function blocks.
+//! enters a mount, and a million levels take fewer than 80 open files. Use it in place of `std::fs::remove_dir_all`. Every function blocks.
 
 mod remove;
 #[cfg(test)]

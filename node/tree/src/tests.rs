@@ -25,9 +25,9 @@ fn nest(top: &Path, depth: usize) -> OwnedFd {
 
 #[test]
 fn a_deep_tree_needs_few_open_files() {
-    let top = tempfile::tempdir().unwrap();
+    let top = tempfile::tempdir_in("/dev/shm").unwrap();
     let flags = OFlags::CREATE | OFlags::WRONLY;
-    let file = openat(nest(top.path(), 5_000), "f", flags, Mode::RWXU).unwrap();
+    let file = openat(nest(top.path(), 30_000), "f", flags, Mode::RWXU).unwrap();
     rustix::io::write(file, &[1; 100_000]).unwrap();
     walk(File::open(top.path()).unwrap(), |entry| {
         if entry.name == c"f" {
@@ -37,7 +37,7 @@ fn a_deep_tree_needs_few_open_files() {
     })
     .unwrap();
     let used = usage(top.path());
-    assert_eq!(used.inodes, 5_001);
+    assert_eq!(used.inodes, 30_001);
     assert!(used.bytes >= 100_000);
     remove(&top.path().join("d")).unwrap();
     assert_eq!(fs::read_dir(top.path()).unwrap().count(), 0);
@@ -89,12 +89,14 @@ fn a_directory_that_is_moved_away_does_not_lead_out() {
     fs::create_dir_all(&outside).unwrap();
     for number in 0..50 {
         fs::write(outside.join(format!("foreign{number}")), "").unwrap();
-        fs::write(deep.join(format!("own{number}")), "").unwrap();
+        fs::write(root.join(format!("own{number}")), "").unwrap();
     }
     let mut own = 0;
     walk(File::open(&root).unwrap(), |entry| {
         if entry.name == c"inner" {
             fs::rename(deep.join("moved"), outside.join("moved"))?;
+            fs::rename(root.join("d"), outside.join("d"))?;
+            symlink(&outside, root.join("d"))?;
         }
         assert!(!entry.name.to_bytes().starts_with(b"foreign"));
         own += usize::from(entry.name.to_bytes().starts_with(b"own"));

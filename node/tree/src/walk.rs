@@ -1,7 +1,9 @@
 //! The walk: depth first, relative to directory descriptors, children before their directory.
 //!
-//! Only the top levels stay open. A deeper directory is reopened as `..` of its child and checked by device and inode, so a
-//! directory that is moved meanwhile cannot lead out of the tree. Memory grows with the depth only: one name and offset per level.
+//! Of the directories above the current one only a few stay open, ever further apart towards the top: about four for each doubling
+//! of the depth. The others are reopened by name from the nearest open one and checked by device and inode. `..` is never used: it
+//! could lead out of a tree that is being moved, and on a bind mount each lookup of it takes time proportional to the depth.
+//! Memory grows with the depth only: one name and offset per level.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -14,8 +16,8 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// Levels that keep their descriptor while their children are read.
-const OPEN_LEVELS: usize = 16;
+/// A level whose number is an odd multiple of `step` stays open while the walk is less than `REACH * step` below it.
+const REACH: usize = 8;
 
 /// A file, symlink or directory of the tree.
 pub struct Entry<'a> {
@@ -56,13 +58,13 @@ pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>)
     loop {
         if let Some((name, child)) = next_directory(&current, &mut level.offset, &mut visit)? {
             let mut parent = std::mem::replace(&mut level, Level::of(name, &child)?);
-            let fd = std::mem::replace(&mut current, child);
-            parent.fd = (above.len() < OPEN_LEVELS).then_some(fd);
+            parent.fd = Some(std::mem::replace(&mut current, child));
             above.push(parent);
+            close_distant(&mut above);
             continue;
         }
         let depth = above.len();
-        let Some((parent, fd)) = ascend(&mut above, &current) else {
+        let Some((parent, fd)) = ascend(&mut above) else {
             return Ok(());
         };
         let finished = std::mem::replace(&mut level, parent);
@@ -117,23 +119,32 @@ fn next_directory(
     Ok(None)
 }
 
-/// Takes the parent of `child` off `above`, opened. If directories were moved, that is the deepest level still in its place.
-fn ascend(above: &mut Vec<Level>, child: &OwnedFd) -> Option<(Level, OwnedFd)> {
-    let parent = above.last_mut()?;
-    if let Some(fd) = parent.fd.take().or_else(|| parent.reopen(child, c"..")) {
-        return Some((above.pop()?, fd));
+/// Closes the levels that have come out of reach by one step down.
+fn close_distant(above: &mut [Level]) {
+    let depth = above.len();
+    let steps = (0..usize::BITS).map(|power| 1usize << power);
+    for step in steps.take_while(|step| REACH * step < depth) {
+        let index = depth - REACH * step;
+        if index % (2 * step) == step {
+            above[index].fd = None;
+        }
     }
-    let mut depth = OPEN_LEVELS;
-    let mut fd = above.get(depth - 1)?.fd.as_ref()?.try_clone().ok()?;
-    while let Some(next) = above
-        .get(depth)
-        .and_then(|level| level.reopen(&fd, &level.name))
-    {
-        fd = next;
-        depth += 1;
+}
+
+/// Takes the last level off `above`, opened. If directories were moved, that is the deepest level still in its place.
+fn ascend(above: &mut Vec<Level>) -> Option<(Level, OwnedFd)> {
+    let open = above.iter().rposition(|level| level.fd.is_some())?;
+    for index in open + 1..above.len() {
+        let Some(fd) = above[index].reopen(above[index - 1].fd.as_ref()?) else {
+            above.truncate(index);
+            break;
+        };
+        above[index].fd = Some(fd);
+        close_distant(&mut above[..index]);
     }
-    above.truncate(depth);
-    Some((above.pop()?, fd))
+    let mut level = above.pop()?;
+    let fd = level.fd.take()?;
+    Some((level, fd))
 }
 
 impl Level {
@@ -146,9 +157,9 @@ impl Level {
         })
     }
 
-    /// Opens `name` if it is still this directory.
-    fn reopen(&self, from: &OwnedFd, name: &CStr) -> Option<OwnedFd> {
-        let fd = open(from.as_fd(), name).ok()?;
+    /// None if its name leads to something else by now.
+    fn reopen(&self, parent: &OwnedFd) -> Option<OwnedFd> {
+        let fd = open(parent.as_fd(), &self.name).ok()?;
         (identity(&fd).ok()? == self.identity).then_some(fd)
     }
 }

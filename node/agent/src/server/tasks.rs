@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_volumes::local_path;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
@@ -25,6 +26,9 @@ pub(super) async fn accept(
     state: Arc<State>,
     shutdown: CancellationToken,
 ) {
+    // What an earlier daemon did not finish.
+    let volumes = &state.places.volumes;
+    drop(purge(volumes.clone(), local_path::retired(volumes)));
     let room = Arc::new(Semaphore::new(MOST_CONNECTIONS));
     let mut connections = JoinSet::new();
     loop {
@@ -79,6 +83,24 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<State>) {
     if let Err(error) = connection.await {
         tracing::debug!(%error, "connection to the node's API");
     }
+}
+
+/// Deletes retired volumes, and resolves when it has. On a thread of its own, which the daemon's exit does not wait for: the next
+/// daemon goes on.
+pub(super) fn purge(root: PathBuf, names: Vec<String>) -> oneshot::Receiver<()> {
+    let (done, ended) = oneshot::channel();
+    let work = move || {
+        for name in names {
+            if let Err(error) = local_path::purge(&root, &name) {
+                tracing::warn!(%error, name, "a volume's data was not deleted; the next start tries again");
+            }
+        }
+        let _ = done.send(());
+    };
+    if let Err(error) = std::thread::Builder::new().name("purge".into()).spawn(work) {
+        tracing::warn!(%error, "no thread to delete volumes; the next start tries again");
+    }
+    ended
 }
 
 /// A streaming session: ends with its client, or with what it carries.

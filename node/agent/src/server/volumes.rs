@@ -1,12 +1,17 @@
 //! Directories that hold volumes of the built-in provisioner: made and removed when a server asks. Answers with the path.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use caravel_volumes::local_path;
 use http::{Method, Response, StatusCode};
 
 use super::query::Query;
 use super::{Body, State, text};
 use crate::tasks::blocking;
+
+/// How long a request waits for the data to be deleted. A larger volume is deleted in the background.
+const PURGE: Duration = Duration::from_secs(3);
 
 pub(super) async fn answer(
     state: &State,
@@ -19,8 +24,8 @@ pub(super) async fn answer(
     }
     let (root, name) = (state.places.volumes.clone(), name.to_owned());
     let done = match *method {
-        Method::PUT => blocking(move || caravel_volumes::local_path::make(&root, &name)).await,
-        Method::DELETE => blocking(move || caravel_volumes::local_path::remove(&root, &name)).await,
+        Method::PUT => blocking(move || local_path::make(&root, &name)).await,
+        Method::DELETE => remove(root, name).await,
         _ => return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed"),
     };
     match done {
@@ -34,6 +39,14 @@ pub(super) async fn answer(
             text(StatusCode::INTERNAL_SERVER_ERROR, &said)
         }
     }
+}
+
+async fn remove(root: PathBuf, name: String) -> std::io::Result<PathBuf> {
+    let place = (root.clone(), name.clone());
+    let path = blocking(move || local_path::retire(&place.0, &place.1)).await?;
+    let purged = super::tasks::purge(root, vec![name]);
+    let _ = tokio::time::timeout(PURGE, purged).await;
+    Ok(path)
 }
 
 /// Refuses a request for another node or another directory. Servers of release 0.2 name neither.
