@@ -32,15 +32,23 @@ kubectl wait --for=condition=Ready pod/stays --timeout=90s > /dev/null
 [[ -n $(traces) ]] || die 'a node that runs has no traces: the test looks at the wrong places'
 has "$(on_node "$CARAVEL" uninstall --dry-run)" 'nothing was done'
 kubectl exec stays -- true
-on_node sh -c 'mkdir -p /var/lib/caravel/node/volumes/one && echo kept > /var/lib/caravel/node/volumes/one/file'
+volume=pvc-5d0c2c3e-7a55-4b3a-9a0e-1c2d3e4f5a6b_default_data
+on_node sh -c "mkdir -p /var/lib/caravel/node/volumes/$volume && echo kept > /var/lib/caravel/node/volumes/$volume/file"
 disk=$(dirname "$other")/disk
 mkdir "$disk" && touch "$disk/own"
 on_node sh -c "mkdir /var/lib/caravel/node/disk && mount --bind $disk /var/lib/caravel/node/disk"
+foreign=(/var/lib/caravel/node/{photos,containers,images,tls,volumes}/mine /var/lib/kubelet/seccomp/mine /var/log/pods/mine
+  /etc/caravel/{static-pods/.,keys/}mine /var/lib/caravel/server/snapshots/mine)
+for file in "${foreign[@]}"; do on_node install -D /dev/null "$file"; done
 has "$(on_node "$CARAVEL" uninstall --yes --keep-data)" 'Caravel is gone from this machine'
-is "$(on_node ls /var/lib/caravel/node)" volumes
-is "$(on_node cat /var/lib/caravel/node/volumes/one/file)" kept
-is "$(ls "$disk")" own 'a disk that was mounted below the node'
+is "$(on_node find /var/lib/caravel/node -type f ! -name mine ! -name own)" "/var/lib/caravel/node/volumes/$volume/file"
 ok '--keep-data keeps the volumes, and nothing else of the node'
+has "$(on_node "$CARAVEL" uninstall --yes)" 'kept the other files in /var/lib/caravel/node'
+is "$(on_node ls /var/lib/caravel/node/disk)" own 'a disk that was mounted below the node'
+on_node umount /var/lib/caravel/node/disk
+on_node rm "${foreign[@]}"
+on_node rmdir /var/lib/caravel/node/{disk,photos} /var/lib/kubelet/seccomp
+ok 'files that Caravel did not create stay'
 has "$(on_node "$CARAVEL" uninstall --yes)" 'Caravel is gone from this machine'
 is "$(traces)" '' 'what an uninstalled node leaves'
 has "$(on_node "$CARAVEL" uninstall --yes)" 'Caravel is gone from this machine'

@@ -1,4 +1,4 @@
-//! `caravel uninstall`: takes everything of Caravel off this machine. Asks before data goes.
+//! `caravel uninstall`: takes everything of Caravel off this machine, and no file that Caravel did not create. Asks before data goes.
 //!
 //! In this order: who could start others goes first. It can be repeated, and goes on where an earlier one broke off. Labs are not
 //! touched: their hosts have network namespaces of their own.
@@ -9,6 +9,8 @@ use crate::joining;
 use anyhow::Context as _;
 use caravel_lab::{cgroups, mounts};
 use caravel_runtime::state::Process;
+use owned::Owned;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::net::Ipv4Addr;
@@ -16,10 +18,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+mod owned;
+
 const DATA: &str = "/var/lib/caravel";
 const RUN: &str = "/run/caravel";
 const KUBELET: &str = "/var/lib/kubelet";
 const POD_LOGS: &str = "/var/log/pods";
+const DEFAULT_CGROUP: &str = "/caravel";
 const LOG_LINKS: &str = "/var/log/containers";
 /// A server hands over its leadership before it ends.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -43,8 +48,7 @@ impl Places {
             anyhow::bail!("`caravel up` is not understood");
         };
         Ok(Self {
-            // Mount points are listed by their real paths.
-            node: fs::canonicalize(&args.node.node_data_dir).unwrap_or(args.node.node_data_dir),
+            node: args.node.node_data_dir,
             pods: format!("{}/kubepods", args.node.cgroup_parent.trim_end_matches('/')),
             bridge: args.node.bridge,
             server: args.server.server_data_dir,
@@ -53,22 +57,20 @@ impl Places {
     }
 
     /// What a node leaves, but for the data of its volumes: images, containers, pods' directories and logs.
-    fn of_the_node(&self) -> Vec<PathBuf> {
-        let own = fs::read_dir(&self.node).into_iter().flatten().flatten();
-        let own = own
-            .map(|entry| entry.path())
-            .filter(|path| *path != self.volumes());
-        own.chain([RUN, KUBELET, POD_LOGS].map(PathBuf::from))
-            .collect()
-    }
-
-    fn volumes(&self) -> PathBuf {
-        self.node.join("volumes")
+    fn of_the_node(&self) -> Vec<Owned> {
+        let mut all = owned::below(KUBELET, owned::KUBELET);
+        all.extend(owned::below("/run", &["caravel"]));
+        all.extend(owned::below(POD_LOGS, owned::POD_LOGS));
+        all.extend(owned::below(&self.node, owned::NODE));
+        all
     }
 
     /// What is lost for good.
-    fn data(&self) -> Vec<PathBuf> {
-        vec![self.volumes(), self.server.clone(), self.etc.clone()]
+    fn data(&self) -> Vec<Owned> {
+        let mut all = owned::below(&self.node, owned::VOLUMES);
+        all.extend(owned::below(&self.server, owned::SERVER));
+        all.extend(owned::below(&self.etc, owned::ETC));
+        all
     }
 }
 
@@ -78,18 +80,28 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         "what is to be removed belongs to root: run it as root"
     );
     let places = Places::read(config)?;
-    let (mut going, mut data) = (places.of_the_node(), places.data());
-    going.retain(|path| path.exists());
-    data.retain(|path| path.exists());
+    let (mut going, data) = (places.of_the_node(), places.data());
+    let loses_data = !args.keep_data && data.iter().any(|owned| !owned.paths().is_empty());
+    if !args.keep_data {
+        going.extend(data);
+    }
     println!("This ends Caravel and all its containers on this machine, and removes:");
-    for path in going.iter().chain(data.iter().filter(|_| !args.keep_data)) {
-        println!("    {}", path.display());
+    for owned in &going {
+        match owned.paths().as_slice() {
+            [] => {}
+            [path] => println!("    {}", path.display()),
+            all => println!(
+                "    {} ({})",
+                owned.root.join(owned.pattern).display(),
+                all.len()
+            ),
+        }
     }
     if args.dry_run {
         println!("(nothing was done)");
         return Ok(ExitCode::SUCCESS);
     }
-    if !args.yes && !confirmed(!args.keep_data && !data.is_empty())? {
+    if !args.yes && !confirmed(loses_data)? {
         println!("nothing was done");
         return Ok(ExitCode::FAILURE);
     }
@@ -100,27 +112,43 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     cgroups::kill_all(&places.pods, PATIENCE)?;
     end(&shims(), Duration::from_secs(2))?;
     // The daemon may have made more while the person was asked.
-    let going = places.of_the_node();
-    let lost = data.iter().filter(|_| !args.keep_data);
-    mounts::detach_below_but(&places.node, |point| {
-        args.keep_data && point.starts_with(places.volumes())
-    })?;
-    for path in &going {
-        // A disk of a person's own at the very place stays mounted.
-        mounts::detach_below(path)?;
-    }
+    let paths: Vec<PathBuf> = going.iter().flat_map(Owned::paths).collect();
+    // A disk of a person's own at the very place, or beside it, stays mounted.
+    let inside = |point: &Path| {
+        paths
+            .iter()
+            .any(|path| point.starts_with(path) && point != path)
+    };
+    mounts::detach_below_but(Path::new("/"), |point| !inside(point))?;
     cgroups::remove(&places.pods)?;
+    if places.pods.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
+        for directory in caravel_runtime::cgroup::Hierarchy::detect().directories(DEFAULT_CGROUP) {
+            let _ = fs::remove_dir(directory);
+        }
+    }
     caravel_network::leave(&places.bridge, dns_address(&places.node)).await?;
-    links_to_logs()?;
-    for path in going.iter().chain(lost) {
+    for path in &paths {
         remove(path)?;
     }
-    for if_empty in [&places.node, Path::new(DATA), Path::new(LOG_LINKS)] {
-        let _ = fs::remove_dir(if_empty);
-    }
+    links_to_logs()?;
     if installed || copied {
         remove(Path::new(PROGRAM))?;
         remove(&config.with_file_name(COPIED))?;
+    }
+    let _ = fs::remove_dir(places.etc.join("static-pods"));
+    for owned in &going {
+        owned.remove_empty_directories();
+    }
+    for if_empty in [DATA, LOG_LINKS] {
+        let _ = fs::remove_dir(if_empty);
+    }
+    let roots = going.iter().map(|owned| owned.root.as_path());
+    let has_files = |root: &&Path| fs::read_dir(root).is_ok_and(|mut all| all.next().is_some());
+    let left = roots
+        .filter(|root| *root != Path::new("/run"))
+        .filter(has_files);
+    for root in left.collect::<BTreeSet<_>>() {
+        println!("kept the other files in {}", root.display());
     }
     println!("Caravel is gone from this machine");
     Ok(ExitCode::SUCCESS)
@@ -238,10 +266,10 @@ fn dns_address(node: &Path) -> Option<Ipv4Addr> {
     identity["dns_ip"].as_str()?.parse().ok()
 }
 
-/// Links in the directory that log collectors read, where they lead to pods' logs.
+/// Links in the directory that log collectors read, where they led to pods' logs that are removed.
 fn links_to_logs() -> anyhow::Result<()> {
     for entry in fs::read_dir(LOG_LINKS).into_iter().flatten().flatten() {
-        if fs::read_link(entry.path()).is_ok_and(|to| to.starts_with(POD_LOGS)) {
+        if fs::read_link(entry.path()).is_ok_and(|to| to.starts_with(POD_LOGS) && !to.exists()) {
             fs::remove_file(entry.path())?;
         }
     }
@@ -249,10 +277,10 @@ fn links_to_logs() -> anyhow::Result<()> {
 }
 
 fn remove(path: &Path) -> anyhow::Result<()> {
-    let removed = if path.is_dir() {
-        fs::File::open(path)
-            .and_then(caravel_tree::empty)
-            .and_then(|()| fs::remove_dir(path))
+    let is_directory = fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
+    let removed = if is_directory {
+        let emptied = fs::File::open(path).and_then(caravel_tree::empty);
+        emptied.and_then(|()| fs::remove_dir(path))
     } else {
         fs::remove_file(path)
     };

@@ -17,6 +17,13 @@ pub fn down(layout: &Layout) -> anyhow::Result<()> {
         "a lab belongs to root: run it as root"
     );
     let record = Record::load(layout).ok();
+    let is_lab = layout.record().exists() || layout.dir().join("hosts").is_dir();
+    let has_files = fs::read_dir(layout.dir()).is_ok_and(|mut all| all.next().is_some());
+    anyhow::ensure!(
+        is_lab || !has_files,
+        "{} is not a lab's directory: nothing was removed",
+        layout.dir().display()
+    );
     remove_all(layout)?;
     if record.is_some_and(|r| r.forwarding_was_off) && !other_labs()? {
         let _ = fs::write(FORWARDING, "0");

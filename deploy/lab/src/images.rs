@@ -33,7 +33,9 @@ pub fn stock(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow::Res
             .context("the images directory")?;
         fs::create_dir_all(&dir)?;
         for copy in &copies {
-            let to = dir.join(copy.file_name().unwrap_or_default());
+            // `caravel uninstall` knows them by this prefix.
+            let name = copy.file_name().unwrap_or_default().display();
+            let to = dir.join(format!("caravel-lab-{name}"));
             fs::hard_link(copy, &to)
                 .with_context(|| format!("link {} to {}", copy.display(), to.display()))?;
         }

@@ -1,0 +1,154 @@
+//! The files that Caravel creates on a machine, as patterns below each directory that it is given.
+//!
+//! Such a directory may be a disk that holds other files too, so `uninstall` removes what matches here and nothing else. Whoever
+//! adds a file to one of these directories adds its pattern.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Below `node-data-dir`. Archives in `images/` are the user's, except for those that a lab put there.
+pub(super) const NODE: &[&str] = &[
+    "containers/<id>",
+    "image-store",
+    "images/caravel-lab-*",
+    "network/<id>",
+    "tls/identity.json",
+    "tls/identity.part",
+    "tls/servers.json",
+    "tls/servers.new",
+];
+/// Below `node-data-dir`.
+pub(super) const VOLUMES: &[&str] = &["volumes/pvc-<id>_*", "volumes/.going/pvc-<id>_*"];
+pub(super) const KUBELET: &[&str] = &["pods/<id>"];
+pub(super) const POD_LOGS: &[&str] = &["*_*_<id>"];
+/// Below `server-data-dir`.
+pub(super) const SERVER: &[&str] = &[
+    "db/guard",
+    "db/sled",
+    "db/sled.new",
+    "db.before-*",
+    "node-token",
+    "snapshots/caravel-*.snapshot",
+    "snapshots/caravel-*.snapshot.part",
+];
+/// Below `etc-dir`. The configuration is last: an uninstall that broke off needs it to find the rest.
+pub(super) const ETC: &[&str] = &[
+    "keys/current",
+    "keys/current.new",
+    "keys/retired/store-*.key",
+    "keys/store-*.key",
+    "keys/store-*.new",
+    "peer/ca.pem",
+    "peer/cert.pem",
+    "peer/key.pem",
+    "peer/server.json",
+    "peer/*.new",
+    "join-token",
+    "node-token",
+    "node-token.new",
+    "kubeconfig.yaml",
+    "kubeconfig.new",
+    "config.part",
+    "config.yaml",
+];
+
+/// One pattern below one directory. Only its last component has wildcards.
+pub(super) struct Owned {
+    pub root: PathBuf,
+    pub pattern: &'static str,
+}
+
+pub(super) fn below(root: impl AsRef<Path>, patterns: &[&'static str]) -> Vec<Owned> {
+    // Mount points are listed by their real paths.
+    let root = fs::canonicalize(&root).unwrap_or_else(|_| root.as_ref().to_owned());
+    let owned = patterns.iter().map(|pattern| Owned {
+        root: root.clone(),
+        pattern,
+    });
+    owned.collect()
+}
+
+impl Owned {
+    /// The entries that match now.
+    pub fn paths(&self) -> Vec<PathBuf> {
+        let (directory, last) = self.pattern.rsplit_once('/').unwrap_or(("", self.pattern));
+        let entries = fs::canonicalize(self.root.join(directory)).and_then(fs::read_dir);
+        let entries = entries.into_iter().flatten().flatten();
+        entries
+            .filter(|entry| {
+                entry
+                    .file_name()
+                    .to_str()
+                    .is_some_and(|name| matches(last, name))
+            })
+            .map(|entry| entry.path())
+            .collect()
+    }
+
+    /// Removes the directories of the pattern, and the root, where they are empty.
+    pub fn remove_empty_directories(&self) {
+        for directory in Path::new(self.pattern).ancestors().skip(1) {
+            let _ = fs::remove_dir(self.root.join(directory));
+        }
+    }
+}
+
+/// `*` is any text; `<id>` is a container ID or a UID: 32 hexadecimal digits, or a UUID.
+fn matches(pattern: &str, name: &str) -> bool {
+    if let Some(rest) = pattern.strip_prefix('*') {
+        return (0..=name.len()).any(|at| name.get(at..).is_some_and(|tail| matches(rest, tail)));
+    }
+    if let Some(rest) = pattern.strip_prefix("<id>") {
+        let is_id = |id: &str| {
+            id.bytes()
+                .all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
+        };
+        let mut splits = [32, 36]
+            .into_iter()
+            .filter_map(|at| name.split_at_checked(at));
+        return splits.any(|(id, tail)| is_id(id) && matches(rest, tail));
+    }
+    match (pattern.split_at_checked(1), name.split_at_checked(1)) {
+        (Some((a, pattern)), Some((b, name))) => a == b && matches(pattern, name),
+        _ => pattern.is_empty() && name.is_empty(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_caravel_names_is_matched() {
+        let (id, uid) = ("0f".repeat(16), "5d0c2c3e-7a55-4b3a-9a0e-1c2d3e4f5a6b");
+        for (patterns, path, own) in [
+            (NODE, format!("containers/{id}"), true),
+            (NODE, format!("containers/{id}{id}"), false),
+            (NODE, "containers/compose.yaml".into(), false),
+            (NODE, format!("network/{uid}"), true),
+            (NODE, "tls/identity.json".into(), true),
+            (NODE, "tls/site.pem".into(), false),
+            (NODE, "images/app.tar".into(), false),
+            (NODE, "photos".into(), false),
+            (VOLUMES, format!("volumes/pvc-{uid}_a_data"), true),
+            (VOLUMES, "volumes/pvc-backups".into(), false),
+            (KUBELET, format!("pods/{uid}"), true),
+            (KUBELET, "seccomp/audit.json".into(), false),
+            (POD_LOGS, format!("a_web_{uid}"), true),
+            (POD_LOGS, "my_own_notes".into(), false),
+            (SERVER, "snapshots/caravel-1-2.snapshot".into(), true),
+            (SERVER, "snapshots/before-upgrade.snapshot".into(), false),
+            (SERVER, "db/customers.sqlite".into(), false),
+            (ETC, "keys/store-1.key".into(), true),
+            (ETC, "keys/id_ed25519".into(), false),
+            (ETC, "static-pods/web.yaml".into(), false),
+            (ETC, "registries.yaml".into(), false),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            fs::create_dir_all(root.path().join(&path)).unwrap();
+            let owned = below(root.path(), patterns);
+            let matched = owned.iter().flat_map(Owned::paths).count();
+            assert_eq!(matched, usize::from(own), "{path}");
+        }
+    }
+}
