@@ -26,12 +26,11 @@ pub struct Size {
     pub height: u16,
 }
 
-/// How long output may still come after the process has ended, from children that hold its streams.
-const QUIET: Duration = Duration::from_secs(2);
 /// How long a client may take to open its streams.
 pub(crate) const OPEN: Duration = Duration::from_secs(30);
-/// How long a client may take to read the outcome.
-const FAREWELL: Duration = Duration::from_secs(10);
+/// How long a connection may stay open when nothing runs behind it; the kubelet's `streamingConnectionIdleTimeout`. Socket buffers on
+/// the way hold megabytes, which a slow client takes minutes to read.
+pub(crate) const IDLE: Duration = Duration::from_secs(4 * 3600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Channel {
@@ -127,7 +126,7 @@ impl RemoteCommand {
             Ok::<(), StreamError>(())
         };
         // The client may be gone: then nobody wants to know.
-        let _ = tokio::time::timeout(FAREWELL, farewell).await;
+        let _ = tokio::time::timeout(IDLE, farewell).await;
     }
 }
 
@@ -141,7 +140,7 @@ pub struct Process {
     pub exit: Pin<Box<dyn Future<Output = Outcome> + Send>>,
 }
 
-/// Carries everything until the process ends or the client goes; tells the client how it ended.
+/// Carries everything until the process and its output have ended or the client goes; tells the client how it ended.
 /// A process that could not be started is given as its outcome.
 pub async fn run_command(mut remote: RemoteCommand, process: Result<Process, Outcome>) {
     let process = match process {
@@ -155,21 +154,15 @@ pub async fn run_command(mut remote: RemoteCommand, process: Result<Process, Out
         resize,
         exit,
     } = process;
-    let (ended, has_ended) = watch::channel(false);
     let input = feed(remote.stdin.take(), stdin);
     let sizes = apply_sizes(remote.resize.take(), resize);
     let output = async {
         tokio::join!(
-            pump(stdout, Channel::Stdout, &*remote.out, has_ended.clone()),
-            pump(stderr, Channel::Stderr, &*remote.out, has_ended.clone()),
+            pump(stdout, Channel::Stdout, &*remote.out),
+            pump(stderr, Channel::Stderr, &*remote.out),
         )
     };
     let work = async {
-        let exit = async {
-            let outcome = exit.await;
-            let _ = ended.send(true);
-            outcome
-        };
         let ending = async { tokio::join!(exit, output).0 };
         tokio::select! {
             outcome = ending => outcome,
@@ -215,23 +208,11 @@ async fn pump(
     from: Option<Box<dyn AsyncRead + Send + Unpin>>,
     channel: Channel,
     to: &dyn Outgoing,
-    mut ended: watch::Receiver<bool>,
 ) {
     let Some(mut from) = from else { return };
     let mut buffer = vec![0u8; 16 * 1024];
     loop {
-        let read = if *ended.borrow() {
-            match tokio::time::timeout(QUIET, from.read(&mut buffer)).await {
-                Ok(read) => read,
-                Err(_) => return,
-            }
-        } else {
-            tokio::select! {
-                read = from.read(&mut buffer) => read,
-                _ = ended.changed() => continue,
-            }
-        };
-        match read {
+        match from.read(&mut buffer).await {
             Ok(0) | Err(_) => return,
             Ok(length) => {
                 if to

@@ -9,6 +9,7 @@
 //! `moby/spdystream`.
 
 mod command;
+mod half_close;
 mod negotiate;
 mod port_forward;
 #[cfg(test)]

@@ -6,7 +6,6 @@ mod channels;
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::upgrade::OnUpgrade;
@@ -14,12 +13,11 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::command::IDLE;
 use crate::negotiate::{Accepted, Transport};
 use crate::spdy::{Connection, Stream};
 use crate::{StreamError, tasks, tunnel};
 
-/// Without any connection for so long, the session ends; upstream's default.
-const IDLE: Duration = Duration::from_secs(4 * 3600);
 /// Half pairs that may wait for their other half.
 const MOST_HALVES: usize = 128;
 
@@ -62,10 +60,14 @@ pub(crate) async fn serve(
 ) -> Result<(), StreamError> {
     let (mut streams, mut gone, closer) = connection.split();
     let mut halves: HashMap<String, Stream> = HashMap::new();
+    let mut forwards: Vec<tokio::task::AbortHandle> = Vec::new();
     loop {
+        forwards.retain(|forward| !forward.is_finished());
         let stream = tokio::select! {
             stream = tokio::time::timeout(IDLE, streams.recv()) => match stream {
                 Ok(Some(stream)) => stream,
+                // A connection was open during that time.
+                Err(_) if !forwards.is_empty() => continue,
                 Ok(None) | Err(_) => break,
             },
             _ = gone.wait_for(|gone| *gone) => break,
@@ -88,7 +90,12 @@ pub(crate) async fn serve(
                     )));
                 }
                 // Ends with its streams, which end with the connection.
-                let _ = tasks::half(forward(data, error, pod.to_owned(), dial.clone()));
+                forwards.push(tasks::half(forward(
+                    data,
+                    error,
+                    pod.to_owned(),
+                    dial.clone(),
+                )));
             }
         }
     }
@@ -174,9 +181,7 @@ async fn carry(
     // wait for the answer.
     tokio::select! {
         result = &mut outwards => result,
-        result = &mut inwards => {
-            result?;
-            outwards.await
-        }
+        // A pod that stops reading may have answered already.
+        result = &mut inwards => outwards.await.and(result),
     }
 }

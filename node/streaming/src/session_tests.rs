@@ -14,6 +14,7 @@ use crate::command::{Process, run_command};
 use crate::spdy::{Connection, Decoder, Encoder, Frame};
 use crate::{Outcome, Wanted, spdy, websocket};
 
+const MINUTE: std::time::Duration = std::time::Duration::from_secs(60);
 const ALL: Wanted = Wanted {
     stdin: true,
     stdout: true,
@@ -170,6 +171,72 @@ async fn command_over_websocket() {
     assert_eq!((&data[&1][..], &data[&2][..]), (&b"hello"[..], &b"err"[..]));
     let status: serde_json::Value = serde_json::from_slice(&data[&3]).unwrap();
     assert_eq!(status["details"]["causes"][0]["reason"], "ExitCode");
+    server.await.unwrap();
+}
+
+/// Exits at once; a child writes 100 kB to its stdout a minute later.
+fn late_writer() -> Process {
+    let (read, mut write) = tokio::io::duplex(1024);
+    tokio::spawn(async move {
+        tokio::time::sleep(MINUTE).await;
+        write.write_all(&[7; 100_000]).await
+    });
+    Process {
+        stdin: None,
+        stdout: Some(Box::new(read)),
+        stderr: None,
+        resize: None,
+        exit: Box::pin(std::future::ready(Outcome::Exited(0))),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_output_reaches_a_slow_websocket_client() {
+    let (ours, theirs) = tokio::io::duplex(8 * 1024);
+    let dialect = websocket::Dialect {
+        base64: false,
+        close_signal: true,
+        status: true,
+    };
+    let server = tokio::spawn(async move {
+        let remote = websocket::open(theirs, ALL, dialect).await.unwrap();
+        run_command(remote, Ok(late_writer())).await;
+    });
+    let mut client = WebSocketStream::from_raw_socket(ours, Role::Client, None).await;
+    let (mut received, mut unsolicited) = (0, 0);
+    loop {
+        tokio::time::sleep(MINUTE).await;
+        client.send(Message::Ping("ping".into())).await.unwrap();
+        match client.next().await.unwrap().unwrap() {
+            Message::Binary(bytes) if bytes[0] == 1 => received += bytes.len() - 1,
+            Message::Pong(bytes) if bytes.is_empty() => unsolicited += 1,
+            Message::Close(_) => break,
+            _ => {}
+        }
+    }
+    assert_eq!((received, unsolicited), (100_000, 1));
+    assert_eq!(client.get_mut().read(&mut [0]).await.unwrap(), 0);
+    drop(client);
+    server.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_spdy_client_may_ping_until_it_has_read_everything() {
+    let (ours, theirs) = tokio::io::duplex(1024 * 1024);
+    let server = tokio::spawn(async move {
+        let opened = spdy::command::open(Connection::serve(theirs), ALL, true, true);
+        run_command(opened.await.unwrap(), Ok(late_writer())).await;
+    });
+    let mut client = Client::new(ours);
+    for (id, kind) in [(1, "error"), (3, "stdin"), (5, "stdout"), (7, "stderr")] {
+        client.open(id, &[("streamtype", kind)]).await;
+    }
+    for _ in 0..10 {
+        tokio::time::sleep(MINUTE).await;
+        client.send(Frame::Ping(1)).await;
+    }
+    assert_eq!(client.rest().await[&5].len(), 100_000);
+    drop(client);
     server.await.unwrap();
 }
 

@@ -3,6 +3,7 @@
 //! KEP-4006.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -18,6 +19,7 @@ use tokio_tungstenite::tungstenite::protocol::{
 };
 
 use crate::command::{Channel, Outgoing, RemoteCommand, Sent, Size};
+use crate::half_close::{self, Trigger};
 use crate::{StreamError, Wanted, tasks};
 
 const STDIN: u8 = 0;
@@ -29,6 +31,10 @@ const CLOSE: u8 = 255;
 
 /// Larger messages end the connection.
 pub(crate) const LARGEST: usize = 4 * 1024 * 1024;
+
+/// Bytes of output between unsolicited pongs. client-go gives up after a minute without a pong, and the answer to its ping waits
+/// behind all output that it has not read yet.
+const HEARTBEAT: usize = 64 * 1024;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dialect {
@@ -53,35 +59,43 @@ type Sink<S> = Arc<Mutex<SplitSink<WebSocketStream<S>, Message>>>;
 struct Out<S> {
     sink: Sink<S>,
     base64: bool,
+    sent: AtomicUsize,
+    half_close: Trigger,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Outgoing for Out<S> {
     fn send(&self, channel: Channel, bytes: Bytes) -> Sent {
         let (sink, base64) = (self.sink.clone(), self.base64);
+        let before = self.sent.fetch_add(bytes.len(), Ordering::Relaxed);
         Box::pin(async move {
+            let mut sink = sink.lock().await;
+            if before % HEARTBEAT + bytes.len() >= HEARTBEAT {
+                let pong = Message::Pong(Bytes::new());
+                sink.feed(pong).await.map_err(|_| StreamError::Gone)?;
+            }
             let message = encode(number(channel), &bytes, base64);
-            sink.lock()
-                .await
-                .send(message)
-                .await
-                .map_err(|_| StreamError::Gone)
+            sink.send(message).await.map_err(|_| StreamError::Gone)
         })
     }
 
     fn close(&self) -> Sent {
-        let sink = self.sink.clone();
-        Box::pin(async move {
-            let normal = CloseFrame {
-                code: CloseCode::Normal,
-                reason: "".into(),
-            };
-            sink.lock()
-                .await
-                .send(Message::Close(Some(normal)))
-                .await
-                .map_err(|_| StreamError::Gone)
-        })
+        let (sink, half_close) = (self.sink.clone(), self.half_close.clone());
+        Box::pin(async move { close(&mut *sink.lock().await, &half_close).await })
     }
+}
+
+/// Sends the close frame and the end of the byte stream. The caller goes on reading until the client hangs up.
+pub(crate) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
+    sink: &mut SplitSink<WebSocketStream<S>, Message>,
+    half_close: &Trigger,
+) -> Result<(), StreamError> {
+    let normal = Message::Close(Some(CloseFrame {
+        code: CloseCode::Normal,
+        reason: "".into(),
+    }));
+    sink.send(normal).await.map_err(|_| StreamError::Gone)?;
+    half_close.set();
+    sink.flush().await.map_err(|_| StreamError::Gone)
 }
 
 fn number(channel: Channel) -> u8 {
@@ -126,8 +140,9 @@ pub(crate) async fn open<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let (io, half_close) = half_close::wrap(io);
     let (sink, stream) = accept(io).await.split();
-    let sink: Sink<S> = Arc::new(Mutex::new(sink));
+    let sink = Arc::new(Mutex::new(sink));
     // An empty message tells the client that the streams are there.
     let first = if wanted.stdout {
         STDOUT
@@ -147,6 +162,8 @@ where
     let out = Arc::new(Out {
         sink: sink.clone(),
         base64: dialect.base64,
+        sent: AtomicUsize::new(0),
+        half_close,
     });
     let hearing = hear(stream, sink, dialect, wanted.stdin.then_some(typed), sizes);
     let hearing = Some(tasks::until_gone(hearing, went));

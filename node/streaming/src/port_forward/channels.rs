@@ -8,8 +8,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Mutex;
 
 use super::Dial;
-use crate::StreamError;
-use crate::websocket::{accept, decode, encode};
+use crate::command::IDLE;
+use crate::websocket::{accept, close, decode, encode};
+use crate::{StreamError, half_close};
 
 pub(super) async fn serve<S>(
     io: S,
@@ -21,6 +22,7 @@ pub(super) async fn serve<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let (io, half_close) = half_close::wrap(io);
     let (sink, mut client) = accept(io).await.split();
     let sink = &Mutex::new(sink);
     let send = |message| async move {
@@ -62,13 +64,17 @@ where
             }
         }
     };
-    tokio::select! {
-        _ = join_all(readers) => {}
-        () = inwards => {}
-    }
-    sink.lock()
-        .await
-        .close()
-        .await
-        .map_err(|_| StreamError::Gone)
+    tokio::pin!(inwards);
+    let hung_up = tokio::select! {
+        _ = join_all(readers) => false,
+        () = &mut inwards => true,
+    };
+    let farewell = async {
+        close(&mut *sink.lock().await, &half_close).await?;
+        if !hung_up {
+            inwards.await;
+        }
+        Ok(())
+    };
+    tokio::time::timeout(IDLE, farewell).await.unwrap_or(Ok(()))
 }

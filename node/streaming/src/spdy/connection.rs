@@ -222,9 +222,8 @@ async fn hear<S: AsyncRead + AsyncWrite + Send>(
                 Frame::Reset { id, .. } => drop(streams.remove(&id)),
                 // Odd numbers are the client's own pings.
                 Frame::Ping(id) if id % 2 == 1 => {
-                    if out.send(Order::Frame(Frame::Ping(id))).await.is_err() {
-                        return;
-                    }
+                    // After our side is shut down the client still pings while it reads the rest.
+                    let _ = out.send(Order::Frame(Frame::Ping(id))).await;
                 }
                 Frame::Ping(_) | Frame::Reply { .. } | Frame::GoAway | Frame::Other(_) => {}
             }
