@@ -1,15 +1,42 @@
 //! TLS to a pod's own port, for HTTPS probes and hooks, which check no certificate (as the kubelet's do).
 //!
-//! For nothing else: who speaks to the API server checks.
+//! For nothing else: who speaks to the API server checks. It offers what Go's client offers by default, which is more than rustls
+//! does: P-521 and the CBC cipher suites of TLS 1.2.
 
 use std::sync::{Arc, LazyLock};
 
 use caravel_auth::unverified::Anybody;
-use rustls::ClientConfig;
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::pki_types::SignatureVerificationAlgorithm;
+use rustls::{ClientConfig, SignatureScheme};
 use tokio_rustls::TlsConnector;
 
+mod cbc;
+mod secp521r1;
+
+/// Signature schemes to offer. No signature is verified, so none needs an algorithm.
+const SCHEMES: &[(SignatureScheme, &[&dyn SignatureVerificationAlgorithm])] = &[
+    (SignatureScheme::ECDSA_NISTP256_SHA256, &[]),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, &[]),
+    (SignatureScheme::ECDSA_NISTP521_SHA512, &[]),
+    (SignatureScheme::ED25519, &[]),
+    (SignatureScheme::RSA_PSS_SHA256, &[]),
+    (SignatureScheme::RSA_PSS_SHA384, &[]),
+    (SignatureScheme::RSA_PSS_SHA512, &[]),
+    (SignatureScheme::RSA_PKCS1_SHA256, &[]),
+    (SignatureScheme::RSA_PKCS1_SHA384, &[]),
+    (SignatureScheme::RSA_PKCS1_SHA512, &[]),
+];
+
 static CONFIG: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.cipher_suites.extend(cbc::suites());
+    provider.kx_groups.push(&secp521r1::Group);
+    provider.signature_verification_algorithms = WebPkiSupportedAlgorithms {
+        all: &[],
+        mapping: SCHEMES,
+    };
+    let provider = Arc::new(provider);
     let verifier = Arc::new(Anybody(provider.clone()));
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
