@@ -10,7 +10,10 @@ use caravel_volumes::{Facts, Objects, downward};
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, Service};
 
-use crate::expand::expand;
+use crate::expand::{ExpandError, LONGEST, TOTAL, expand};
+
+/// Values are bytes: those of a Secret need not be UTF-8.
+pub(crate) type Environment = IndexMap<String, Vec<u8>>;
 
 /// A reference that leads nowhere, in the words of `CreateContainerConfigError`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,7 +45,7 @@ pub(crate) fn environment(
     objects: &Objects,
     services: &[Arc<Service>],
     facts: &Facts,
-) -> Result<IndexMap<String, String>, EnvError> {
+) -> Result<Environment, EnvError> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let links = pod
         .spec
@@ -50,18 +53,17 @@ pub(crate) fn environment(
         .and_then(|s| s.enable_service_links)
         .unwrap_or(true);
     let of_services = service_variables(namespace, links, services);
-    let mut result: IndexMap<String, String> = IndexMap::new();
+    let mut result = Bounded::default();
 
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
         if let Some(reference) = &source.config_map_ref {
             match objects.config_maps.get(&reference.name) {
-                Some(map) => result.extend(
-                    map.data
-                        .iter()
-                        .flatten()
-                        .map(|(k, v)| (format!("{prefix}{k}"), v.clone())),
-                ),
+                Some(map) => {
+                    for (key, value) in map.data.iter().flatten() {
+                        result.insert(format!("{prefix}{key}"), value.clone().into())?;
+                    }
+                }
                 None if reference.optional == Some(true) => {}
                 None => {
                     return Err(EnvError(format!(
@@ -73,12 +75,11 @@ pub(crate) fn environment(
         }
         if let Some(reference) = &source.secret_ref {
             match objects.secrets.get(&reference.name) {
-                Some(secret) => result.extend(secret.data.iter().flatten().map(|(k, v)| {
-                    (
-                        format!("{prefix}{k}"),
-                        String::from_utf8_lossy(&v.0).into_owned(),
-                    )
-                })),
+                Some(secret) => {
+                    for (key, value) in secret.data.iter().flatten() {
+                        result.insert(format!("{prefix}{key}"), value.0.clone())?;
+                    }
+                }
                 None if reference.optional == Some(true) => {}
                 None => return Err(EnvError(format!("secret \"{}\" not found", reference.name))),
             }
@@ -92,16 +93,50 @@ pub(crate) fn environment(
                 None => continue,
             },
             (value, None) => expand(value.as_deref().unwrap_or_default(), |name| {
-                result.get(name).or_else(|| of_services.get(name)).cloned()
-            }),
+                let own = result.variables.get(name).map(Vec::as_slice);
+                own.or_else(|| of_services.get(name).map(String::as_bytes))
+            })
+            .map_err(|error| invalid(&variable.name, error))?,
         };
         // A later one of the same name takes the place of the earlier.
-        result.insert(variable.name.clone(), value);
+        result.insert(variable.name.clone(), value)?;
     }
+    let mut result = result.variables;
     for (name, value) in of_services {
-        result.entry(name).or_insert(value);
+        result.entry(name).or_insert(value.into());
+    }
+    for (name, value) in &result {
+        if value.contains(&0) {
+            return Err(invalid(name, ExpandError::Nul));
+        }
+        if name.len() + 1 + value.len() >= LONGEST {
+            return Err(invalid(name, ExpandError::TooLong));
+        }
     }
     Ok(result)
+}
+
+/// Variables that stop growing where no program could be started with them.
+#[derive(Default)]
+struct Bounded {
+    variables: Environment,
+    produced: usize,
+}
+
+impl Bounded {
+    fn insert(&mut self, name: String, value: Vec<u8>) -> Result<(), EnvError> {
+        self.produced += name.len() + value.len();
+        if self.produced > TOTAL {
+            return Err(invalid(&name, ExpandError::TooMuch));
+        }
+        self.variables.insert(name, value);
+        Ok(())
+    }
+}
+
+/// Names the variable, never its value.
+fn invalid(name: &str, error: ExpandError) -> EnvError {
+    EnvError(format!("environment variable {name:.256} {error}"))
 }
 
 /// `None`: an optional reference to nothing.
@@ -112,15 +147,15 @@ fn from(
     source: &EnvVarSource,
     objects: &Objects,
     facts: &Facts,
-) -> Result<Option<String>, EnvError> {
+) -> Result<Option<Vec<u8>>, EnvError> {
     if let Some(field) = &source.field_ref {
         return downward::field(pod, &field.field_path, facts)
-            .map(Some)
+            .map(|value| Some(value.into()))
             .map_err(EnvError);
     }
     if let Some(resource) = &source.resource_field_ref {
         return downward::resource(pod, Some(&container.name), resource, facts)
-            .map(Some)
+            .map(|value| Some(value.into()))
             .map_err(EnvError);
     }
     if let Some(key) = &source.config_map_key_ref {
@@ -134,7 +169,7 @@ fn from(
                     "couldn't find key {} in ConfigMap {namespace}/{}",
                     key.key, key.name
                 ))),
-                Some(value) => Ok(Some(value.clone())),
+                Some(value) => Ok(Some(value.clone().into())),
             },
         };
     }
@@ -149,7 +184,7 @@ fn from(
                     "couldn't find key {} in Secret {namespace}/{}",
                     key.key, key.name
                 ))),
-                Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
+                Some(value) => Ok(Some(value.0.clone())),
             },
         };
     }
@@ -236,6 +271,45 @@ mod tests {
     }
 
     #[test]
+    fn values_arrive_byte_for_byte_or_the_variable_is_named() {
+        use serde_json::json;
+        let of_secret =
+            json!({"name": "A", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}});
+        let secret = |data: &str| Objects {
+            secrets: [(
+                "s".to_owned(),
+                Arc::new(serde_json::from_value(json!({"data": {"k": data}})).unwrap()),
+            )]
+            .into(),
+            ..Objects::default()
+        };
+        let copy = json!({"name": "B", "value": "<$(A)>"});
+        let double = json!({"name": "A", "value": "$(A)$(A)"});
+        let copies = (0..200).map(|n| json!({"name": format!("C{n}"), "value": "$(A)"}));
+        let large = vec![double.clone(); 14].into_iter().chain(copies).collect();
+        for (data, more, want) in [
+            ("Z3L8bg==", vec![copy], Ok(&b"<gr\xfcn>"[..])),
+            ("YQBi", vec![], Err("A contains a NUL byte")),
+            ("Z3L8bg==", vec![double; 64], Err("A is longer than")),
+            ("Z3L8bg==", large, Err("takes the total above")),
+        ] {
+            let env = [vec![of_secret.clone()], more].concat();
+            let container = serde_json::from_value(json!({"name": "c", "env": env})).unwrap();
+            let got = environment(
+                &Pod::default(),
+                &container,
+                &secret(data),
+                &[],
+                &Facts::default(),
+            );
+            match want {
+                Ok(want) => assert_eq!(got.unwrap()["B"], want),
+                Err(want) => assert!(got.unwrap_err().0.contains(want), "{want}"),
+            }
+        }
+    }
+
+    #[test]
     fn in_order_of_precedence() {
         let pod: Pod = serde_json::from_value(serde_json::json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"containers": [{
             "name": "c",
@@ -279,7 +353,11 @@ mod tests {
             ("NO_SERVICE_HOST", None),
             ("HEADLESS_PORT", None),
         ] {
-            assert_eq!(env.get(name).map(String::as_str), want, "{name}");
+            assert_eq!(
+                env.get(name).map(Vec::as_slice),
+                want.map(str::as_bytes),
+                "{name}"
+            );
         }
         let error =
             environment(&pod, container, &Objects::default(), &[], &Facts::default()).unwrap_err();

@@ -1,39 +1,110 @@
 //! `$(NAME)` in commands, arguments and values. Pure; upstream: third_party/forked/golang/expansion.
 
+use k8s_openapi::api::core::v1::Container;
+
+/// Linux starts no program with a longer argument or variable (`MAX_ARG_STRLEN`).
+pub(crate) const LONGEST: usize = 128 * 1024;
+/// Nor with more of them together, whatever the stack limit. References can double the size with each variable.
+pub(crate) const TOTAL: usize = 6 * 1024 * 1024;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ExpandError {
+    #[error("is longer than {LONGEST} bytes, the most that Linux passes to a program")]
+    TooLong,
+    #[error("takes the total above {TOTAL} bytes, the most that Linux passes to a program")]
+    TooMuch,
+    #[error("contains a NUL byte")]
+    Nul,
+    #[error("refers to a variable that is not valid UTF-8")]
+    NotText,
+}
+
 /// Replaces each `$(NAME)` that `value` knows; `$$` is a dollar; everything else stays as it is written.
-pub(crate) fn expand(text: &str, value: impl Fn(&str) -> Option<String>) -> String {
-    let mut out = String::with_capacity(text.len());
+pub(crate) fn expand<'a>(
+    text: &str,
+    value: impl Fn(&str) -> Option<&'a [u8]>,
+) -> Result<Vec<u8>, ExpandError> {
+    let mut out = Vec::new();
     let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
+    let last_close = text.rfind(')').unwrap_or(0);
+    while let Some(at) = rest.find('$').filter(|_| out.len() < LONGEST) {
+        out.extend(rest[..at].bytes());
         rest = &rest[at + 1..];
+        let can_close = text.len() - rest.len() < last_close;
         if let Some(after) = rest.strip_prefix('$') {
-            out.push('$');
+            out.push(b'$');
             rest = after;
         } else if let Some((name, after)) = rest
             .strip_prefix('(')
+            .filter(|_| can_close)
             .and_then(|inner| inner.split_once(')'))
         {
             match value(name) {
-                Some(value) => out.push_str(&value),
-                None => {
-                    out.push_str("$(");
-                    out.push_str(name);
-                    out.push(')');
-                }
+                Some(value) => out.extend(value),
+                None => out.extend(format!("$({name})").bytes()),
             }
             rest = after;
         } else {
-            out.push('$');
+            out.push(b'$');
         }
     }
-    out.push_str(rest);
-    out
+    out.extend(rest.bytes());
+    if out.len() >= LONGEST {
+        return Err(ExpandError::TooLong);
+    }
+    Ok(out)
+}
+
+/// As [`expand`], for an argument or a path.
+pub(crate) fn expand_text<'a>(
+    text: &str,
+    value: impl Fn(&str) -> Option<&'a [u8]>,
+) -> Result<String, ExpandError> {
+    match String::from_utf8(expand(text, value)?) {
+        Ok(text) if text.contains('\0') => Err(ExpandError::Nul),
+        text => text.map_err(|_| ExpandError::NotText),
+    }
+}
+
+/// Expands the list `field` of a container. The error names the element, never a value.
+pub(crate) fn expand_all<'a>(
+    field: &str,
+    list: &[String],
+    value: impl Fn(&str) -> Option<&'a [u8]>,
+) -> Result<Vec<String>, String> {
+    let mut total = 0;
+    let expanded = list.iter().enumerate().map(|(index, text)| {
+        let text = expand_text(text, &value).and_then(|text| {
+            total += text.len();
+            (total <= TOTAL).then_some(text).ok_or(ExpandError::TooMuch)
+        });
+        text.map_err(|error| format!("{field}[{index}] {error}"))
+    });
+    expanded.collect()
+}
+
+/// The command of an exec probe. As in the kubelet, only literal values count, and a variable with `valueFrom` is empty.
+pub(crate) fn probe_command(
+    container: &Container,
+    command: &[String],
+) -> Result<Vec<String>, String> {
+    let variables = container.env.iter().flatten();
+    let values: std::collections::HashMap<&str, &str> = variables
+        .map(|variable| {
+            (
+                &*variable.name,
+                variable.value.as_deref().unwrap_or_default(),
+            )
+        })
+        .collect();
+    expand_all("command", command, |name| {
+        values.get(name).map(|value| value.as_bytes())
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::expand;
+    use super::*;
 
     #[test]
     fn as_upstream() {
@@ -48,12 +119,41 @@ mod tests {
             ("$(E)", ""),
             ("ä$(A)ö", "ä1ö"),
         ] {
-            let got = expand(text, |name| match name {
-                "A" => Some("1".into()),
-                "E" => Some(String::new()),
+            let got = expand_text(text, |name| match name {
+                "A" => Some(b"1"),
+                "E" => Some(b""),
                 _ => None,
             });
-            assert_eq!(got, want, "{text}");
+            assert_eq!(got.as_deref(), Ok(want), "{text}");
+        }
+    }
+
+    #[test]
+    fn probes_see_literal_values_only() {
+        let container = serde_json::json!({"name": "c", "env": [
+            {"name": "PORT", "value": "1"}, {"name": "PORT", "value": "2"},
+            {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}}]});
+        let command = ["$(PORT)", "$(KEY)", "$(date)"].map(String::from);
+        let got = probe_command(&serde_json::from_value(container).unwrap(), &command);
+        assert_eq!(got.unwrap(), ["2", "", "$(date)"]);
+    }
+
+    #[test]
+    fn arguments_are_bounded_and_text() {
+        let large = vec![b'x'; 100_000];
+        let value = |name: &str| match name {
+            "LARGE" => Some(&large[..]),
+            "LATIN" => Some(&b"\xfc"[..]),
+            _ => None,
+        };
+        for (text, count, want) in [
+            ("$(LARGE)$(LARGE)", 1, "args[0] is longer"),
+            ("$(LARGE)", 1000, "args[62] takes the total"),
+            ("$(LATIN)", 1, "args[0] refers to a variable"),
+            ("a\0", 1, "args[0] contains a NUL"),
+        ] {
+            let error = expand_all("args", &vec![text.to_owned(); count], value).unwrap_err();
+            assert!(error.starts_with(want), "{error}");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::{Container, GRPCAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -66,8 +66,7 @@ async fn call(
             .await
             .map_err(|e| e.to_string())?;
         let head = response.headers().get("grpc-status").cloned();
-        let body = response
-            .into_body()
+        let body = Limited::new(response.into_body(), handler::OUTPUT)
             .collect()
             .await
             .map_err(|e| e.to_string())?;

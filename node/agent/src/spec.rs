@@ -9,13 +9,13 @@ use caravel_images::Image;
 use caravel_runtime::{
     ContainerSpec, LogSpec, Mount, Propagation, SandboxSpec, Seccomp, Security, UserSpec,
 };
-use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{
     Container, PersistentVolumeClaimVolumeSource, Pod, PodSpec, SeccompProfile, Volume, VolumeMount,
 };
 
 use crate::admission::sysctls::dotted;
-use crate::expand::expand;
+use crate::env::Environment;
+use crate::expand::expand_all;
 use crate::pod::observed::label;
 use crate::pod::status::pod_format;
 use crate::qos;
@@ -43,7 +43,7 @@ pub(crate) struct Parts<'a> {
     pub restart: u32,
     pub streak: u32,
     pub image: &'a Image,
-    pub env: IndexMap<String, String>,
+    pub env: Environment,
     /// Source on the machine of each of the container's volume mounts, in their order; subPaths resolved.
     pub sources: Vec<PathBuf>,
     /// Files of the pod: `/etc/hosts`, `/etc/resolv.conf`, `/etc/hostname`.
@@ -99,13 +99,12 @@ pub(crate) fn container(
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
     let image = &parts.image.config;
-    let expanded = |list: &Option<Vec<String>>| {
-        list.iter()
-            .flatten()
-            .map(|a| expand(a, |name| parts.env.get(name).cloned()))
-            .collect::<Vec<_>>()
+    let expanded = |field, list: &Option<Vec<String>>| {
+        let value = |name: &str| parts.env.get(name).map(Vec::as_slice);
+        expand_all(field, list.as_deref().unwrap_or_default(), value).map_err(SpecError::config)
     };
-    let (command, args) = (expanded(&container.command), expanded(&container.args));
+    let command = expanded("command", &container.command)?;
+    let args = expanded("args", &container.args)?;
     // A command replaces both of the image's; arguments alone replace its arguments.
     let args: Vec<String> = match (command.is_empty(), args.is_empty()) {
         (false, _) => command.into_iter().chain(args).collect(),
@@ -136,7 +135,13 @@ pub(crate) fn container(
     }
     // The runtime sets it to the sandbox's name; the image's is that of the machine that built it.
     env.retain(|(name, _)| name != "HOSTNAME");
-    env.extend(parts.env);
+    let mut binary_env = Vec::new();
+    for (name, value) in parts.env {
+        match String::from_utf8(value) {
+            Ok(text) => env.push((name, text)),
+            Err(error) => binary_env.push((name, error.into_bytes())),
+        }
+    }
 
     let cwd = container
         .working_dir
@@ -171,12 +176,15 @@ pub(crate) fn container(
         .map(|(mount, source)| volume(spec, mount, source.clone()))
         .collect();
     let taken = |path: &str, all: &[Mount]| {
-        all.iter()
-            .any(|m| m.target.as_path() == std::path::Path::new(path))
+        let path = absolute(path);
+        all.iter().any(|m| m.target == path)
     };
+    let security = security(spec, container, &parts.seccomp_root);
     for (source, target) in parts.files {
         if !taken(target, &all) {
-            all.push(Mount::bind(source, target, false));
+            // The kubelet mounts /etc/hosts; containerd mounts the others, and as read-only as the root.
+            let read_only = security.read_only_root && target != "/etc/hosts";
+            all.push(Mount::bind(source, target, read_only));
         }
     }
     let message_path = container
@@ -184,7 +192,11 @@ pub(crate) fn container(
         .as_deref()
         .unwrap_or("/dev/termination-log");
     if !message_path.is_empty() && !taken(message_path, &all) {
-        all.push(Mount::bind(parts.termination, message_path, false));
+        all.push(Mount::bind(
+            parts.termination,
+            absolute(message_path),
+            false,
+        ));
     }
     crate::admission::unsupported::admit_ephemeral(spec, container).map_err(SpecError::config)?;
     if let Some(device) = container.volume_devices.iter().flatten().next() {
@@ -201,13 +213,14 @@ pub(crate) fn container(
         lower: parts.image.layers.clone(),
         args,
         env,
+        binary_env,
         cwd: cwd.map(PathBuf::from),
         user,
         mounts: all,
         writable: image.volumes.clone(),
         resources: qos::container(container),
         oom_score_adj: Some(qos::oom_score(spec, container, parts.machine_memory)),
-        security: security(spec, container, &parts.seccomp_root),
+        security,
         tty: container.tty == Some(true),
         stdin: container.stdin == Some(true),
         stdin_once: container.stdin_once == Some(true),
@@ -230,13 +243,17 @@ fn is_only_read(spec: &PodSpec, volume: &str) -> bool {
     })
 }
 
-/// Whether the node writes the files of the pod's volume of this name.
-pub(crate) fn is_written_here(pod: &Pod, volume: &str) -> bool {
-    let mut volumes = pod
-        .spec
-        .iter()
-        .flat_map(|spec| spec.volumes.iter().flatten());
-    volumes.any(|v| v.name == volume && has_written_files(v))
+/// A path in the container, as the API accepts it: a relative one starts at the root, and `..` cannot leave it.
+fn absolute(path: &str) -> PathBuf {
+    let mut clean = PathBuf::from("/");
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(clean.pop()),
+            name => clean.push(name),
+        }
+    }
+    clean
 }
 
 fn has_written_files(v: &Volume) -> bool {
@@ -247,9 +264,11 @@ fn has_written_files(v: &Volume) -> bool {
 }
 
 fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
+    let mut volumes = spec.volumes.iter().flatten();
     Mount {
         source,
-        target: PathBuf::from(&mount.mount_path),
+        target: absolute(&mount.mount_path),
+        foreign: volumes.any(|v| v.name == mount.name && v.host_path.is_some()),
         read_only: mount.read_only == Some(true) || is_only_read(spec, &mount.name),
         recursive_read_only: matches!(
             mount.recursive_read_only.as_deref(),
@@ -424,6 +443,17 @@ mod tests {
     }
 
     #[test]
+    fn mount_paths_are_absolute_and_clean() {
+        for (path, want) in [
+            ("a/b/", "/a/b"),
+            ("//a/./b/../c", "/a/c"),
+            ("../../a", "/a"),
+        ] {
+            assert_eq!(absolute(path).to_str(), Some(want));
+        }
+    }
+
+    #[test]
     fn commands_and_arguments() {
         let image = Image {
             id: "sha256:x".into(),
@@ -456,7 +486,7 @@ mod tests {
                 restart: 2,
                 streak: 1,
                 image: &image,
-                env: [("A".to_owned(), "pod".to_owned())].into_iter().collect(),
+                env: [("A".to_owned(), b"pod".to_vec())].into_iter().collect(),
                 sources: vec![],
                 files: vec![],
                 termination: "/t".into(),

@@ -101,10 +101,10 @@ pub fn choose(request: &Request<'_>, bounding: &BTreeSet<&'static str>) -> BTree
         if drop.contains(name) {
             return false;
         }
-        if add.contains("ALL") || add.contains(name) {
+        if add.contains(name) {
             return true;
         }
-        !drop.contains("ALL") && DEFAULT.contains(&name)
+        !drop.contains("ALL") && (add.contains("ALL") || DEFAULT.contains(&name))
     };
     ALL.iter()
         .copied()
@@ -149,6 +149,7 @@ mod tests {
                 vec!["SYS_ADMIN"],
                 vec!["SYS_TIME"],
             ),
+            (false, s(&["ALL"]), s(&["ALL"]), vec![], vec!["CHOWN"]),
             (true, s(&[]), s(&["ALL"]), vec!["SYS_ADMIN"], vec![]),
         ] {
             let got = choose(

@@ -42,9 +42,51 @@ fn compose(error: &str, lines: &str) -> String {
     if let Some(start) = error.find("exec: \"") {
         return error[start..].to_owned();
     }
+    if let Some(mount) = lines.lines().find_map(failed_mount) {
+        return mount;
+    }
+    if let Some(errno) = lines
+        .lines()
+        .find_map(|line| line.strip_prefix("failed to chdir e="))
+    {
+        return format!("cannot change to the working directory: {errno}");
+    }
     match lines.lines().next() {
         Some(cause) if !error.contains(cause) => format!("{error}: {cause}"),
         _ => error.to_owned(),
+    }
+}
+
+/// libcontainer prints the whole mount, with paths on the node, before the cause.
+fn failed_mount(line: &str) -> Option<String> {
+    let (target, rest) = line
+        .strip_prefix("failed to mount Mount { destination: ")?
+        .split_once(", typ: ")?;
+    let cause = rest.rsplit_once(" }: ")?.1;
+    let kernel = ["\"/proc/", "\"/sys/"]
+        .iter()
+        .any(|top| target.starts_with(top));
+    let hint = if kernel {
+        " (below /proc and /sys only existing paths can be mounted over)"
+    } else {
+        ""
+    };
+    Some(format!("cannot mount a volume at {target}: {cause}{hint}"))
+}
+
+/// With a small memory limit, a process that vanishes or gets no memory while the container is set up has hit that limit.
+pub fn blame_memory(message: String, limit: Option<i64>) -> String {
+    const SMALL: i64 = 16 << 20;
+    let symptoms = [
+        "BrokenChannel",
+        "Cannot allocate memory",
+        "Device or resource busy",
+    ];
+    match limit {
+        Some(limit @ 1..SMALL) if symptoms.iter().any(|symptom| message.contains(symptom)) => {
+            format!("container init was OOM-killed: the memory limit of {limit} bytes is too low")
+        }
+        _ => message,
     }
 }
 
@@ -102,6 +144,18 @@ impl Visit for Line {
 #[cfg(test)]
 mod tests {
     #[test]
+    fn only_a_small_limit_is_blamed() {
+        for (limit, blamed) in [
+            (Some(16 << 10), true),
+            (Some(1 << 30), false),
+            (None, false),
+        ] {
+            let message = super::blame_memory("BrokenChannel".into(), limit);
+            assert_eq!(message.contains("memory limit"), blamed, "{limit:?}");
+        }
+    }
+
+    #[test]
     fn sentences() {
         for (error, lines, want) in [
             (
@@ -115,6 +169,11 @@ mod tests {
                 "failed to mount: failed to open /a err=ENOENT",
             ),
             ("failed", "", "failed"),
+            (
+                "failed to prepare rootfs",
+                "failed to mount Mount { destination: \"/a\", typ: None, gid_mappings: None }: no space",
+                "cannot mount a volume at \"/a\": no space",
+            ),
         ] {
             assert_eq!(super::compose(error, lines), want);
         }

@@ -1,10 +1,10 @@
 //! `caravel exec-helper`: runs one process in a running container with libcontainer's tenant builder.
 //! Single-threaded, lives as long as that process. Its stdin is a message socket to the daemon: the
 //! process's streams come in over it; the terminal, the exit code or an error go out. When the daemon
-//! hangs up the process is killed.
+//! hangs up the process is killed. The process has the container's whole confinement, whichever release started the container.
 #![allow(unsafe_code)]
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::OpenOptions;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;
@@ -15,13 +15,22 @@ use libcontainer::syscall::syscall::SyscallType;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use oci_spec::runtime::{Process, Spec};
 use serde::{Deserialize, Serialize};
 
+use crate::confinement::{self, Confinement};
 use crate::diagnosis::Diagnosis;
 use crate::executor::Payload;
-use crate::fds;
-use crate::paths::LIBCONTAINER_ID;
+use crate::paths::{self, LIBCONTAINER_ID, read_json};
 use crate::process::pidfd_open;
+use crate::shim::Order;
+use crate::spec::ContainerSpec;
+use crate::{fds, oci, oom_score};
+
+mod children;
+
+/// A socket of libcontainer that is older belongs to an exec that has started or failed.
+const STALE: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// What the helper tells the daemon. The terminal's master comes with `Started`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -32,7 +41,7 @@ pub enum Message {
 }
 
 /// `args` are those after the word `exec-helper`: the container's directory, the file with the OCI
-/// process, and `tty` or `streams`. To be called before the program starts any thread.
+/// process, and `tty`, `streams` or `probe` (streams, and its children are killed with it). To be called before the program starts any thread.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
     let [dir, process, mode] = args.as_slice() else {
@@ -43,7 +52,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
         Err(_) => std::process::exit(1),
     };
     let process = PathBuf::from(process);
-    let message = match run(Path::new(dir), &process, mode == "tty", &control) {
+    let message = match run(Path::new(dir), &process, mode, &control) {
         Ok(code) => Message::Exited(code),
         Err(error) => Message::Failed(error),
     };
@@ -72,7 +81,49 @@ fn tell(control: &OwnedFd, message: &Message, terminal: Option<&OwnedFd>) {
     let _ = fds::send(control, &bytes, &fds);
 }
 
-fn run(dir: &Path, process: &Path, tty: bool, control: &OwnedFd) -> Result<i32, String> {
+/// Moves what libcontainer cannot apply in the right order out of the process file, and adds the container's OOM score to it.
+fn payload(dir: &Path, file: &Path, subreaper: bool) -> std::io::Result<Payload> {
+    let gone = || std::io::Error::other("the container is gone");
+    let container = Spec::load(dir.join("config.json")).map_err(std::io::Error::other)?;
+    let spec: ContainerSpec = read_json(&dir.join(paths::SPEC))?.ok_or_else(gone)?;
+    let mut process: Process = read_json(file)?.ok_or_else(gone)?;
+    let confinement = Confinement {
+        capabilities: process.capabilities().clone().ok_or_else(gone)?,
+        seccomp: container
+            .linux()
+            .as_ref()
+            .and_then(|linux| linux.seccomp().clone()),
+        subreaper,
+    };
+    process.set_capabilities(None);
+    process.set_oom_score_adj(spec.oom_score_adj.and_then(oom_score::attainable));
+    let env = oci::with_home(process.env().clone().unwrap_or_default(), "/");
+    process.set_env(Some(env));
+    std::fs::write(file, serde_json::to_vec(&process)?)?;
+    Ok(Payload {
+        binary_env: spec.binary_env,
+        confinement: Some(confinement),
+    })
+}
+
+/// libcontainer leaves a socket for each exec in its state directory, which is in memory.
+fn remove_stale_sockets(dir: &Path) {
+    for entry in std::fs::read_dir(dir.join(LIBCONTAINER_ID))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+        if entry.file_name().as_encoded_bytes().starts_with(b"tenant-") && age() > Some(STALE) {
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+}
+
+fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i32, String> {
+    let (tty, probe) = (mode == "tty", mode == "probe");
+    confinement::leave_daemon_session();
+    remove_stale_sockets(dir);
     nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
     // `i`, `o`, `e`: which streams come with the message, in this order.
     let (wanted, mut streams) = fds::receive(control).map_err(|error| error.to_string())?;
@@ -89,11 +140,12 @@ fn run(dir: &Path, process: &Path, tty: bool, control: &OwnedFd) -> Result<i32, 
     let diagnosis =
         Diagnosis::collect(process.with_extension("log")).map_err(|error| error.to_string())?;
     let mut builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
-        .with_executor(Payload)
+        .with_executor(payload(dir, process, probe).map_err(|error| error.to_string())?)
         .with_root_path(dir)
         .map_err(|error| diagnosis.explain(&error))?;
     let console_path = process.with_extension("sock");
     let mut console = None;
+    let mut outputs = Vec::new();
     if tty {
         console = Some(
             UnixListener::bind(&console_path)
@@ -102,16 +154,21 @@ fn run(dir: &Path, process: &Path, tty: bool, control: &OwnedFd) -> Result<i32, 
         builder = builder.with_console_socket(Some(console_path.clone()));
     } else {
         let (stdin, stdout, stderr) = (stream(b'i')?, stream(b'o')?, stream(b'e')?);
+        if probe {
+            outputs.extend([&stdout, &stderr].into_iter().filter_map(read_end));
+        }
         builder = builder
             .with_stdin(stdin)
             .with_stdout(stdout)
             .with_stderr(stderr);
     }
+    let own_score = oom_score::own();
     let built = builder
         .as_tenant()
         .with_process(Some(process))
         .with_detach(true)
         .build();
+    oom_score::set_own(own_score);
     let _ = std::fs::remove_file(&console_path);
     let built = built.map_err(|error| diagnosis.explain(&error));
     let _ = std::fs::remove_file(diagnosis.path());
@@ -125,7 +182,40 @@ fn run(dir: &Path, process: &Path, tty: bool, control: &OwnedFd) -> Result<i32, 
     tell(control, &Message::Started, terminal.as_ref());
     // The daemon holds the terminal alone, so that it sees the end of it.
     drop(terminal);
+    if probe && !ends(pid, &outputs, control) {
+        let order: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
+        if let Some(order) = order {
+            children::kill(pid.as_raw(), &order.group);
+        }
+    }
     wait(pid, control)
+}
+
+/// Another read end of the pipe that `write_end` belongs to. It is only polled, never read.
+fn read_end(write_end: &OwnedFd) -> Option<OwnedFd> {
+    let pipe = std::fs::File::open(format!("/proc/self/fd/{}", write_end.as_raw_fd())).ok()?;
+    let is_pipe = std::os::unix::fs::FileTypeExt::is_fifo(&pipe.metadata().ok()?.file_type());
+    is_pipe.then(|| pipe.into())
+}
+
+/// Waits until the process has exited and nobody holds its `outputs` open. False if the daemon hangs up first. The process is not
+/// reaped, so that its PID still names its session.
+fn ends(pid: Pid, outputs: &[OwnedFd], control: &OwnedFd) -> bool {
+    let Ok(process) = pidfd_open(pid.as_raw()) else {
+        return true;
+    };
+    let hang_ups = outputs.iter().map(|output| (output, PollFlags::empty()));
+    [(&process, PollFlags::POLLIN)]
+        .into_iter()
+        .chain(hang_ups)
+        .all(|(fd, events)| {
+            let mut watched = [
+                PollFd::new(fd.as_fd(), events),
+                PollFd::new(control.as_fd(), PollFlags::POLLIN),
+            ];
+            while poll(&mut watched, PollTimeout::NONE) == Err(nix::errno::Errno::EINTR) {}
+            watched[0].any() == Some(true)
+        })
 }
 
 fn wait(pid: Pid, control: &OwnedFd) -> Result<i32, String> {

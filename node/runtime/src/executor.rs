@@ -3,50 +3,118 @@
 //! this program changed in its signals must not leak into the container.
 #![allow(unsafe_code)]
 
-use std::ffi::CString;
+use std::collections::{HashMap, HashSet};
+use std::ffi::{CString, NulError};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use libcontainer::workload::{Executor, ExecutorError, ExecutorValidationError};
+use libcontainer::workload::{
+    Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError,
+};
 use oci_spec::runtime::Spec;
 
+use crate::confinement::Confinement;
 use crate::fds;
 use crate::runtime::Size;
 
 #[derive(Clone)]
-pub struct Payload;
+pub struct Payload {
+    /// Variables that the OCI specification cannot hold.
+    pub binary_env: Vec<(String, Vec<u8>)>,
+    /// For an exec'd process.
+    pub confinement: Option<Confinement>,
+}
 
 impl Executor for Payload {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         let args = arguments(spec).ok_or(ExecutorError::InvalidArg)?;
-        let program = find(&args[0], path_variable(spec)).map_err(ExecutorError::Other)?;
+        let path = find(&args[0], path_variable(spec)).map_err(ExecutorError::Other)?;
         restore_signals();
         set_size(spec);
-        let program =
-            CString::new(program.as_os_str().as_bytes()).map_err(|_| ExecutorError::InvalidArg)?;
-        let args = args
-            .iter()
-            .map(|arg| CString::new(arg.as_bytes()).map_err(|_| ExecutorError::InvalidArg))
-            .collect::<Result<Vec<_>, _>>()?;
-        let error = match nix::unistd::execv(&program, &args) {
-            Err(nix::errno::Errno::ENOEXEC) => "exec format error".to_owned(),
-            Err(errno) => errno.desc().to_lowercase(),
-            Ok(never) => match never {},
-        };
-        Err(ExecutorError::Other(format!(
-            "exec {}: {error}",
-            program.to_string_lossy()
-        )))
+        let invalid = |_: NulError| ExecutorError::InvalidArg;
+        let program = CString::new(path.as_os_str().as_bytes()).map_err(invalid)?;
+        let args = args.iter().map(|arg| CString::new(arg.as_bytes()));
+        let args = args.collect::<Result<Vec<_>, _>>().map_err(invalid)?;
+        let env = self.environment(spec).map_err(invalid)?;
+        let Err(errno) = nix::unistd::execve(&program, &args, &env);
+        // The process counts as started by now. As under runc, the reason is its only output.
+        let line = format!("exec {}: {}\n", path.display(), explain(errno, &path));
+        let _ = nix::unistd::write(std::io::stderr(), line.as_bytes());
+        // SAFETY: ends this child without running its parent's destructors.
+        unsafe { libc::_exit(255) }
     }
 
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
-        let args = arguments(spec).ok_or_else(|| {
-            ExecutorValidationError::ArgValidationError("no command specified".into())
-        })?;
+        let invalid = ExecutorValidationError::ArgValidationError;
+        let (Some(process), Some(args)) = (spec.process(), arguments(spec)) else {
+            return Err(invalid("no command specified".into()));
+        };
+        if let Some(confinement) = &self.confinement {
+            confinement.apply(process).map_err(invalid)?;
+        }
+        if args.iter().any(|arg| arg.contains('\0')) || self.environment(spec).is_err() {
+            let why = "an argument or an environment variable contains a NUL byte";
+            return Err(invalid(format!("exec: {:?}: {why}", args[0])));
+        }
         find(&args[0], path_variable(spec))
             .map(drop)
-            .map_err(ExecutorValidationError::ArgValidationError)
+            .map_err(invalid)
     }
+
+    /// `exec` passes the environment itself, in order and byte for byte.
+    fn setup_envs(&self, _: HashMap<String, String>) -> Result<(), ExecutorSetEnvsError> {
+        Ok(())
+    }
+}
+
+impl Payload {
+    /// Of several variables with one name the last counts.
+    fn environment(&self, spec: &Spec) -> Result<Vec<CString>, NulError> {
+        let text = spec
+            .process()
+            .iter()
+            .flat_map(|process| process.env().iter().flatten());
+        let text = text.filter_map(|entry| entry.split_once('='));
+        let binary = self
+            .binary_env
+            .iter()
+            .map(|(name, value)| (&name[..], &value[..]));
+        let all: Vec<_> = text
+            .map(|(name, value)| (name, value.as_bytes()))
+            .chain(binary)
+            .collect();
+        let mut seen = HashSet::new();
+        let last = all.iter().rev().filter(|(name, _)| seen.insert(*name));
+        let entries =
+            last.map(|(name, value)| CString::new([name.as_bytes(), b"=", value].concat()));
+        let mut entries = entries.collect::<Result<Vec<_>, _>>()?;
+        entries.reverse();
+        Ok(entries)
+    }
+}
+
+/// Why a file that exists and is executable did not run: runc's words, then the usual cause.
+fn explain(errno: nix::errno::Errno, program: &Path) -> String {
+    use nix::errno::Errno;
+    use std::io::Read;
+    let mut head = Vec::new();
+    let _ = std::fs::File::open(program).and_then(|file| file.take(256).read_to_end(&mut head));
+    let head = String::from_utf8_lossy(&head);
+    let interpreter = head
+        .strip_prefix("#!")
+        .and_then(|line| line.trim_start().split([' ', '\t', '\n']).next());
+    let cause = match (errno, interpreter) {
+        (Errno::ENOENT, Some(name)) => {
+            format!(" (its interpreter {name:?} is not in the container)")
+        }
+        (Errno::ENOENT, None) => " (its dynamic loader is not in the container)".to_owned(),
+        (Errno::ENOEXEC, _) => {
+            " (it is built for another architecture, or is a script without #!)".to_owned()
+        }
+        (Errno::E2BIG, _) => " (the arguments and environment variables are too large)".to_owned(),
+        _ => String::new(),
+    };
+    format!("{}{cause}", errno.desc().to_lowercase())
 }
 
 /// The terminal's size, where it is known beforehand.
@@ -90,7 +158,7 @@ fn path_variable(spec: &Spec) -> &str {
 /// As Go's `exec.LookPath`, whose errors users know.
 fn find(name: &str, path: &str) -> Result<PathBuf, String> {
     if name.is_empty() {
-        return Err("exec: no command".to_owned());
+        return Err("exec: \"\": the command is empty".to_owned());
     }
     if name.contains('/') {
         return executable(Path::new(name))

@@ -48,7 +48,10 @@ fn open(root: &OwnedFd, path: &Path, flags: i32) -> io::Result<OwnedFd> {
 }
 
 fn open_root(root: &Path) -> io::Result<OwnedFd> {
-    Ok(File::open(root)?.into())
+    use rustix::fs::{Mode, OFlags};
+    // Opening anything but a directory could block.
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(root, flags, Mode::empty())?)
 }
 
 /// A small text file's content; empty when there is none.
@@ -103,6 +106,35 @@ pub fn make_directory(root: &Path, path: &Path) -> io::Result<()> {
         }
     }
     open(&top, &done, libc::O_PATH | libc::O_DIRECTORY).map(drop)
+}
+
+/// What is at `path`, opened without following it if it is a symbolic link.
+pub fn entry(root: &Path, path: &Path) -> io::Result<File> {
+    open(&open_root(root)?, path, libc::O_PATH | libc::O_NOFOLLOW).map(File::from)
+}
+
+/// Creates an empty file below `root`, and its directories.
+pub fn make_file(root: &Path, path: &Path, mode: u32) -> io::Result<()> {
+    use rustix::fs::{FileType, Mode, mknodat};
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+        return Err(io::ErrorKind::InvalidInput.into());
+    };
+    make_directory(root, parent)?;
+    let parent = open(
+        &open_root(root)?,
+        &Path::new("/").join(parent),
+        libc::O_PATH | libc::O_DIRECTORY,
+    )?;
+    match mknodat(
+        parent,
+        name,
+        FileType::RegularFile,
+        Mode::from_raw_mode(mode),
+        0,
+    ) {
+        Err(rustix::io::Errno::EXIST) => Ok(()),
+        made => Ok(made?),
+    }
 }
 
 /// Where a directory below `root` really lies, with the image's links followed inside it.

@@ -22,6 +22,7 @@ pub use state::{Container, ContainerExit, ContainerState, Exit, Sandbox, Started
 
 mod capabilities;
 pub mod cgroup;
+mod confinement;
 mod devices;
 mod diagnosis;
 pub mod exec_helper;
@@ -32,6 +33,7 @@ mod inside;
 pub mod logs;
 mod machine;
 mod oci;
+mod oom_score;
 mod paths;
 mod process;
 mod protocol;

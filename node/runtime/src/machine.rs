@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use nix::sys::resource::{Resource, getrlimit};
+
 use crate::capabilities;
 use crate::cgroup::{self, Hierarchy};
 
@@ -45,6 +47,11 @@ pub struct Machine {
     pub bounding: BTreeSet<&'static str>,
     /// Soft and hard RLIMIT_NOFILE of this process: what may be given on.
     pub open_files: (u64, u64),
+    /// Hard RLIMIT_NPROC and RLIMIT_CORE of this process.
+    pub most_processes: u64,
+    pub largest_core: u64,
+    /// The CPUs' `thermal_throttle` directories: a side channel, which the kubelet masks.
+    pub thermal_paths: Vec<String>,
     /// All device nodes below `/dev`, for privileged containers.
     pub devices: Vec<DeviceNode>,
 }
@@ -52,8 +59,14 @@ pub struct Machine {
 impl Machine {
     pub fn observe(with_devices: bool) -> std::io::Result<Machine> {
         let status = std::fs::read_to_string("/proc/self/status")?;
-        let open_files =
-            nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)?;
+        let open_files = getrlimit(Resource::RLIMIT_NOFILE)?;
+        let cpus = std::fs::read_dir("/sys/devices/system/cpu")
+            .into_iter()
+            .flatten();
+        let thermal = cpus
+            .flatten()
+            .map(|cpu| cpu.path().join("thermal_throttle"));
+        let thermal = thermal.filter(|path| path.exists());
         let mut devices = Vec::new();
         if with_devices {
             collect(Path::new("/dev"), 0, &mut devices);
@@ -62,6 +75,9 @@ impl Machine {
             hierarchy: cgroup::Hierarchy::detect(),
             bounding: capabilities::bounding(&status),
             open_files,
+            most_processes: getrlimit(Resource::RLIMIT_NPROC)?.1,
+            largest_core: getrlimit(Resource::RLIMIT_CORE)?.1,
+            thermal_paths: thermal.map(|path| path.display().to_string()).collect(),
             devices,
         })
     }

@@ -23,6 +23,8 @@ use crate::user::Identity;
 
 mod mounts;
 
+pub use mounts::{is_default_device, is_late};
+
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// As containerd masks them.
@@ -112,6 +114,20 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .soft(soft.max(hard.min(1_048_576)))
         .hard(hard)
         .build()?;
+    let mut rlimits = vec![files];
+    // containerd's unit lifts these two, and its containers inherit that.
+    for (typ, hard) in [
+        (PosixRlimitType::RlimitNproc, context.machine.most_processes),
+        (PosixRlimitType::RlimitCore, context.machine.largest_core),
+    ] {
+        rlimits.push(
+            PosixRlimitBuilder::default()
+                .typ(typ)
+                .soft(hard)
+                .hard(hard)
+                .build()?,
+        );
+    }
     let user = UserBuilder::default()
         .uid(identity.uid)
         .gid(identity.gid)
@@ -124,7 +140,7 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .env(environment(context))
         .cwd(spec.cwd.clone().unwrap_or_else(|| PathBuf::from("/")))
         .capabilities(kept)
-        .rlimits(vec![files])
+        .rlimits(rlimits)
         .build()?;
     // libcontainer tests for presence, not for the value.
     process.set_no_new_privileges(spec.security.no_new_privileges.then_some(true));
@@ -145,12 +161,6 @@ fn environment(context: &Context<'_>) -> Vec<String> {
     if spec.tty && !has("TERM") {
         env.push("TERM=xterm".to_owned());
     }
-    if !has("HOME") {
-        env.push(format!(
-            "HOME={}",
-            context.identity.home.as_deref().unwrap_or("/")
-        ));
-    }
     // Names that exec could not read back would break the whole environment.
     env.extend(
         spec.env
@@ -158,6 +168,15 @@ fn environment(context: &Context<'_>) -> Vec<String> {
             .filter(|(key, _)| !key.is_empty() && !key.contains('='))
             .map(|(k, v)| format!("{k}={v}")),
     );
+    with_home(env, context.identity.home.as_deref().unwrap_or("/"))
+}
+
+/// An empty `HOME` is replaced, as under runc. libcontainer would otherwise look the user up through the image's NSS modules.
+pub fn with_home(mut env: Vec<String>, home: &str) -> Vec<String> {
+    env.retain(|entry| entry != "HOME=");
+    if !env.iter().any(|entry| entry.starts_with("HOME=")) {
+        env.push(format!("HOME={home}"));
+    }
     env
 }
 
@@ -169,6 +188,7 @@ fn linux(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Linux, 
             .machine
             .devices
             .iter()
+            .filter(|node| !mounts::is_covered(spec, &node.path))
             .map(|node| device(node, &node.path))
             .collect::<Result<_, _>>()?
     } else {
@@ -187,7 +207,9 @@ fn linux(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Linux, 
     linux.set_resources(Some(resources(context)?));
     let fenced = !security.privileged && !security.unmasked_proc;
     let owned = |list: &[&str]| list.iter().map(|path| path.to_string()).collect::<Vec<_>>();
-    linux.set_masked_paths(fenced.then(|| owned(MASKED)));
+    linux.set_masked_paths(
+        fenced.then(|| [owned(MASKED), context.machine.thermal_paths.clone()].concat()),
+    );
     let mut read_only = if fenced { owned(READ_ONLY) } else { Vec::new() };
     read_only.extend(mounts::read_only_after(context));
     linux.set_readonly_paths(Some(read_only));

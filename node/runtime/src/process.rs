@@ -9,7 +9,9 @@ use crate::state::Process;
 /// Start time in clock ticks since boot: field 22 of `/proc/<pid>/stat`, whose second field may hold
 /// blanks and parentheses. None for a zombie too: it has ended.
 pub fn start_time(pid: i32) -> Option<u64> {
-    parse_stat(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    // A process chooses its name, which need not be UTF-8.
+    let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
+    parse_stat(&String::from_utf8_lossy(&stat))
 }
 
 fn parse_stat(stat: &str) -> Option<u64> {

@@ -122,6 +122,7 @@ pub trait Runtime: Send + Sync + 'static {
             args,
             stdout: true,
             stderr: true,
+            kill_children: true,
             ..ExecSpec::default()
         };
         let run = async {

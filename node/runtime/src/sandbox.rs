@@ -16,6 +16,11 @@ use crate::state::Sandbox;
 
 const FILE: &str = "sandbox.json";
 const SHM: u64 = 64 * 1024 * 1024;
+/// containerd's defaults for a pod's own network: any user may listen on a low port and send a ping.
+const NETWORK_SYSCTLS: [(&str, &str); 2] = [
+    ("net.ipv4.ip_unprivileged_port_start", "0"),
+    ("net.ipv4.ping_group_range", "0 2147483647"),
+];
 
 fn named(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
@@ -70,6 +75,10 @@ pub fn create(
             .map_err(io::Error::from)
             .map_err(named("host name"))?;
         loopback_up().map_err(named("loopback"))?;
+        for (name, value) in NETWORK_SYSCTLS {
+            // A user namespace does not have all those groups.
+            let _ = sysctl(name, value);
+        }
     }
     for (name, value) in &spec.sysctls {
         sysctl(name, value).map_err(named(format!("sysctl {name}")))?;

@@ -11,7 +11,7 @@ use oci_spec::runtime::{
     LinuxSeccompBuilder, LinuxSeccompOperator, LinuxSyscall, LinuxSyscallBuilder,
 };
 
-/// (capability that permits them, calls); "" = never.
+/// (capabilities of which one permits them, calls); "" = never.
 const REFUSED: &[(&str, &[&str])] = &[
     (
         "",
@@ -29,12 +29,13 @@ const REFUSED: &[(&str, &[&str])] = &[
             "uselib",
             "ustat",
             "sysfs",
+            "vm86",
+            "vm86old",
         ],
     ),
     (
         "SYS_ADMIN",
         &[
-            "bpf",
             "fsopen",
             "fsconfig",
             "fsmount",
@@ -44,7 +45,9 @@ const REFUSED: &[(&str, &[&str])] = &[
             "move_mount",
             "open_tree",
             "lookup_dcookie",
-            "perf_event_open",
+            "open_tree_attr",
+            "sethostname",
+            "setdomainname",
             "quotactl",
             "quotactl_fd",
             "pivot_root",
@@ -57,6 +60,10 @@ const REFUSED: &[(&str, &[&str])] = &[
             "fanotify_init",
         ],
     ),
+    ("SYS_ADMIN BPF", &["bpf"]),
+    ("SYS_ADMIN PERFMON", &["perf_event_open"]),
+    ("SYS_ADMIN SYSLOG", &["syslog"]),
+    ("SYS_CHROOT", &["chroot"]),
     ("SYS_BOOT", &["reboot"]),
     (
         "SYS_MODULE",
@@ -66,19 +73,14 @@ const REFUSED: &[(&str, &[&str])] = &[
     ("SYS_RAWIO", &["iopl", "ioperm"]),
     (
         "SYS_TIME",
-        &[
-            "settimeofday",
-            "clock_settime",
-            "clock_adjtime",
-            "clock_settime64",
-            "clock_adjtime64",
-        ],
+        &["settimeofday", "clock_settime", "stime", "clock_settime64"],
     ),
     (
         "SYS_NICE",
         &[
             "mbind",
             "set_mempolicy",
+            "set_mempolicy_home_node",
             "get_mempolicy",
             "move_pages",
             "migrate_pages",
@@ -86,7 +88,7 @@ const REFUSED: &[(&str, &[&str])] = &[
     ),
     ("DAC_READ_SEARCH", &["open_by_handle_at"]),
     ("SYS_TTY_CONFIG", &["vhangup"]),
-    ("SYS_PTRACE", &["kcmp"]),
+    ("SYS_PTRACE", &["kcmp", "pidfd_getfd", "process_madvise"]),
 ];
 
 /// CLONE_NEWNS | NEWCGROUP | NEWUTS | NEWIPC | NEWUSER | NEWPID | NEWNET
@@ -95,7 +97,7 @@ const NEW_NAMESPACES: u64 = 0x7e02_0000;
 pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, OciSpecError> {
     let mut calls: Vec<LinuxSyscall> = Vec::new();
     for (capability, names) in REFUSED {
-        if !capabilities.contains(capability) {
+        if !capability.split(' ').any(|one| capabilities.contains(one)) {
             let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
             calls.push(refuse(names, libc::EPERM, None)?);
         }
@@ -105,25 +107,61 @@ pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, Oc
             .map(|bit| 1u64 << bit)
             .filter(|bit| NEW_NAMESPACES & bit != 0)
         {
-            let new_namespace = LinuxSeccompArgBuilder::default()
-                .index(0usize)
-                .value(bit)
-                .value_two(bit)
-                .op(LinuxSeccompOperator::ScmpCmpMaskedEq)
-                .build()?;
-            calls.push(refuse(
-                vec!["clone".into()],
-                libc::EPERM,
-                Some(new_namespace),
-            )?);
+            calls.push(refuse_where("clone", bit, bit)?);
         }
         // Its flags lie in memory, out of the filter's sight: libc falls back to clone.
         calls.push(refuse(vec!["clone3".into()], libc::ENOSYS, None)?);
+    }
+    for family in [libc::AF_ALG, libc::AF_VSOCK] {
+        calls.push(refuse_where("socket", u32::MAX.into(), family as u64)?);
+    }
+    // Only PER_LINUX32 and UNAME26 may be set; all 32 bits together are a query.
+    let (permitted, query) = (0x2_0008, 1 << 31);
+    for bit in (0..31).map(|bit| 1u64 << bit) {
+        calls.push(refuse_where("personality", query | bit, query)?);
+        if bit & permitted == 0 {
+            calls.push(refuse_where("personality", query | bit, bit)?);
+        }
     }
     LinuxSeccompBuilder::default()
         .default_action(LinuxSeccompAction::ScmpActAllow)
         .architectures(architectures())
         .syscalls(calls)
+        .build()
+}
+
+/// A profile as runc reads it. For `SCMP_CMP_MASKED_EQ` runc takes `value` as the mask, and libcontainer takes `valueTwo`.
+pub fn localhost(json: &[u8]) -> Result<LinuxSeccomp, OciSpecError> {
+    let mut profile: LinuxSeccomp = serde_json::from_slice(json)?;
+    let mut calls = profile.syscalls().clone();
+    for call in calls.iter_mut().flatten() {
+        let mut args = call.args().clone();
+        for arg in args.iter_mut().flatten() {
+            if arg.op() == LinuxSeccompOperator::ScmpCmpMaskedEq {
+                *arg = masked(arg.index(), arg.value(), arg.value_two().unwrap_or(0))?;
+            }
+        }
+        call.set_args(args);
+    }
+    profile.set_syscalls(calls);
+    Ok(profile)
+}
+
+/// Refuses the call where its first argument, masked, has this value.
+fn refuse_where(name: &str, mask: u64, value: u64) -> Result<LinuxSyscall, OciSpecError> {
+    refuse(
+        vec![name.into()],
+        libc::EPERM,
+        Some(masked(0, mask, value)?),
+    )
+}
+
+fn masked(index: usize, mask: u64, value: u64) -> Result<LinuxSeccompArg, OciSpecError> {
+    LinuxSeccompArgBuilder::default()
+        .index(index)
+        .value(value)
+        .value_two(mask)
+        .op(LinuxSeccompOperator::ScmpCmpMaskedEq)
         .build()
 }
 
@@ -147,5 +185,53 @@ fn architectures() -> Vec<Arch> {
         vec![Arch::ScmpArchAarch64, Arch::ScmpArchArm]
     } else {
         vec![Arch::ScmpArchX86_64, Arch::ScmpArchX86, Arch::ScmpArchX32]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(unsafe_code)]
+    use super::*;
+
+    /// Whether each call, with this first argument, fails with EPERM on a thread that has the filter.
+    fn refusals(profile: LinuxSeccomp, calls: Vec<(libc::c_long, u64)>) -> Vec<bool> {
+        let confined = std::thread::spawn(move || {
+            nix::sys::prctl::set_no_new_privs().unwrap();
+            libcontainer::seccomp::initialize_seccomp(&profile).unwrap();
+            let refused = calls.iter().map(|(call, first)| {
+                // SAFETY: these calls take no pointer; the second argument makes `socket` fail without a socket.
+                let result = unsafe { libc::syscall(*call, *first, -1, 0) };
+                result < 0 && nix::errno::Errno::last() == nix::errno::Errno::EPERM
+            });
+            refused.collect()
+        });
+        confined.join().unwrap()
+    }
+
+    #[test]
+    fn the_default_profile_looks_at_arguments() {
+        let (calls, want): (Vec<_>, Vec<_>) = [
+            ((libc::SYS_socket, libc::AF_INET as u64), false),
+            ((libc::SYS_socket, libc::AF_VSOCK as u64), true),
+            ((libc::SYS_socket, libc::AF_ALG as u64), true),
+            ((libc::SYS_personality, 0xffff_ffff), false),
+            ((libc::SYS_personality, 0x2_0000), false),
+            ((libc::SYS_personality, 0x4_0000), true),
+            ((libc::SYS_personality, 0x8004_0000), true),
+        ]
+        .into_iter()
+        .unzip();
+        assert_eq!(
+            refusals(runtime_default(&BTreeSet::new()).unwrap(), calls),
+            want
+        );
+    }
+
+    #[test]
+    fn a_localhost_profile_masks_as_under_runc() {
+        let profile = br#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["socket"], "action": "SCMP_ACT_ERRNO",
+            "args": [{"index": 0, "value": 2, "valueTwo": 0, "op": "SCMP_CMP_MASKED_EQ"}]}]}"#;
+        let calls = vec![(libc::SYS_socket, 1), (libc::SYS_socket, 2)];
+        assert_eq!(refusals(localhost(profile).unwrap(), calls), [true, false]);
     }
 }

@@ -21,9 +21,11 @@ use crate::paths::{self, read_json, write_atomic};
 use crate::spec::ContainerSpec;
 use crate::state::{Process, Sandbox, Started};
 
+mod farewell;
 mod footprint;
 mod launch;
 pub mod log;
+mod mount_points;
 mod pause;
 mod relay;
 mod volumes;

@@ -91,6 +91,8 @@ pub struct Mount {
     /// Also submounts are read-only (`recursiveReadOnly`).
     pub recursive_read_only: bool,
     pub propagation: Propagation,
+    /// The source is not the pod's own: while it is read-only, no mount point is created in it.
+    pub foreign: bool,
 }
 
 impl Mount {
@@ -183,6 +185,8 @@ pub struct ContainerSpec {
     pub lower: Vec<PathBuf>,
     pub args: Vec<String>,
     pub env: Vec<(String, String)>,
+    /// Variables whose values are not UTF-8.
+    pub binary_env: Vec<(String, Vec<u8>)>,
     /// `/` when absent. Created when the image lacks it.
     pub cwd: Option<PathBuf>,
     pub user: UserSpec,
@@ -214,4 +218,6 @@ pub struct ExecSpec {
     /// Added to the container's environment.
     pub env: Vec<(String, String)>,
     pub size: Option<Size>,
+    /// A probe or a hook: if the session is dropped before the output has ended, everything that it started is killed too.
+    pub kill_children: bool,
 }

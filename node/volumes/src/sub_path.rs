@@ -32,6 +32,9 @@ pub fn sub_path(
     sub: &str,
     mounter: &mut dyn Mounter,
 ) -> Result<PathBuf, Cause> {
+    if Path::new(sub) == Path::new(".") {
+        return Ok(volume.to_owned());
+    }
     let sub = inside(sub)?;
     let part = match open_inside(volume, &sub) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -53,6 +56,9 @@ pub fn sub_path(
     mounter
         .unmount(&target)
         .map_err(failed("unmount", &target))?;
+    if target.exists() && target.is_dir() != is_dir {
+        caravel_tree::remove(&target).map_err(failed("replace", &target))?;
+    }
     if !target.exists() {
         let parent = if is_dir {
             target.as_path()
@@ -149,7 +155,7 @@ mod tests {
             index += 1;
             sub_path(&pod, "v", &volume, "c", index, sub, &mut mounter)
         };
-        for good in ["dir", "dir/file", "link", "new/deep"] {
+        for good in ["dir", "dir/file", "link", "new/deep", ".", "./"] {
             assert!(try_it(good).is_ok(), "{good}");
         }
         assert!(volume.join("new/deep").is_dir());

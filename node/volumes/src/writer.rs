@@ -46,7 +46,9 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
     for name in &wanted {
         let visible = dir.join(name);
         let to = Path::new(DATA).join(name);
-        if fs::read_link(&visible).ok().as_deref() != Some(to.as_path()) {
+        // A directory here is the mount point of another volume.
+        let covered = fs::symlink_metadata(&visible).is_ok_and(|meta| meta.is_dir());
+        if !covered && fs::read_link(&visible).ok().as_deref() != Some(to.as_path()) {
             // A mount point of a pod's file may lie here.
             let _ = fs::remove_file(&visible);
             symlink(&to, &visible).map_err(failed("link", &visible))?;
@@ -94,21 +96,26 @@ fn write_file(top: &Path, target: &Path, file: &File, group: Option<u32>) -> io:
     Ok(())
 }
 
-fn same(dir: &Path, files: &Files) -> bool {
-    let mut found = 0;
-    let mut pending = vec![dir.to_owned()];
+fn same(top: &Path, files: &Files) -> bool {
+    let mut pending = vec![top.to_owned()];
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            match entry.file_type() {
-                Ok(kind) if kind.is_dir() => pending.push(entry.path()),
-                _ => found += 1,
+            let (path, Ok(meta)) = (entry.path(), entry.metadata()) else {
+                return false;
+            };
+            let name = path.strip_prefix(top).ok().and_then(Path::to_str);
+            // The runtime makes a file without permissions to mount another volume's file on.
+            let mount_point = meta.len() == 0 && meta.permissions().mode() & 0o777 == 0;
+            if meta.is_dir() {
+                pending.push(path);
+            } else if !mount_point && !name.is_some_and(|name| files.contains_key(name)) {
+                return false;
             }
         }
     }
-    found == files.len()
-        && files
-            .iter()
-            .all(|(path, file)| fs::read(dir.join(path)).is_ok_and(|now| now == file.content))
+    files
+        .iter()
+        .all(|(path, file)| fs::read(top.join(path)).is_ok_and(|now| now == file.content))
 }
 
 #[cfg(test)]

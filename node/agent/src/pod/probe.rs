@@ -170,7 +170,8 @@ pub(crate) async fn watch(mut watched: Watched) {
 async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), String> {
     let container = &watched.container;
     if let Some(exec) = &probe.exec {
-        let command = exec.command.clone().unwrap_or_default();
+        let command = exec.command.as_deref().unwrap_or_default();
+        let command = crate::expand::probe_command(container, command)?;
         let shown = command.join(" ");
         return match watched
             .world

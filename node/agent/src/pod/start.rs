@@ -19,7 +19,7 @@ use super::steps::pod_directory;
 use crate::admission::confinement;
 use crate::env;
 use crate::events::Kind;
-use crate::expand::expand;
+use crate::expand::expand_text;
 use crate::hosts;
 use crate::spec::{self, Parts, SpecError};
 use crate::tasks::blocking;
@@ -166,7 +166,14 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
             })?;
         let sub = match (&mount.sub_path, &mount.sub_path_expr) {
             (Some(sub), _) if !sub.is_empty() => Some(sub.clone()),
-            (_, Some(sub)) if !sub.is_empty() => Some(expand(sub, |name| env.get(name).cloned())),
+            (_, Some(sub)) if !sub.is_empty() => Some(
+                expand_text(sub, |name| env.get(name).map(Vec::as_slice)).map_err(|error| {
+                    SpecError::config(format!(
+                        "subPathExpr of volumeMount {:?} {error}",
+                        mount.name
+                    ))
+                })?,
+            ),
             _ => None,
         };
         let source = match sub {
@@ -204,17 +211,6 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
         reason: "CreateContainerError",
         message: format!("write the pod's files in {}: {e}", directory.display()),
     })?;
-    for (mount, source) in container.volume_mounts.iter().flatten().zip(&sources) {
-        // The runtime cannot make mount points in a volume that it has mounted read-only.
-        if source.starts_with(directory.join("volumes")) && spec::is_written_here(pod, &mount.name)
-        {
-            for (_, target) in &files.0 {
-                if let Ok(name) = Path::new(target).strip_prefix(&mount.mount_path) {
-                    let _ = std::fs::File::create_new(source.join(name));
-                }
-            }
-        }
-    }
     let parts = Parts {
         id: order.id.clone(),
         restart: order.restart,
@@ -244,6 +240,7 @@ fn pod_files(world: &World, order: &Start, directory: &Path, log: &Path) -> std:
     let write = |name: &str, text: String| -> std::io::Result<PathBuf> {
         let path = directory.join(name);
         std::fs::write(&path, text)?;
+        std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
         Ok(path)
     };
     std::fs::create_dir_all(directory)?;

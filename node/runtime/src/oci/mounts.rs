@@ -1,5 +1,5 @@
 //! The container's mounts: the kernel's file systems, the pod's `/dev/shm`, its own cgroups to read,
-//! then the caller's, outer targets before inner ones.
+//! then the caller's, which arrive in the order in which they are to be mounted.
 
 use std::path::{Path, PathBuf};
 
@@ -12,14 +12,39 @@ use crate::spec::{self, Propagation};
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 
+/// What libcontainer creates in `/dev` after the mounts. It fails where one exists already, and deletes `ptmx`.
+const CREATED: &[&str] = &[
+    "null", "zero", "full", "tty", "random", "urandom", "ptmx", "kcore", "fd", "stdin", "stdout",
+    "stderr",
+];
+
+/// Whether a mount of the caller hides `path`.
+pub fn is_covered(spec: &spec::ContainerSpec, path: &Path) -> bool {
+    spec.mounts
+        .iter()
+        .any(|mount| path.starts_with(&mount.target))
+}
+
+/// Whether the mount must wait until libcontainer has filled the container's own `/dev`.
+pub fn is_late(spec: &spec::ContainerSpec, mount: &spec::Mount) -> bool {
+    let in_own_dev = mount.target.starts_with("/dev") && is_covered(spec, Path::new("/dev"));
+    in_own_dev || is_default_device(&mount.target)
+}
+
+pub fn is_default_device(path: &Path) -> bool {
+    CREATED
+        .iter()
+        .any(|name| path == Path::new("/dev").join(name))
+}
+
 pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
-    let wanted = &context.spec.mounts;
-    let taken = |target: &str| wanted.iter().any(|mount| mount.target == Path::new(target));
+    let taken = |target: &str| target != "/dev" && is_covered(context.spec, Path::new(target));
     let privileged = context.spec.security.privileged;
     let mut list = Vec::new();
     let mut add =
         |target: &str, typ: &str, source: &str, options: &[&str]| -> Result<(), OciSpecError> {
-            if !taken(target) {
+            // libcontainer needs `/dev/pts` for a terminal, also where a late mount hides it afterwards.
+            if target == "/dev/pts" || !taken(target) {
                 list.push(mount(
                     target,
                     typ,
@@ -98,18 +123,25 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
             for (name, mount_point) in controllers {
                 let source = format!("{}{}", mount_point.display(), context.cgroup);
                 let writable = if privileged { "rw" } else { "ro" };
-                add(
-                    &format!("{CGROUPS}/{name}"),
-                    "bind",
-                    &source,
-                    &["bind", "nosuid", "noexec", "nodev", writable],
-                )?;
+                // `cpu,cpuacct` is also found as `cpu` and as `cpuacct`.
+                let parts = name.split(',').filter(|part| part != name);
+                for name in parts.chain([name.as_str()]) {
+                    add(
+                        &format!("{CGROUPS}/{name}"),
+                        "bind",
+                        &source,
+                        &["bind", "nosuid", "noexec", "nodev", writable],
+                    )?;
+                }
             }
         }
     }
-    let mut wanted: Vec<&spec::Mount> = wanted.iter().collect();
-    wanted.sort_by_key(|mount| mount.target.components().count());
-    for bind in wanted {
+    for bind in context
+        .spec
+        .mounts
+        .iter()
+        .filter(|bind| !is_late(context.spec, bind))
+    {
         list.push(mount(
             &bind.target.to_string_lossy(),
             "bind",
@@ -122,8 +154,11 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
 
 /// Paths to make read-only once everything is mounted in them.
 pub fn read_only_after(context: &Context<'_>) -> Vec<String> {
+    let own = !is_covered(context.spec, Path::new(CGROUPS));
     match context.machine.hierarchy {
-        Hierarchy::V1 { .. } if !context.spec.security.privileged => vec![CGROUPS.to_owned()],
+        Hierarchy::V1 { .. } if own && !context.spec.security.privileged => {
+            vec![CGROUPS.to_owned()]
+        }
         _ => Vec::new(),
     }
 }

@@ -13,17 +13,20 @@ use nix::fcntl::OFlag;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::pipe2;
 
-use super::volumes;
+use super::{mount_points, volumes};
 use crate::cgroup::Hierarchy;
+use crate::confinement;
 use crate::devices;
-use crate::diagnosis::Diagnosis;
+use crate::diagnosis::{Diagnosis, blame_memory};
 use crate::executor::Payload;
 use crate::fds;
 use crate::inside;
 use crate::machine::{DeviceNode, Machine};
 use crate::oci::{self, Context};
+use crate::oom_score;
 use crate::paths::{self, LIBCONTAINER_ID, ROOTFS};
-use crate::spec::{ContainerSpec, PidMode, Seccomp};
+use crate::seccomp;
+use crate::spec::{ContainerSpec, Mount, PidMode, Seccomp};
 use crate::state::{Process, Sandbox, Started};
 use crate::user;
 
@@ -49,12 +52,19 @@ pub fn launch(
     sandbox: &Sandbox,
     group: &str,
 ) -> Result<Launched, String> {
+    confinement::leave_daemon_session();
     let rootfs = dir.join(ROOTFS);
     mount_root(dir, layer, spec, &rootfs)
         .map_err(|error| format!("failed to mount rootfs: {error}"))?;
-    let spec = &volumes::with_image_volumes(spec, &rootfs)
+    let mut spec = volumes::with_image_volumes(spec, &rootfs)
         .map_err(|error| format!("failed to make the image's volumes: {error}"))?;
+    spec.mounts = mount_points::prepare(&rootfs, &spec.mounts)?;
+    let spec = &spec;
     let oci = specification(spec, sandbox, group, dir, &rootfs)?;
+    let uid = oci
+        .process()
+        .as_ref()
+        .map_or(0, |process| process.user().uid());
     oci.save(dir.join("config.json"))
         .map_err(|error| format!("failed to write the bundle: {error}"))?;
 
@@ -68,7 +78,10 @@ pub fn launch(
     let diagnosis =
         Diagnosis::collect(dir.join("libcontainer.log")).map_err(|error| error.to_string())?;
     let mut builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
-        .with_executor(Payload)
+        .with_executor(Payload {
+            binary_env: spec.binary_env.clone(),
+            confinement: None,
+        })
         .with_root_path(dir)
         .map_err(|error| diagnosis.explain(&error))?;
     let mut console = None;
@@ -78,7 +91,11 @@ pub fn launch(
         console = Some(listener);
         builder = builder.with_console_socket(Some(console_path.clone()));
     } else {
-        let pipe = || pipe2(OFlag::O_CLOEXEC).map_err(|errno| format!("pipe: {errno}"));
+        let pipe = || {
+            let ends = pipe2(OFlag::O_CLOEXEC).map_err(|errno| format!("pipe: {errno}"))?;
+            confinement::give_stream(&ends.0, uid).map_err(|error| format!("pipe: {error}"))?;
+            Ok::<_, String>(ends)
+        };
         let (stdout, stdout_end) = pipe()?;
         let (stderr, stderr_end) = pipe()?;
         builder = builder.with_stdout(stdout_end).with_stderr(stderr_end);
@@ -93,18 +110,21 @@ pub fn launch(
             );
         }
     }
-    let before = own_oom_score();
+    let before = oom_score::own();
     let built = builder
         .as_init(dir)
         .with_systemd(false)
         .with_detach(true)
         .build();
     // libcontainer sets the container's score on this process, to be inherited.
-    set_own_oom_score(before);
-    let mut container = built.map_err(|error| diagnosis.explain(&error))?;
+    oom_score::set_own(before);
+    let mut container = built
+        .map_err(|error| blame_memory(diagnosis.explain(&error), spec.resources.memory_limit))?;
     if let Some(listener) = console {
-        streams.terminal =
-            Some(fds::receive_one(&listener).map_err(|error| format!("console: {error}"))?);
+        let failed = |error| format!("console: {error}");
+        let master = fds::receive_one(&listener).map_err(failed)?;
+        confinement::give_terminal(&master, uid).map_err(failed)?;
+        streams.terminal = Some(master);
         let _ = std::fs::remove_file(&console_path);
     }
     fence_off_devices(&oci, group)
@@ -116,8 +136,7 @@ pub fn launch(
     // Before start: it cannot have been reaped yet.
     let process = Process::of(pid).ok_or("the container's process ended before it was started")?;
     Hierarchy::detect().confine_memory(group, spec.resources.memory_limit);
-    volumes::set_propagation(pid, &spec.mounts)
-        .map_err(|error| format!("failed to set mount propagation: {error}"))?;
+    volumes::finish(pid, spec).map_err(|error| format!("failed to finish the mounts: {error}"))?;
     container
         .start()
         .map_err(|error| diagnosis.explain(&error))?;
@@ -171,8 +190,7 @@ fn specification(
     let profile = match &spec.security.seccomp {
         Seccomp::Localhost(path) => Some(
             std::fs::read(path)
-                .map_err(io::Error::other)
-                .and_then(|bytes| serde_json::from_slice(&bytes).map_err(io::Error::other))
+                .and_then(|bytes| seccomp::localhost(&bytes).map_err(io::Error::other))
                 .map_err(|error| format!("seccomp profile {}: {error}", path.display()))?,
         ),
         _ => None,
@@ -188,7 +206,12 @@ fn specification(
         }
     };
     if let Some(cwd) = &spec.cwd {
-        make_working_directory(spec, rootfs, cwd).map_err(|error| {
+        let shm = sandbox
+            .shm
+            .iter()
+            .map(|shm| Mount::bind(shm, "/dev/shm", false));
+        let mounts: Vec<Mount> = shm.chain(spec.mounts.iter().cloned()).collect();
+        mount_points::make_working_directory(rootfs, &mounts, cwd).map_err(|error| {
             format!(
                 "failed to create working directory {}: {error}",
                 cwd.display()
@@ -204,27 +227,10 @@ fn specification(
         cgroup: group,
         devices: &devices,
         target_pid,
-        oom_score_adj: spec.oom_score_adj.and_then(attainable_oom_score),
+        oom_score_adj: spec.oom_score_adj.and_then(oom_score::attainable),
         profile,
     })
     .map_err(|error| error.to_string())
-}
-
-/// The working directory may lie in a volume: then it is made there, unless that is read-only.
-fn make_working_directory(spec: &ContainerSpec, rootfs: &Path, cwd: &Path) -> io::Result<()> {
-    let volume = spec
-        .mounts
-        .iter()
-        .filter(|mount| cwd.starts_with(&mount.target))
-        .max_by_key(|mount| mount.target.components().count());
-    match volume {
-        None => inside::make_directory(rootfs, cwd),
-        Some(mount) if mount.read_only || !mount.source.is_dir() => Ok(()),
-        Some(mount) => match cwd.strip_prefix(&mount.target) {
-            Ok(rest) => inside::make_directory(&mount.source, rest),
-            Err(_) => Ok(()),
-        },
-    }
 }
 
 /// The layers' paths are long and many, and mount data is one page: short links stand for them.
@@ -266,26 +272,4 @@ fn overlay(target: &Path, data: &str) -> io::Result<()> {
 
 pub fn unmount_root(dir: &Path) {
     let _ = umount2(&dir.join(ROOTFS), MntFlags::MNT_DETACH);
-}
-
-const OOM_SCORE: &str = "/proc/self/oom_score_adj";
-
-fn own_oom_score() -> i32 {
-    std::fs::read_to_string(OOM_SCORE)
-        .ok()
-        .and_then(|text| text.trim().parse().ok())
-        .unwrap_or(0)
-}
-
-fn set_own_oom_score(score: i32) -> bool {
-    std::fs::write(OOM_SCORE, score.to_string()).is_ok()
-}
-
-/// Lowering it needs a privilege that this process may lack; then the container keeps what the
-/// process has.
-fn attainable_oom_score(wanted: i32) -> Option<i32> {
-    let before = own_oom_score();
-    let attainable = set_own_oom_score(wanted.clamp(-1000, 1000));
-    set_own_oom_score(before);
-    attainable.then_some(wanted)
 }

@@ -26,12 +26,14 @@ use crate::state::{Exit, Started};
 
 /// Bytes held for one client before the container has to wait.
 const CLIENT_BUFFER: usize = 256 * 1024;
-/// How long a client may refuse to read before it is cut off.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// After the container's exit its pipes are emptied whatever the clients do. They hold less than this.
+const LAST_OUTPUT: usize = 4 * 1024 * 1024;
+/// How long a client may refuse to read before it is cut off. Behind large socket buffers a slow one takes nothing for minutes.
+const PATIENCE: Duration = Duration::from_secs(300);
 /// Bytes held for the container's stdin before clients have to wait.
 const STDIN_BUFFER: usize = 64 * 1024;
 const MOST_CLIENTS: usize = 16;
-/// How long output may still come after the end, from processes that shared the streams.
+/// How long output may still come after the end, from processes of other containers that opened the streams.
 const DRAIN: Duration = Duration::from_secs(2);
 
 struct Client {
@@ -142,22 +144,25 @@ impl Relay {
         let text = serde_json::to_vec(&exit).unwrap_or_default();
         for client in self.clients.iter_mut().filter(|client| client.attached) {
             protocol::encode(protocol::EXIT, &text, &mut client.output);
-            let _ = client.stream.set_nonblocking(false);
-            let _ = client.stream.set_write_timeout(Some(DRAIN));
-            let _ = client.stream.write_all(&client.output);
+            client.flush();
         }
         unmount_root(&self.dir);
         let _ = self.hierarchy.remove(&self.group);
         let _ = std::fs::remove_file(self.dir.join(paths::SOCKET));
         let _ = write_atomic(&self.dir.join(paths::EXIT), &text);
+        for client in self
+            .clients
+            .into_iter()
+            .filter(|client| !client.output.is_empty())
+        {
+            super::farewell::deliver(&client.stream, &client.output, PATIENCE);
+        }
     }
 
     /// Waits for something to do, until `deadline` if there is one, and does it.
     fn turn(&mut self, deadline: Option<Instant>) {
-        let congested = self
-            .clients
-            .iter()
-            .any(|client| client.output.len() > CLIENT_BUFFER);
+        let room = CLIENT_BUFFER + self.ended.map_or(0, |_| LAST_OUTPUT);
+        let congested = self.clients.iter().any(|client| client.output.len() > room);
         let stdin_full = self.pending_stdin.len() > STDIN_BUFFER;
         let mut watched: Vec<(Watch, BorrowedFd<'_>, PollFlags)> = vec![
             (Watch::Signals, self.signals.as_fd(), PollFlags::POLLIN),

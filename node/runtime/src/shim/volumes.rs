@@ -1,18 +1,21 @@
-//! What libcontainer leaves undone of a container's mounts: the image's volumes, and each mount's propagation.
+//! What libcontainer leaves undone of a container's mounts: the image's volumes, mounts over `/dev`, and each mount's propagation.
 #![allow(unsafe_code)]
 
 use std::fs::File;
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
+use libcontainer::syscall::linux::{self, MountAttr};
+use libcontainer::syscall::syscall::create_syscall;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
-use crate::inside;
 use crate::spec::{ContainerSpec, Mount, Propagation};
+use crate::{inside, oci};
 
 /// Under a read-only root each `VOLUME` is bound onto itself, and so stays a writable part of the container's layer.
 pub fn with_image_volumes(spec: &ContainerSpec, rootfs: &Path) -> io::Result<ContainerSpec> {
@@ -47,14 +50,17 @@ pub fn with_image_volumes(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Con
 }
 
 /// To be called between the container's creation and its start. A child does it, since the shim must stay in its own namespace.
-pub fn set_propagation(pid: i32, mounts: &[Mount]) -> io::Result<()> {
+pub fn finish(pid: i32, spec: &ContainerSpec) -> io::Result<()> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
+    let late = spec.mounts.iter().filter(|mount| oci::is_late(spec, mount));
+    let late = late.map(|mount| Ok((detached(mount)?, &*mount.target)));
+    let late = late.collect::<io::Result<Vec<_>>>()?;
     // SAFETY: the shim has one thread.
     match unsafe { fork() }? {
         ForkResult::Child => {
-            let code = change(&namespace, mounts)
+            let code = inside_container(&namespace, &late, &spec.mounts)
                 .err()
-                .map_or(0, |errno| errno as i32);
+                .map_or(0, |error| error.raw_os_error().unwrap_or(libc::EINVAL));
             // SAFETY: ends the child without running the shim's destructors.
             unsafe { libc::_exit(code) }
         }
@@ -66,8 +72,58 @@ pub fn set_propagation(pid: i32, mounts: &[Mount]) -> io::Result<()> {
     }
 }
 
-fn change(namespace: &File, mounts: &[Mount]) -> nix::Result<()> {
+/// A copy of the source's mounts that is attached nowhere yet.
+fn detached(mount: &Mount) -> io::Result<OwnedFd> {
+    let kernel = create_syscall();
+    let recursive = linux::AT_RECURSIVE;
+    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | recursive;
+    let tree = kernel
+        .open_tree(libc::AT_FDCWD, mount.source.to_str(), flags)
+        .map_err(io::Error::other)?;
+    let set = |attr_set, propagation, depth| {
+        let attributes = MountAttr {
+            attr_set,
+            attr_clr: 0,
+            propagation,
+            userns_fd: 0,
+        };
+        let (flags, size) = (linux::AT_EMPTY_PATH | depth, size_of::<MountAttr>());
+        kernel
+            .mount_setattr(tree.as_fd(), Path::new(""), flags, &attributes, size)
+            .map_err(io::Error::other)
+    };
+    if mount.propagation != Propagation::Bidirectional {
+        set(0, libc::MS_SLAVE, recursive)?;
+    }
+    if mount.read_only || mount.recursive_read_only {
+        let depth = if mount.recursive_read_only {
+            recursive
+        } else {
+            0
+        };
+        set(linux::MOUNT_ATTR_RDONLY, 0, depth)?;
+    }
+    Ok(tree)
+}
+
+fn inside_container(
+    namespace: &File,
+    late: &[(OwnedFd, &Path)],
+    mounts: &[Mount],
+) -> io::Result<()> {
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
+    // runc's name for this link.
+    let _ = std::fs::rename("/dev/kcore", "/dev/core");
+    for (tree, target) in late {
+        let target = inside::entry(Path::new("/"), target)?;
+        let flags = linux::MOVE_MOUNT_F_EMPTY_PATH | linux::MOVE_MOUNT_T_EMPTY_PATH;
+        let moved = create_syscall().move_mount(tree.as_fd(), None, target.as_fd(), None, flags);
+        moved.map_err(|_| io::Error::last_os_error())?;
+    }
+    Ok(set_propagation(mounts)?)
+}
+
+fn set_propagation(mounts: &[Mount]) -> nix::Result<()> {
     for outer in mounts {
         let mut flags = match outer.propagation {
             Propagation::Private => MsFlags::MS_PRIVATE,

@@ -14,7 +14,7 @@ use oci_spec::runtime::{BoxBuilder, Process as OciProcess, Spec};
 use tokio::io::unix::AsyncFd;
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::terminal::Terminal;
 use super::{Shims, tasks};
@@ -87,7 +87,11 @@ impl Shims {
         .map_err(|errno| broken(errno.into()))?;
         let child = Command::new(&self.config.program)
             .args([OsStr::new("exec-helper"), dir.as_os_str(), file.as_os_str()])
-            .arg(if spec.tty { "tty" } else { "streams" })
+            .arg(match (spec.tty, spec.kill_children) {
+                (true, _) => "tty",
+                (false, true) => "probe",
+                (false, false) => "streams",
+            })
             .stdin(Stdio::from(theirs))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -142,6 +146,7 @@ impl Shims {
             child,
         };
 
+        let (running, exited) = oneshot::channel();
         let first = tokio::time::timeout(START, helper.hear())
             .await
             .map_err(|_| RuntimeError::Timeout(START))?;
@@ -150,7 +155,9 @@ impl Shims {
                 if let Some(terminal) = terminal {
                     let copy = || terminal.as_fd().try_clone_to_owned();
                     session.stdout = Some(Box::new(
-                        Terminal::new(copy().map_err(broken)?).map_err(broken)?,
+                        Terminal::new(copy().map_err(broken)?)
+                            .map_err(broken)?
+                            .until(exited),
                     ));
                     if spec.stdin {
                         session.stdin = Some(Box::new(
@@ -175,6 +182,7 @@ impl Shims {
         let id = id.to_owned();
         session.exit = Box::pin(async move {
             let end = helper.hear().await;
+            drop(running);
             let _ = helper.child.wait().await;
             match end {
                 Ok((Message::Exited(code), _)) => Ok(code),
@@ -218,7 +226,7 @@ fn process(oci: &Spec, spec: &ExecSpec) -> Option<OciProcess> {
             .build()
     });
     process.set_console_size(size.and_then(Result::ok));
-    // Inherited from the container would need the container's privilege to set.
+    // The helper sets what it can attain.
     process.set_oom_score_adj(None);
     Some(process)
 }

@@ -9,23 +9,53 @@ use std::task::{Context, Poll, ready};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use tokio::sync::oneshot;
+
 use crate::fds;
 
-pub struct Terminal(AsyncFd<OwnedFd>);
+/// More than a terminal's buffers hold.
+const BUFFERED: usize = 128 * 1024;
+
+pub struct Terminal(AsyncFd<OwnedFd>, Reading);
+
+enum Reading {
+    Always,
+    /// Until the sender is dropped.
+    Until(oneshot::Receiver<()>),
+    /// Only what is buffered, and at most this much: a background process may go on writing.
+    Rest(usize),
+}
 
 impl Terminal {
     pub fn new(fd: OwnedFd) -> io::Result<Terminal> {
         fds::set_nonblocking(&fd)?;
-        Ok(Terminal(fds::watch(fd)?))
+        Ok(Terminal(fds::watch(fd)?, Reading::Always))
+    }
+
+    /// The output ends with what was written before `exited`, as a login's does, although background jobs keep the terminal open.
+    pub fn until(self, exited: oneshot::Receiver<()>) -> Terminal {
+        Terminal(self.0, Reading::Until(exited))
     }
 }
 
 impl AsyncRead for Terminal {
     fn poll_read(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Reading::Until(exited) = &mut self.1
+            && Pin::new(exited).poll(cx).is_ready()
+        {
+            self.1 = Reading::Rest(BUFFERED);
+        }
+        if let Reading::Rest(left) = self.1 {
+            let room = buf.initialize_unfilled_to(left.min(buf.remaining()));
+            let length = nix::unistd::read(self.0.as_raw_fd(), room).unwrap_or(0);
+            buf.advance(length);
+            self.1 = Reading::Rest(if length == 0 { 0 } else { left - length });
+            return Poll::Ready(Ok(()));
+        }
         loop {
             let mut guard = ready!(self.0.poll_read_ready(cx))?;
             let read = guard.try_io(|fd| {

@@ -1,0 +1,96 @@
+//! What runc does for every process in a container and libcontainer leaves out.
+//!
+//! libcontainer gives an exec'd process no seccomp filter, and without `no_new_privs` a filter can only be loaded before the
+//! capabilities are dropped. So it is told to keep them, and [`Confinement::apply`] takes both steps before anything of the
+//! container's is run.
+#![allow(unsafe_code)]
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+
+use libcontainer::syscall::syscall::create_syscall;
+use oci_spec::runtime::{LinuxCapabilities, LinuxSeccomp, Process};
+use rustix::fs::{FileType, Uid};
+
+/// The part of a container's confinement that an exec'd process takes on by itself.
+#[derive(Clone)]
+pub struct Confinement {
+    pub capabilities: LinuxCapabilities,
+    pub seccomp: Option<LinuxSeccomp>,
+    /// The process adopts its orphaned descendants, so that they can be found and killed.
+    pub subreaper: bool,
+}
+
+impl Confinement {
+    /// To be called in the new process, which has its user but still all capabilities.
+    pub fn apply(&self, process: &Process) -> Result<(), String> {
+        let uid = process.user().uid();
+        for stream in [
+            io::stdin().as_fd(),
+            io::stdout().as_fd(),
+            io::stderr().as_fd(),
+        ] {
+            give_stream(stream, uid).map_err(|error| format!("chown of the streams: {error}"))?;
+        }
+        if self.subreaper {
+            nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
+        }
+        // As late as possible: the profile may refuse the calls that drop capabilities.
+        let late = process.no_new_privileges() == Some(true);
+        if !late {
+            self.load_filter()?;
+        }
+        libcontainer::capabilities::drop_privileges(&self.capabilities, &*create_syscall())
+            .map_err(|error| format!("failed to drop capabilities: {error}"))?;
+        if late {
+            self.load_filter()?;
+        }
+        Ok(())
+    }
+
+    fn load_filter(&self) -> Result<(), String> {
+        match self
+            .seccomp
+            .as_ref()
+            .map(libcontainer::seccomp::initialize_seccomp)
+        {
+            Some(Err(error)) => Err(format!("failed to load the seccomp profile: {error}")),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Makes `uid` the owner of a pipe or a terminal: opening `/dev/stdout` checks its permissions anew. `/dev/null` is left alone.
+pub fn give_stream(stream: impl AsFd, uid: u32) -> io::Result<()> {
+    let kind = FileType::from_raw_mode(rustix::fs::fstat(&stream)?.st_mode);
+    if kind == FileType::Fifo || io::IsTerminal::is_terminal(&stream.as_fd()) {
+        rustix::fs::fchown(stream, Some(Uid::from_raw(uid)), None)?;
+    }
+    Ok(())
+}
+
+/// As [`give_stream`], for the terminal of this master.
+pub fn give_terminal(master: &OwnedFd, uid: u32) -> io::Result<()> {
+    let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
+    // SAFETY: the request takes flags, not a pointer.
+    let peer = unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) };
+    if peer < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the kernel has just made this descriptor for us.
+    give_stream(unsafe { OwnedFd::from_raw_fd(peer) }, uid)
+}
+
+/// Leaves what this process has from the daemon and would pass on: its umask, and its session keyring, which all containers would share.
+pub fn leave_daemon_session() {
+    nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
+    // SAFETY: a null name asks for a new anonymous keyring. The call fails on a kernel without keyrings, where none is shared.
+    unsafe {
+        let anonymous = std::ptr::null::<libc::c_char>();
+        libc::syscall(
+            libc::SYS_keyctl,
+            libc::KEYCTL_JOIN_SESSION_KEYRING,
+            anonymous,
+        );
+    }
+}

@@ -1,0 +1,99 @@
+//! Kills a probe or a hook with everything that it started: its session, and all descendants of that.
+//!
+//! Only processes in the container's cgroup are considered. They are stopped before any is killed, so that none forks, loses its
+//! parent, or goes on to the next line of a script meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cgroup::Hierarchy;
+use crate::state::Process;
+
+/// A process that forks faster than it is found is left to the container's limits.
+const ROUNDS: usize = 32;
+
+#[derive(Clone, Copy)]
+struct Relations {
+    pid: i32,
+    parent: i32,
+    session: i32,
+}
+
+/// `leader` leads a session and has not been reaped.
+pub fn kill(leader: i32, group: &str) {
+    let hierarchy = Hierarchy::detect();
+    let mut stopped = BTreeMap::new();
+    for _ in 0..ROUNDS {
+        let all: Vec<_> = hierarchy
+            .processes(group)
+            .into_iter()
+            .filter_map(relations)
+            .collect();
+        let before = stopped.len();
+        for pid in family(leader, &all) {
+            if let (false, Some(process)) = (stopped.contains_key(&pid), Process::of(pid)) {
+                let _ = process.signal(libc::SIGSTOP);
+                stopped.insert(pid, process);
+            }
+        }
+        if stopped.len() == before {
+            break;
+        }
+    }
+    for process in stopped.values() {
+        let _ = process.signal(libc::SIGKILL);
+    }
+}
+
+fn relations(pid: i32) -> Option<Relations> {
+    let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
+    let stat = String::from_utf8_lossy(&stat);
+    // After the command's name: state, parent, process group, session.
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+    let parent = fields.nth(1)?.parse().ok()?;
+    let session = fields.nth(1)?.parse().ok()?;
+    Some(Relations {
+        pid,
+        parent,
+        session,
+    })
+}
+
+fn family(leader: i32, all: &[Relations]) -> BTreeSet<i32> {
+    let mut below: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
+    for one in all {
+        below.entry(one.parent).or_default().push(one.pid);
+        below.entry(one.session).or_default().push(one.pid);
+    }
+    let (mut family, mut pending) = (BTreeSet::new(), vec![leader]);
+    while let Some(pid) = pending.pop() {
+        if family.insert(pid) {
+            pending.extend(below.get(&pid).into_iter().flatten());
+        }
+    }
+    family
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_session_and_its_descendants_and_nobody_else() {
+        let all = [
+            (10, 5, 10),  // the container's first process
+            (11, 10, 10), // its child
+            (20, 6, 20),  // the probe
+            (21, 20, 20), // a child
+            (22, 10, 20), // an orphan
+            (23, 22, 23), // the orphan's child, in a session of its own
+            (24, 10, 23), // an orphan of that session
+            (30, 7, 30),  // another probe
+        ]
+        .map(|(pid, parent, session)| Relations {
+            pid,
+            parent,
+            session,
+        });
+        assert_eq!(Vec::from_iter(family(20, &all)), [20, 21, 22, 23, 24]);
+    }
+}

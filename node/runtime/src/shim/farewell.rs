@@ -1,0 +1,20 @@
+//! Delivers the last output to attached clients that read slowly, without holding up the report of the container's exit.
+#![allow(unsafe_code)]
+
+use std::io::Write;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use nix::unistd::{ForkResult, fork};
+
+/// A child writes `rest` to `client` and exits, or gives up when the client takes nothing for `patience`.
+pub fn deliver(mut client: &UnixStream, rest: &[u8], patience: Duration) {
+    // SAFETY: the shim has one thread.
+    if let Ok(ForkResult::Child) = unsafe { fork() } {
+        let _ = client.set_nonblocking(false);
+        let _ = client.set_write_timeout(Some(patience));
+        let _ = client.write_all(rest);
+        // SAFETY: ends the child without running the shim's destructors.
+        unsafe { libc::_exit(0) }
+    }
+}

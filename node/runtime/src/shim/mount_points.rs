@@ -1,0 +1,284 @@
+//! Where each of a container's mounts really lands, in which order, and the mount points for them.
+//!
+//! Targets are resolved as the container will see them: through the symlinks of the image and of the volumes mounted further out,
+//! also dangling ones. Mount points are created before anything is mounted, so a volume can lie in a read-only one.
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+use crate::inside;
+use crate::spec::Mount;
+
+/// Symlinks in one path, as the kernel allows.
+const MOST_LINKS: usize = 40;
+/// The order depends on the symlinks, and the symlinks on the order. This is enough unless they chain through many volumes.
+const ROUNDS: usize = 4;
+/// File systems that libcontainer mounts: the image's files there are hidden.
+const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
+
+/// The container's files: the root with these mounts, outer ones first.
+struct View<'a> {
+    rootfs: &'a Path,
+    mounts: &'a [Mount],
+}
+
+/// A path of the container on this machine.
+struct Location<'a> {
+    mount: Option<&'a Mount>,
+    root: &'a Path,
+    rest: &'a Path,
+}
+
+/// The mounts with resolved targets, in the order to mount them. Every error is a sentence for the pod's status.
+pub fn prepare(rootfs: &Path, wanted: &[Mount]) -> Result<Vec<Mount>, String> {
+    let failed = |mount: &Mount, error: io::Error| {
+        format!("cannot mount a volume at {:?}: {error}", mount.target)
+    };
+    let depth = |mount: &Mount| mount.target.components().count();
+    let mut order: Vec<(usize, &Mount)> =
+        wanted.iter().map(|mount| (depth(mount), mount)).collect();
+    let mut placed = Vec::new();
+    for _ in 0..ROUNDS {
+        order.sort_by_key(|(depth, _)| *depth);
+        placed.clear();
+        for (known, mount) in &mut order {
+            let view = View {
+                rootfs,
+                mounts: &placed,
+            };
+            let target = view
+                .resolve(&mount.target)
+                .map_err(|error| failed(mount, error))?;
+            let resolved = Mount {
+                target,
+                ..mount.clone()
+            };
+            *known = depth(&resolved);
+            placed.push(resolved);
+        }
+        if order.is_sorted_by_key(|(depth, _)| *depth) {
+            break;
+        }
+    }
+    for (index, (mount, (_, asked))) in placed.iter().zip(order).enumerate() {
+        let view = View {
+            rootfs,
+            mounts: &placed[..index],
+        };
+        view.make_mount_point(mount)
+            .map_err(|error| failed(asked, error))?;
+    }
+    Ok(placed)
+}
+
+/// Creates the working directory, which may lie in a volume.
+pub fn make_working_directory(rootfs: &Path, mounts: &[Mount], cwd: &Path) -> io::Result<()> {
+    let view = View { rootfs, mounts };
+    view.ensure(&view.resolve(cwd)?, true)
+}
+
+impl<'a> View<'a> {
+    /// None in a file system of the kernel.
+    fn locate(&self, path: &'a Path) -> Option<Location<'a>> {
+        let mount = self
+            .mounts
+            .iter()
+            .rfind(|mount| path.starts_with(&mount.target));
+        let (root, top) = match mount {
+            Some(mount) => (&*mount.source, &*mount.target),
+            None if KERNEL.iter().any(|top| path.starts_with(top)) => return None,
+            None => (self.rootfs, Path::new("/")),
+        };
+        let rest = path.strip_prefix(top).ok()?;
+        Some(Location { mount, root, rest })
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        let parts = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
+        let (mut pending, mut resolved, mut links) = (parts(path), PathBuf::from("/"), 0);
+        while let Some(part) = pending.pop() {
+            if part == ".." {
+                resolved.pop();
+                continue;
+            }
+            // Pushing `/`, the first part of an absolute path, starts at the root again.
+            resolved.extend(Some(part).filter(|part| part != "."));
+            if resolved.as_os_str().len() >= libc::PATH_MAX as usize {
+                return Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG));
+            }
+            if let Some(link) = self.read_link(&resolved) {
+                links += 1;
+                if links > MOST_LINKS {
+                    return Err(io::Error::from_raw_os_error(libc::ELOOP));
+                }
+                resolved.pop();
+                pending.extend(parts(&link));
+            }
+        }
+        Ok(resolved)
+    }
+
+    fn read_link(&self, path: &Path) -> Option<PathBuf> {
+        let Location { root, rest, .. } = self.locate(path)?;
+        let link = rustix::fs::readlinkat(inside::entry(root, rest).ok()?, c"", Vec::new()).ok()?;
+        Some(OsString::from_vec(link.into_bytes()).into())
+    }
+
+    fn make_mount_point(&self, mount: &Mount) -> io::Result<()> {
+        if mount.target == Path::new("/") {
+            return Err(io::Error::other("it would replace the container's root"));
+        }
+        let source = mount.source.metadata().map_err(|error| {
+            io::Error::other(format!("{} on the node: {error}", mount.source.display()))
+        })?;
+        let is_proc = || {
+            rustix::fs::statfs(&mount.source)
+                .is_ok_and(|it| it.f_type == rustix::fs::PROC_SUPER_MAGIC)
+        };
+        if mount.target == Path::new("/proc") && !is_proc() {
+            return Err(io::Error::other(
+                "only a proc file system can be mounted there",
+            ));
+        }
+        self.ensure(&mount.target, source.is_dir())
+    }
+
+    /// Makes sure that a directory, or a file, is at the resolved `path`.
+    fn ensure(&self, path: &Path, directory: bool) -> io::Result<()> {
+        let Some(Location { mount, root, rest }) = self.locate(path) else {
+            if directory && crate::oci::is_default_device(path) {
+                return Err(io::Error::other(
+                    "a directory is needed, but the container has a device there",
+                ));
+            }
+            return Ok(());
+        };
+        let found = if rest.as_os_str().is_empty() {
+            root.metadata()
+        } else {
+            inside::entry(root, rest).and_then(|entry| entry.metadata())
+        };
+        let refused = |why: &str| Err(io::Error::other(why));
+        match found {
+            Ok(found) if found.is_dir() == directory => return Ok(()),
+            Ok(_) if directory => {
+                return refused("a directory is needed, but the container has a file there");
+            }
+            Ok(_) => {
+                return refused(
+                    "the volume or its subPath is a file, but the container has a directory there",
+                );
+            }
+            Err(error) if error.kind() == ErrorKind::NotADirectory => {
+                return refused("a parent of that path is a file in the container");
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+        let read_only = mount.filter(|mount| mount.read_only);
+        // runc writes to `/dev` before it makes that read-only, and the termination log needs it.
+        if let Some(outer) =
+            read_only.filter(|outer| outer.foreign && outer.target != Path::new("/dev"))
+        {
+            return refused(&format!(
+                "it does not exist in the read-only hostPath volume at {:?}; create {} on the node",
+                outer.target,
+                root.join(rest).display()
+            ));
+        }
+        match (directory, read_only) {
+            (true, _) => inside::make_directory(root, rest),
+            // No permissions: a ConfigMap's or Secret's volume can tell it from its own files.
+            (false, Some(_)) => inside::make_file(root, rest, 0),
+            (false, None) => inside::make_file(root, rest, 0o644),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    /// Mounts as `source:target`. All are read-only; `host` is foreign, `file` is a file.
+    fn place(top: &Path, mounts: &[&str]) -> Result<String, String> {
+        for directory in [
+            "root/run",
+            "root/var",
+            "root/etc/conf",
+            "a",
+            "b",
+            "host/there",
+        ] {
+            fs::create_dir_all(top.join(directory)).unwrap();
+        }
+        for file in ["file", "root/etc/passwd"] {
+            fs::write(top.join(file), "").unwrap();
+        }
+        for (link, to) in [
+            ("root/var/run", "/run"),
+            ("root/etc/resolv.conf", "../run/resolver/conf"),
+            ("root/loop", "loop"),
+            ("a/up", "../../../../srv"),
+        ] {
+            symlink(to, top.join(link)).unwrap();
+        }
+        let mounts = mounts.iter().filter_map(|mount| mount.split_once(':'));
+        let mounts: Vec<Mount> = mounts
+            .map(|(source, target)| Mount {
+                foreign: source == "host",
+                ..Mount::bind(top.join(source), target, true)
+            })
+            .collect();
+        let placed = prepare(&top.join("root"), &mounts)?;
+        let targets: Vec<_> = placed
+            .iter()
+            .map(|mount| mount.target.to_string_lossy())
+            .collect();
+        Ok(targets.join(" "))
+    }
+
+    #[test]
+    fn mounts_land_where_the_container_sees_their_paths() {
+        for (mounts, targets, made) in [
+            (&["b:/x/y/z", "a:/x"][..], "/x /x/y/z", "a/y/z"),
+            (&["a:/x", "file:/x/sub/f"], "/x /x/sub/f", "a/sub/f"),
+            (&["b:/run/x", "a:/var/run"], "/run /run/x", "a/x"),
+            (
+                &["file:/etc/resolv.conf"],
+                "/run/resolver/conf",
+                "root/run/resolver/conf",
+            ),
+            (&["a:/x", "b:/x/up/in"], "/x /srv/in", "root/srv/in"),
+            (&["host:/x", "a:/x/there"], "/x /x/there", "host/there"),
+            (&["a:/a b,c\n\\"], "/a b,c\n\\", "root/a b,c\n\\"),
+        ] {
+            let top = tempfile::tempdir().unwrap();
+            assert_eq!(place(top.path(), mounts).as_deref(), Ok(targets));
+            assert!(top.path().join(made).exists(), "{mounts:?}");
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_mounted_says_why() {
+        for (mounts, why) in [
+            (&["a:/"][..], "the container's root"),
+            (&["a:/proc"], "only a proc file system"),
+            (&["a:/etc/passwd"], "has a file there"),
+            (&["file:/etc/conf"], "has a directory there"),
+            (&["a:/etc/passwd/x"], "a parent of that path is a file"),
+            (&["file:/f", "a:/f/x"], "a parent of that path is a file"),
+            (&["a:/loop"], "symbolic links"),
+            (&["host:/x", "a:/x/missing"], "read-only hostPath volume"),
+        ] {
+            let top = tempfile::tempdir().unwrap();
+            let error = place(top.path(), mounts).unwrap_err();
+            assert!(error.contains(why), "{error}");
+            assert!(!top.path().join("host/missing").exists());
+        }
+    }
+}
