@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use serde_json::Value;
 
+use crate::deferred::Deferred;
 use crate::events::EventRecord;
 
 /// What becomes of the dependents of a deleted object.
@@ -92,6 +93,8 @@ pub enum Action {
     Provision { node: NodeName, volume: Value },
     /// Has a node remove such a directory, if it is there.
     Discard { node: NodeName, path: String },
+    /// A create or an update that is built when its turn comes.
+    Deferred(Deferred),
     /// Never reaches a hand: the recorder turns it into writes of Events.
     Emit(EventRecord),
 }
@@ -226,6 +229,7 @@ impl fmt::Display for Action {
                 write!(f, "provision {name} on {node}")
             }
             Action::Discard { node, path } => write!(f, "discard {path} on {node}"),
+            Action::Deferred(deferred) => write!(f, "{}", deferred.build()),
             Action::Emit(record) => write!(f, "event {record}"),
         }
     }

@@ -2,24 +2,26 @@
 //!
 //! Creates go in batches of 1, 2, 4, ... that end with the first refusal (upstream's `slowStartBatch`), so that a
 //! quota refuses one pod and not five hundred. Deletes go together, and so do updates of pods. Nothing is retried here:
-//! the loop looks again.
+//! the loop looks again. Deferred actions are built one batch at a time, and a batch is also limited in bytes.
 
 use std::time::Duration;
 
-use caravel_api::{ApiError, Kind, Revision};
+use caravel_api::{ApiError, Revision};
 use caravel_store::Epoch;
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::action::{Action, Note, Outcomes};
+use crate::deferred::Batching;
 use crate::events::EventRecord;
 use crate::hand::{Applied, Hand};
 
 /// Deletes, and updates of pods, that go together.
 const TOGETHER: usize = 32;
 const CREATES: usize = 128;
+/// A batch is closed once its objects reach this size as JSON. In memory they take some tens of times as much.
+const BATCH_BYTES: usize = 256 * 1024;
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// What came of a plan.
@@ -44,12 +46,9 @@ impl CarryOut<'_> {
         let mut done = Done::default();
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
-            let goes_with: fn(&Action) -> bool = match action {
-                Action::Create { .. } => |next| matches!(next, Action::Create { .. }),
-                Action::Delete { .. } => |next| matches!(next, Action::Delete { .. }),
-                Action::Update { .. } if is_of_pod(&action) => is_of_pod,
-                _ => |_| false,
-            };
+            let batching = action.batching();
+            let goes_with =
+                |next: &Action| batching != Batching::Alone && next.batching() == batching;
             let mut together = vec![action];
             while let Some(next) = rest.next_if(goes_with) {
                 together.push(next);
@@ -62,12 +61,12 @@ impl CarryOut<'_> {
     }
 
     async fn together(&self, actions: Vec<Action>, done: &mut Done) -> bool {
-        let slow = matches!(actions[0], Action::Create { .. });
+        let slow = actions[0].batching() == Batching::Create;
         let mut size = if slow { 1 } else { TOGETHER };
         let mut rest = actions.into_iter();
         let mut all_done = true;
         loop {
-            let batch: Vec<Action> = rest.by_ref().take(size).collect();
+            let batch = batch(&mut rest, size);
             if batch.is_empty() {
                 return all_done;
             }
@@ -140,9 +139,21 @@ impl CarryOut<'_> {
     }
 }
 
-/// Is it an update of a pod? There may be hundreds in a plan, and none depends on another.
-fn is_of_pod(action: &Action) -> bool {
-    matches!(action, Action::Update { row, .. } if **row == *Pod::row())
+/// Builds the next `size` actions, or fewer if their objects are large.
+fn batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while batch.len() < size
+        && bytes < BATCH_BYTES
+        && let Some(action) = rest.next().map(Action::built)
+    {
+        if size > 1
+            && let Action::Create { object, .. } | Action::Update { object, .. } = &action
+        {
+            bytes += serde_json::to_vec(object).map_or(0, |json| json.len());
+        }
+        batch.push(action);
+    }
+    batch
 }
 
 fn tell(note: &Note, component: &str, result: Result<&str, &ApiError>) -> EventRecord {
@@ -237,6 +248,41 @@ mod tests {
             // What is made together is told in any order.
             heard.sort();
             assert_eq!(heard, told);
+        }
+    }
+
+    #[tokio::test]
+    async fn nothing_is_built_after_the_first_refusal() {
+        use std::sync::Arc;
+        use std::sync::atomic::{AtomicUsize, Ordering};
+
+        let (store, hand) = cluster(&[] as &[&str]).await;
+        let quota = ApiError::forbidden_because("", "", "", "quota");
+        *hand.refuse.lock() = Some(("create configmap a/m4".to_owned(), quota));
+        let built = Arc::new(AtomicUsize::new(0));
+        let actions = (0..500).map(|at| {
+            let built = built.clone();
+            Action::create_later(move || {
+                built.fetch_add(1, Ordering::Relaxed);
+                create(&format!("m{at}"))
+            })
+        });
+        let carry_out = CarryOut {
+            hand: &*hand,
+            epoch: store.leadership().borrow().unwrap(),
+            identity: "test",
+            events: &mpsc::channel(64).0,
+        };
+        carry_out.plan(actions.collect()).await;
+        assert_eq!(built.load(Ordering::Relaxed), 1 + 2 + 4);
+    }
+
+    #[test]
+    fn large_objects_make_small_batches() {
+        for (bytes, expected) in [(10, 128), (100_000, 3), (1_000_000, 1)] {
+            let name = "x".repeat(bytes);
+            let one = Action::create_later(move || create(&name));
+            assert_eq!(batch(&mut std::iter::repeat(one), 128).len(), expected);
         }
     }
 }

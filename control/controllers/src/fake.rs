@@ -223,6 +223,7 @@ impl Hand for FakeHand {
             return Err(error.clone());
         }
         match action {
+            Action::Deferred(deferred) => self.apply(epoch, identity, deferred.build()).await,
             Action::Create {
                 row,
                 namespace,

@@ -9,12 +9,14 @@ use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Owner, time};
 use caravel_store::{Entry, Snapshot, Undecodable};
-use k8s_openapi::api::core::v1::{Event, ObjectReference};
+use k8s_openapi::api::core::v1::{Event, ObjectReference, Pod};
 use serde_json::Value;
 
 use crate::action::{Action, Deletion, Errand, Plan, Propagation};
+use crate::deferred::Batching;
 use crate::events::EventRecord;
 use crate::extension_servers;
+use crate::ownership::OwnerId;
 use crate::row::{Changed, Row, Situation, on_any};
 
 pub const CONTROLLER: Row = Row {
@@ -78,7 +80,8 @@ fn reconcile(
     let mut plan = Plan::nothing();
     match cluster.by_uid(&key.name) {
         None => {
-            collect_all(cluster, &key.name, &mut plan);
+            // Its namespace is not known any more; each dependent is judged by itself.
+            collect_all(cluster, cluster.owned_by(&key.name), &mut plan);
             if plan.actions.len() >= BATCH {
                 plan.again(time::after(situation.now, 1));
             }
@@ -116,12 +119,7 @@ fn standing(cluster: &Snapshot, dependent: &Entry, owner: &Owner) -> Standing {
     }
     match cluster.by_uid(&owner.uid) {
         None => Standing::Absent,
-        Some(found)
-            if !found.meta.namespace.is_empty()
-                && found.meta.namespace != dependent.meta.namespace =>
-        {
-            Standing::Elsewhere
-        }
+        Some(found) if !OwnerId::of(&found.meta).may_own(&dependent.meta) => Standing::Elsewhere,
         Some(found) if found.meta.is_terminating() && holds(&found, FOREGROUND) => Standing::Waits,
         Some(_) => Standing::Solid,
     }
@@ -154,8 +152,12 @@ fn misplaced(cluster: &Snapshot, entry: &Entry, owner: &Owner) -> Option<Action>
 }
 
 /// As [`collect`], for the dependents of an owner: so many as one plan takes.
-fn collect_all(cluster: &Snapshot, owner: &str, plan: &mut Plan) {
-    for dependent in cluster.owned_by(owner) {
+fn collect_all<'a>(
+    cluster: &Snapshot,
+    dependents: impl Iterator<Item = &'a Arc<Entry>>,
+    plan: &mut Plan,
+) {
+    for dependent in dependents {
         collect(cluster, dependent, plan);
         if plan.actions.len() >= BATCH {
             return;
@@ -168,14 +170,16 @@ fn collect(cluster: &Snapshot, entry: &Arc<Entry>, plan: &mut Plan) {
     if entry.meta.owners.is_empty() || entry.meta.is_terminating() {
         return;
     }
-    let (mut solid, mut waits, mut nowhere, mut absent) = (0, 0, false, Vec::new());
+    let (mut solid, mut waits, mut nowhere, mut absent) = (0, 0, false, BTreeSet::new());
     for owner in &entry.meta.owners {
         match standing(cluster, entry, owner) {
             Standing::Solid => solid += 1,
-            Standing::Absent => absent.push(owner.uid.as_str()),
+            Standing::Absent => {
+                absent.insert(owner.uid.to_string());
+            }
             Standing::Elsewhere => {
                 plan.actions.extend(misplaced(cluster, entry, owner));
-                absent.push(owner.uid.as_str());
+                absent.insert(owner.uid.to_string());
             }
             Standing::Nowhere => {
                 plan.actions.extend(misplaced(cluster, entry, owner));
@@ -183,7 +187,7 @@ fn collect(cluster: &Snapshot, entry: &Arc<Entry>, plan: &mut Plan) {
             }
             Standing::Waits => {
                 waits += 1;
-                absent.push(owner.uid.as_str());
+                absent.insert(owner.uid.to_string());
             }
         }
     }
@@ -196,7 +200,11 @@ fn collect(cluster: &Snapshot, entry: &Arc<Entry>, plan: &mut Plan) {
             let propagation = if holds(entry, ORPHAN) {
                 Propagation::Orphan
             } else if holds(entry, FOREGROUND)
-                || (waits > 0 && cluster.owned_by(&entry.meta.uid).next().is_some())
+                || (waits > 0
+                    && OwnerId::of(&entry.meta)
+                        .dependents(cluster)
+                        .next()
+                        .is_some())
             {
                 Propagation::Foreground
             } else {
@@ -204,7 +212,9 @@ fn collect(cluster: &Snapshot, entry: &Arc<Entry>, plan: &mut Plan) {
             };
             delete(cluster, entry, propagation)
         }
-        _ => edit(cluster, entry, |metadata| without_owners(metadata, &absent)),
+        _ => edit(cluster, entry, move |metadata| {
+            without_owners(metadata, &absent)
+        }),
     };
     plan.actions.extend(action);
 }
@@ -212,10 +222,11 @@ fn collect(cluster: &Snapshot, entry: &Arc<Entry>, plan: &mut Plan) {
 /// Takes the owner off each dependent, then lets the owner go: a refusal before that ends the plan.
 fn let_go(cluster: &Snapshot, owner: &Arc<Entry>, situation: &Situation<'_>, plan: &mut Plan) {
     let uid = owner.meta.uid.as_str();
-    let dependents = cluster.owned_by(uid).take(BATCH);
+    let dependents = OwnerId::of(&owner.meta).dependents(cluster).take(BATCH);
     plan.actions.extend(dependents.filter_map(|dependent| {
-        edit(cluster, dependent, |metadata| {
-            without_owners(metadata, &[uid])
+        let uids = BTreeSet::from([uid.to_owned()]);
+        edit(cluster, dependent, move |metadata| {
+            without_owners(metadata, &uids)
         })
     }));
     if plan.actions.len() < BATCH {
@@ -242,27 +253,28 @@ fn wait_for_dependents(cluster: &Snapshot, owner: &Arc<Entry>, plan: &mut Plan) 
             .iter()
             .any(|owner| owner.uid == uid && owner.block_owner_deletion)
     };
-    if !cluster.owned_by(uid).any(blocks) {
+    let dependents = || OwnerId::of(&owner.meta).dependents(cluster);
+    if !dependents().any(blocks) {
         plan.actions.extend(edit(cluster, owner, |metadata| {
             without_finalizer(metadata, FOREGROUND)
         }));
     } else if waits_for_itself(cluster, owner) {
         plan.actions.extend(edit(cluster, owner, without_blocks));
     }
-    collect_all(cluster, uid, plan);
+    collect_all(cluster, dependents(), plan);
 }
 
 /// Whether objects that own each other wait for each other: none would ever go.
 fn waits_for_itself(cluster: &Snapshot, owner: &Entry) -> bool {
     let mut known = BTreeSet::new();
-    let mut ahead = vec![owner.meta.uid.clone()];
-    while let Some(uid) = ahead.pop() {
-        for dependent in cluster.owned_by(&uid) {
+    let mut ahead = vec![OwnerId::of(&owner.meta)];
+    while let Some(next) = ahead.pop() {
+        for dependent in next.dependents(cluster) {
             let meta = &dependent.meta;
             let blocks = meta
                 .owners
                 .iter()
-                .any(|owner| owner.uid == uid && owner.block_owner_deletion);
+                .any(|owner| owner.uid == next.uid && owner.block_owner_deletion);
             if !blocks || !meta.is_terminating() || !holds(dependent, FOREGROUND) {
                 continue;
             }
@@ -270,7 +282,7 @@ fn waits_for_itself(cluster: &Snapshot, owner: &Entry) -> bool {
                 return true;
             }
             if known.len() < CIRCLE && known.insert(meta.uid.clone()) {
-                ahead.push(meta.uid.clone());
+                ahead.push(OwnerId::of(meta));
             }
         }
     }
@@ -292,25 +304,36 @@ fn delete(cluster: &Snapshot, entry: &Entry, propagation: Propagation) -> Option
 }
 
 /// The object with its metadata changed; nothing for what is no object of a known kind.
-fn edit(cluster: &Snapshot, entry: &Entry, change: impl FnOnce(&mut Value)) -> Option<Action> {
-    let catalog = cluster.catalog();
-    let row = catalog.by_key(&entry.key)?;
-    let mut object: Value = serde_json::from_slice(&entry.json).ok()?;
-    change(object.get_mut("metadata")?);
-    if row.made.is_some() {
-        // It may lie in a version that is not served any more.
-        object["apiVersion"] = row.api_version().into();
-    }
-    Some(Action::Update {
-        row: row.clone(),
-        name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
-        object,
-    })
+fn edit(
+    cluster: &Snapshot,
+    entry: &Arc<Entry>,
+    change: impl Fn(&mut Value) + Send + Sync + 'static,
+) -> Option<Action> {
+    let (row, entry) = (cluster.catalog().by_key(&entry.key)?.clone(), entry.clone());
+    let batching = if *row == *Pod::row() {
+        Batching::PodUpdate
+    } else {
+        Batching::Alone
+    };
+    Some(Action::deferred(batching, move || {
+        // The store holds only JSON objects.
+        let mut object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
+        change(&mut object["metadata"]);
+        if row.made.is_some() {
+            // It may lie in a version that is not served any more.
+            object["apiVersion"] = row.api_version().into();
+        }
+        Action::Update {
+            row: row.clone(),
+            name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
+            object,
+        }
+    }))
 }
 
-fn without_owners(metadata: &mut Value, uids: &[&str]) {
+fn without_owners(metadata: &mut Value, uids: &BTreeSet<String>) {
     if let Some(owners) = metadata["ownerReferences"].as_array_mut() {
-        owners.retain(|owner| !uids.iter().any(|uid| owner["uid"] == *uid));
+        owners.retain(|owner| !owner["uid"].as_str().is_some_and(|uid| uids.contains(uid)));
     }
 }
 

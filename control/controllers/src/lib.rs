@@ -10,6 +10,7 @@ pub mod api_service;
 pub mod autoscaling;
 pub mod batch;
 mod carry_out;
+pub mod deferred;
 pub mod event_expiry;
 pub mod events;
 pub mod extension;
@@ -21,6 +22,7 @@ pub mod identity;
 pub mod namespace;
 pub mod network;
 pub mod node;
+pub mod ownership;
 pub mod policy;
 #[cfg(test)]
 mod property_tests;
@@ -31,6 +33,8 @@ pub mod settings;
 mod sightings;
 pub mod storage;
 pub mod tasks;
+#[cfg(test)]
+mod tenant_tests;
 #[cfg(test)]
 mod testing;
 mod wakes;

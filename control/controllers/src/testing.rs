@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::action::{Outcomes, Plan};
+use crate::action::{Action, Outcomes, Plan};
 use crate::fake::FakeHand;
 use crate::row::{Row, Situation};
 use crate::settings::Settings;
@@ -49,6 +49,20 @@ pub fn decide(row: &Row, cluster: &Snapshot, key: &str, settings: &Settings) -> 
 
 /// As [`decide`], so many seconds after everything in the cluster was first seen.
 fn decide_after(
+    seconds: i64,
+    last: &Outcomes,
+    row: &Row,
+    cluster: &Snapshot,
+    key: &str,
+    settings: &Settings,
+) -> Plan {
+    let mut plan = decide_deferred(seconds, last, row, cluster, key, settings);
+    plan.actions = plan.actions.into_iter().map(Action::built).collect();
+    plan
+}
+
+/// As [`decide_after`], with deferred actions left unbuilt.
+pub fn decide_deferred(
     seconds: i64,
     last: &Outcomes,
     row: &Row,

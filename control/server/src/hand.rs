@@ -68,6 +68,9 @@ impl Hand for ApiHand {
     ) -> Result<Applied, ApiError> {
         let verbs = self.verbs(epoch, identity);
         let written = match action {
+            Action::Deferred(deferred) => {
+                return self.apply(epoch, identity, deferred.build()).await;
+            }
             Action::Create {
                 row,
                 namespace,

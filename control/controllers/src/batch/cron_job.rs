@@ -3,6 +3,7 @@
 //! Follows `pkg/controller/cronjob`. A Job is named after the minute it was due: no other server starts it again. When a run
 //! was missed, the last one that was due is made up for, unless `startingDeadlineSeconds` have passed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use caravel_api::cron::{self, Schedule};
@@ -16,8 +17,12 @@ use super::job::conditions;
 use crate::action::{Action, Deletion, Note, Plan, Propagation, name_of, reference};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
+use crate::ownership::OwnerId;
 use crate::row::{Row, Situation, its_controller, itself, on};
 use crate::workload::claim;
+use daylight_saving::Timetable;
+
+mod daylight_saving;
 
 pub const CONTROLLER: Row = Row {
     name: "cronjob",
@@ -80,10 +85,8 @@ fn reconcile(
 /// Jobs that the CronJob controls, whoever made them.
 fn jobs_of(cluster: &Snapshot, cron: &CronJob) -> Result<Vec<Arc<Job>>, Undecodable> {
     let uid = cron.metadata.uid.as_deref().unwrap_or_default();
-    let prefix = Job::row().prefix(None).start;
-    cluster
-        .owned_by(uid)
-        .filter(|entry| entry.key.kind_prefix() == prefix.as_str())
+    OwnerId::from(&cron.metadata)
+        .entries::<Job>(cluster)
         .filter(|entry| {
             entry
                 .meta
@@ -112,21 +115,19 @@ impl Cron<'_> {
         }));
     }
 
-    fn is_listed(&self, uid: &str) -> bool {
-        let mut active = self.status.active.iter().flatten();
-        active.any(|listed| listed.uid.as_deref() == Some(uid))
-    }
-
-    fn unlist(&mut self, uid: &str) {
-        let active = self.status.active.get_or_insert_default();
-        active.retain(|listed| listed.uid.as_deref() != Some(uid));
+    /// The UIDs in `status.active`.
+    fn listed(&self) -> BTreeSet<String> {
+        let active = self.status.active.iter().flatten();
+        active.filter_map(|listed| listed.uid.clone()).collect()
     }
 
     /// Brings the status in line with the Jobs that there are.
     fn notice(&mut self) {
-        for job in self.jobs.clone() {
+        let (active, mut ended_jobs) = (self.listed(), BTreeSet::new());
+        let jobs = self.jobs.clone();
+        for job in &jobs {
             let name = job.metadata.name.clone().unwrap_or_default();
-            let due = due(&job);
+            let due = due(job);
             // Said here and not when the Job is created: whoever takes over in between finds it too.
             if let Some(due) = due
                 && self
@@ -137,17 +138,17 @@ impl Cron<'_> {
             {
                 self.status.last_schedule_time = Some(time::time(due));
             }
-            let listed = self.is_listed(uid(&job));
-            match conditions::finished(&job) {
+            let listed = active.contains(uid(job));
+            match conditions::finished(job) {
                 Some(ended) if listed => {
-                    self.unlist(uid(&job));
+                    ended_jobs.insert(uid(job));
                     let message = format!("Saw completed job: {name}, status: {}", ended.type_);
                     self.tell(false, "SawCompletedJob", message);
                 }
                 None if listed || job.metadata.deletion_timestamp.is_some() => {}
                 None if due.is_some() => {
                     let active = self.status.active.get_or_insert_default();
-                    active.push(reference(&*job));
+                    active.push(reference(&**job));
                 }
                 None => {
                     let message =
@@ -167,10 +168,15 @@ impl Cron<'_> {
                 *last = Some(completed);
             }
         }
-        for listed in self.status.active.clone().into_iter().flatten() {
-            let known = listed.uid.clone().unwrap_or_default();
-            if !self.jobs.iter().any(|job| uid(job) == known) {
-                self.unlist(&known);
+        let existing: BTreeSet<&str> = jobs.iter().map(|job| uid(job)).collect();
+        for listed in self.status.active.take().into_iter().flatten() {
+            let known = listed.uid.as_deref().unwrap_or_default();
+            if ended_jobs.contains(known) {
+                continue;
+            }
+            if existing.contains(known) {
+                self.status.active.get_or_insert_default().push(listed);
+            } else {
                 let message = format!(
                     "Active job went missing: {}",
                     listed.name.unwrap_or_default()
@@ -237,8 +243,8 @@ impl Cron<'_> {
             .as_deref()
             .map(|name| (name, cron::zone(name)))
         {
-            None => schedule,
-            Some((_, Some(zone))) => schedule.in_zone(zone),
+            None => Timetable::new(&spec.schedule, schedule, jiff::tz::TimeZone::UTC),
+            Some((_, Some(zone))) => Timetable::new(&spec.schedule, schedule, zone),
             Some((name, None)) => {
                 let message = format!("invalid timeZone: {name:?}: unknown time zone {name}");
                 return self.tell(true, "UnknownTimeZone", message);
@@ -265,7 +271,7 @@ impl Cron<'_> {
     }
 
     /// The last time that a Job was due and none was started, within the deadline.
-    fn due(&mut self, schedule: &Schedule) -> Option<Timestamp> {
+    fn due(&mut self, schedule: &Timetable) -> Option<Timestamp> {
         let created = self.object.metadata.creation_timestamp.as_ref();
         let last = self.status.last_schedule_time.as_ref().or(created);
         let since = last.map_or(self.now, |time| time.0);
@@ -304,12 +310,13 @@ impl Cron<'_> {
                 return self.tell(false, "JobAlreadyActive", message.to_owned());
             }
             Some("Replace") => {
-                let running = |job: &&Arc<Job>| self.is_listed(uid(job));
+                let listed = self.listed();
+                let running = |job: &&Arc<Job>| listed.contains(uid(job));
                 let running: Vec<Arc<Job>> = self.jobs.iter().filter(running).cloned().collect();
                 for job in running {
                     self.delete(&job);
-                    self.unlist(uid(&job));
                 }
+                self.status.active = None;
             }
             _ => {}
         }

@@ -3,6 +3,7 @@
 //! Follows `pkg/controller/job`. No completion is lost or counted twice, wherever this ends: each pod carries a finalizer
 //! until the Job's status names it (`uncountedTerminatedPods`, or its index), and counts when the finalizer is gone.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::{ObjectName, Selector};
@@ -70,6 +71,28 @@ fn selector(job: &Job) -> Selector {
         .unwrap_or_else(Selector::nothing)
 }
 
+fn selects_its_template(job: &Job) -> bool {
+    let template = job
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.template.metadata.as_ref());
+    let labels = template.and_then(|meta| meta.labels.as_ref());
+    selector(job).matches(labels.unwrap_or(&Default::default()))
+}
+
+/// Whether it is this Job's reconcile, or another manager, that removes the finalizer of a pod that the Job controls.
+pub(super) fn tracks(job: &Job, labels: &BTreeMap<String, String>) -> bool {
+    if work::is_managed_elsewhere(job) {
+        return true;
+    }
+    if conditions::is_finished(job) {
+        return false;
+    }
+    // A terminating Job neither counts nor releases a pod that it no longer selects, and neither does an invalid one.
+    job.metadata.deletion_timestamp.is_none()
+        || (selects_its_template(job) && selector(job).matches(labels))
+}
+
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
@@ -82,15 +105,7 @@ fn reconcile(
         return Ok(Plan::nothing());
     }
     let selector = selector(&job);
-    let template = job
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.template.metadata.as_ref());
-    if !selector.matches(
-        &template
-            .and_then(|meta| meta.labels.clone())
-            .unwrap_or_default(),
-    ) {
+    if !selects_its_template(&job) {
         // Stored by an earlier release. Each pod that it made would be released, and made again.
         let message = "the selector is empty: create the Job again with one".to_owned();
         let event = EventRecord::warning(reference(&*job), IDENTITY, "InvalidSelector", message);
@@ -164,8 +179,7 @@ fn advance(work: &Work<'_>, situation: &Situation<'_>) -> Plan {
     }
     plan.actions.extend(told);
     // Only now: what the status does not name yet must keep its finalizer.
-    plan.actions
-        .extend(release.iter().map(|pod| member::release(pod)));
+    plan.actions.extend(release.iter().map(member::release));
     plan.actions.extend(after);
     plan
 }

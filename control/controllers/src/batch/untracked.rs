@@ -7,8 +7,9 @@ use caravel_store::{Entry, Snapshot, Undecodable};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::job::{conditions, member, work};
+use super::job::{self, conditions, member};
 use crate::action::Plan;
+use crate::ownership::OwnerId;
 use crate::row::{Changed, Row, Situation, itself, on};
 use crate::workload::claim::controller_of;
 
@@ -32,7 +33,9 @@ fn without_job(changed: &Changed<'_>) -> Vec<ObjectName> {
     let has_job = changed.meta().controller().is_some_and(|owner| {
         let job = Job::row().key(&changed.meta().namespace, &owner.name);
         let job = changed.cluster.entry(&job);
-        job.is_some_and(|job| job.meta.uid == owner.uid)
+        job.filter(|job| job.meta.uid == owner.uid)
+            .and_then(|job| job.decode::<Job>().ok())
+            .is_some_and(|job| job::tracks(&job, &changed.meta().labels))
     });
     if has_job { Vec::new() } else { itself(changed) }
 }
@@ -42,12 +45,11 @@ fn of_ended(changed: &Changed<'_>) -> Vec<ObjectName> {
         let job = changed.entry.decode::<Job>();
         job.is_ok_and(|job| conditions::is_finished(&job))
     };
-    if !changed.deleted && !ended() {
+    if !changed.deleted && !changed.meta().is_terminating() && !ended() {
         return Vec::new();
     }
-    let prefix = Pod::row().prefix(None).start;
-    let pods = changed.cluster.owned_by(&changed.meta().uid);
-    pods.filter(|entry| entry.key.kind_prefix() == prefix.as_str() && is_held(entry))
+    let pods = OwnerId::of(changed.meta()).entries::<Pod>(changed.cluster);
+    pods.filter(|entry| is_held(entry))
         .map(|entry| ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()))
         .collect()
 }
@@ -63,7 +65,10 @@ fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<
         let job =
             cluster.get::<Job>(&ObjectName::new(key.namespace.clone(), owner.name.clone()))?;
         if let Some(job) = job.filter(|job| job.metadata.uid.as_ref() == Some(&owner.uid))
-            && (work::is_managed_elsewhere(&job) || !conditions::is_finished(&job))
+            && job::tracks(
+                &job,
+                pod.metadata.labels.as_ref().unwrap_or(&Default::default()),
+            )
         {
             return Ok(Plan::nothing());
         }
@@ -101,6 +106,14 @@ mod tests {
                 released,
             ),
             (vec![pod(held, owned)], released),
+            // It is deleted in the foreground, and waits for a pod that it does not select.
+            (
+                vec![
+                    pod(held, owned),
+                    job("").replace("uid: j", "uid: j, deletionTimestamp: 2026-01-01T00:00:00Z"),
+                ],
+                released,
+            ),
             (vec![pod(held, &other), job("")], released),
             (vec![pod(held, "")], released),
             (vec![pod("mine.example.com/x", "")], ""),
@@ -112,5 +125,23 @@ mod tests {
                 "{objects:?}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_appears_after_its_job_has_finished_is_reconciled() {
+        use caravel_api::Kind;
+
+        let objects = [
+            "{apiVersion: batch/v1, kind: Job, metadata: {name: j, namespace: a, uid: j}, spec: {template: {}}, status: {conditions: [{type: Failed, status: 'True'}]}}",
+            "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: a, uid: p, finalizers: [batch.kubernetes.io/job-tracking], ownerReferences: [{apiVersion: batch/v1, kind: Job, name: j, uid: j, controller: true}]}}",
+        ];
+        let cluster = crate::testing::cluster(&objects).await.0.snapshot();
+        let changed = super::Changed {
+            entry: &cluster.entry(&super::Pod::row().key("a", "p")).unwrap(),
+            previous: None,
+            deleted: false,
+            cluster: &cluster,
+        };
+        assert_eq!(super::without_job(&changed), [changed.name()]);
     }
 }

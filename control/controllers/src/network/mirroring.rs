@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use caravel_store::{Snapshot, Undecodable};
@@ -13,6 +14,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
+use crate::deferred::BURST;
 use crate::row::{Changed, Row, Situation, itself, on};
 use crate::workload::claim;
 
@@ -57,10 +59,16 @@ fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<
             .as_ref()
             .is_none_or(|spec| spec.selector.as_ref().is_none_or(BTreeMap::is_empty))
     });
-    let mut wanted = match &endpoints {
-        Some(endpoints) if by_hand => slices(endpoints),
-        _ => Vec::new(),
-    };
+    let mut wanted: BTreeMap<Shape, Vec<EndpointSlice>> = BTreeMap::new();
+    for slice in endpoints
+        .iter()
+        .filter(|_| by_hand)
+        .flat_map(|endpoints| slices(endpoints))
+    {
+        wanted.entry(shape(&slice)).or_default().push(slice);
+    }
+    // Taken from the end below.
+    wanted.values_mut().for_each(|slices| slices.reverse());
     let mut plan = Plan::nothing();
     for slice in cluster.all::<EndpointSlice>(Some(&key.namespace)) {
         let slice = slice?;
@@ -78,25 +86,26 @@ fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<
         {
             continue;
         }
-        let place = |wanted: &EndpointSlice| {
-            wanted.address_type == slice.address_type && ports(wanted) == ports(&slice)
-        };
-        match wanted
-            .iter()
-            .position(place)
-            .map(|at| wanted.swap_remove(at))
-        {
+        match wanted.get_mut(&shape(&slice)).and_then(Vec::pop) {
             Some(new)
                 if new.endpoints.as_deref().unwrap_or_default()
                     == slice.endpoints.as_deref().unwrap_or_default() => {}
-            Some(new) => plan.push(Action::update(&EndpointSlice {
-                endpoints: new.endpoints,
-                ..(*slice).clone()
+            Some(new) => plan.push(Action::update_later(slice.clone(), move |slice| {
+                slice.endpoints.clone_from(&new.endpoints);
             })),
             None => plan.push(Action::delete(&*slice)),
         }
     }
-    plan.actions.extend(wanted.iter().map(Action::create));
+    let missing = wanted
+        .into_values()
+        .flat_map(|slices| slices.into_iter().rev());
+    if let Some(endpoints) = &endpoints {
+        plan.actions.extend(
+            missing
+                .take(BURST)
+                .map(|slice| create(endpoints.clone(), slice)),
+        );
+    }
     Ok(plan)
 }
 
@@ -113,33 +122,45 @@ fn mirrored(metadata: &ObjectMeta) -> bool {
     !skipped && !leader && metadata.deletion_timestamp.is_none()
 }
 
-fn ports(slice: &EndpointSlice) -> &[EndpointPort] {
-    slice.ports.as_deref().unwrap_or_default()
+/// The address type, and each port's name, number, protocol and application protocol.
+type Shape = (String, Vec<[Option<String>; 4]>);
+
+fn shape(slice: &EndpointSlice) -> Shape {
+    let ports = slice.ports.iter().flatten().cloned().map(|port| {
+        let number = port.port.map(|number| number.to_string());
+        [port.name, number, port.protocol, port.app_protocol]
+    });
+    (slice.address_type.clone(), ports.collect())
 }
 
-/// A slice for each subset and family of addresses.
+/// Every slice gets all labels of the Endpoints, so they are copied only when it is created.
+fn create(endpoints: Arc<Endpoints>, slice: EndpointSlice) -> Action {
+    Action::create_later(move || {
+        let name = endpoints.metadata.name.clone().unwrap_or_default();
+        let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
+        labels.insert(SERVICE.to_owned(), name.clone());
+        labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
+        Action::create(&EndpointSlice {
+            metadata: ObjectMeta {
+                generate_name: Some(format!("{name}-")),
+                namespace: endpoints.metadata.namespace.clone(),
+                labels: Some(labels),
+                owner_references: Some(vec![claim::controller_reference(&*endpoints)]),
+                ..ObjectMeta::default()
+            },
+            ..slice.clone()
+        })
+    })
+}
+
+/// A slice, without metadata, for each subset and family of addresses.
 fn slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
-    let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
-    labels.insert(
-        SERVICE.to_owned(),
-        endpoints.metadata.name.clone().unwrap_or_default(),
-    );
-    labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
     let mut slices = Vec::new();
     for subset in endpoints.subsets.iter().flatten() {
         for (family, endpoints_of) in addresses(subset) {
             slices.push(EndpointSlice {
                 address_type: family.to_owned(),
-                metadata: ObjectMeta {
-                    generate_name: Some(format!(
-                        "{}-",
-                        endpoints.metadata.name.as_deref().unwrap_or_default()
-                    )),
-                    namespace: endpoints.metadata.namespace.clone(),
-                    labels: Some(labels.clone()),
-                    owner_references: Some(vec![claim::controller_reference(endpoints)]),
-                    ..ObjectMeta::default()
-                },
+                metadata: ObjectMeta::default(),
                 endpoints: Some(endpoints_of),
                 ports: Some(subset.ports.iter().flatten().map(port).collect()),
             });

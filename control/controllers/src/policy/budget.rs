@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use crate::action::{Action, Plan, reference};
 use crate::events::EventRecord;
+use crate::ownership;
 use crate::row::{Changed, Row, Situation, itself, neighbours, on, on_any};
 use crate::workload::scaling::resolve;
 
@@ -159,17 +160,16 @@ fn expected(
 fn scale(cluster: &Snapshot, pods: &[&Arc<Entry>]) -> Result<i32, String> {
     let mut owners = BTreeMap::new();
     for pod in pods {
-        let Some(owner) = pod.meta.controller() else {
+        if pod.meta.controller().is_none() {
             continue;
-        };
-        let owner = cluster
-            .by_uid(&owner.uid)
+        }
+        let owner = ownership::controller(cluster, &pod.meta)
             .ok_or_else(|| format!("found no controllers for pod {:?}", pod.meta.name))?;
         let deployment = owner
             .meta
             .controller()
             .filter(|above| above.kind == "Deployment")
-            .and_then(|above| cluster.by_uid(&above.uid));
+            .and_then(|_| ownership::controller(cluster, &owner.meta));
         let owner = deployment.unwrap_or(owner);
         owners.insert(owner.key.clone(), owner);
     }

@@ -9,6 +9,7 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::action::Action;
+use crate::deferred::BURST;
 
 /// What an owner has, and what must first be done about the rest.
 pub struct Claimed<K> {
@@ -72,7 +73,7 @@ pub fn claim_held<K: Kind, O: Kind>(
     owner: &O,
     selector: &Selector,
     adoptable: fn(&K) -> bool,
-    finalizer: Option<&str>,
+    finalizer: Option<&'static str>,
 ) -> Claimed<K> {
     let uid = owner.metadata().uid.as_deref().unwrap_or_default();
     let owner_lives = owner.metadata().deletion_timestamp.is_none();
@@ -80,39 +81,49 @@ pub fn claim_held<K: Kind, O: Kind>(
         mine: Vec::new(),
         actions: Vec::new(),
     };
+    let reference = controller_reference(owner);
     for object in candidates {
+        if claimed.actions.len() >= BURST {
+            break;
+        }
         let metadata = object.metadata();
         let matches = selector.matches(metadata.labels.as_ref().unwrap_or(&Default::default()));
         match controller_of(metadata) {
             Some(controller) if controller.uid != uid => {}
             Some(_) if matches => claimed.mine.push(object),
             Some(_) if owner_lives => {
-                let mut released = (*object).clone();
-                let metadata = released.metadata_mut();
-                if let Some(owners) = &mut metadata.owner_references {
-                    owners.retain(|owner| owner.uid != uid);
-                }
-                if let Some(held) = &mut metadata.finalizers {
-                    held.retain(|held| Some(held.as_str()) != finalizer);
-                }
-                claimed.actions.push(Action::update(&released));
+                let uid = uid.to_owned();
+                claimed
+                    .actions
+                    .push(Action::update_later(object, move |released| {
+                        let metadata = released.metadata_mut();
+                        if let Some(owners) = &mut metadata.owner_references {
+                            owners.retain(|owner| owner.uid != uid);
+                        }
+                        if let Some(held) = &mut metadata.finalizers {
+                            held.retain(|held| Some(held.as_str()) != finalizer);
+                        }
+                    }));
             }
             None if matches
                 && owner_lives
                 && metadata.deletion_timestamp.is_none()
                 && adoptable(&object) =>
             {
-                let mut adopted = (*object).clone();
-                let metadata = adopted.metadata_mut();
-                let owners = metadata.owner_references.get_or_insert_default();
-                owners.push(controller_reference(owner));
-                if let Some(finalizer) = finalizer {
-                    let held = metadata.finalizers.get_or_insert_default();
-                    if !held.iter().any(|held| held == finalizer) {
-                        held.push(finalizer.to_owned());
-                    }
-                }
-                claimed.actions.push(Action::update(&adopted));
+                let reference = reference.clone();
+                claimed
+                    .actions
+                    .push(Action::update_later(object, move |adopted| {
+                        let metadata = adopted.metadata_mut();
+                        let owners = metadata.owner_references.get_or_insert_default();
+                        owners.push(reference.clone());
+                        if let Some(finalizer) = finalizer {
+                            let held = metadata.finalizers.get_or_insert_default();
+                            if !held.iter().any(|held| held == finalizer) {
+                                held.push(finalizer.to_owned());
+                            }
+                        }
+                    }));
             }
             _ => {}
         }

@@ -255,8 +255,13 @@ fn carry_out(daemon: &Daemon<'_>, moves: Moves) -> Vec<Action> {
         ("SuccessfulDelete", "Deleted pod: {name}"),
         ("FailedDelete", "Error deleting: {error}"),
     );
-    let create = moves.create.iter().take(BURST).map(|node| {
-        Action::create(&nodes::pod(daemon.set, &daemon.hash, node)).noted(created.clone())
+    let shared = Arc::new((daemon.set.clone(), daemon.hash.clone(), created));
+    let create = moves.create.into_iter().take(BURST).map(|node| {
+        let shared = shared.clone();
+        Action::create_later(move || {
+            let (set, hash, note) = &*shared;
+            Action::create(&nodes::pod(set, hash, &node)).noted(note.clone())
+        })
     });
     let delete = moves.delete.iter().take(BURST);
     let delete = delete.map(|pod| Action::delete(&**pod).noted(deleted.clone()));

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, Selector, Uid};
+use caravel_api::{Kind, ObjectName, Selector};
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::action::{Action, Note, Plan, name_of, reference};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
+use crate::ownership::OwnerId;
 use crate::row::{Changed, Row, Situation, its_controller, itself, on};
 use crate::workload::{claim, history, pods, progress, scaling};
 
@@ -127,7 +128,7 @@ impl<'a> Rollout<'a> {
         self.sets
             .iter()
             .map(|set| scaling::replicas(&set.object))
-            .sum()
+            .fold(0, i32::saturating_add)
     }
 
     pub fn new_set(&self) -> Option<&ReplicaSet> {
@@ -165,7 +166,7 @@ impl<'a> Rollout<'a> {
         set.changed |= history::annotate_replicas(
             &mut set.object,
             wanted,
-            wanted + scaling::max_surge(self.deployment),
+            wanted.saturating_add(scaling::max_surge(self.deployment)),
         );
         if before == target {
             return false;
@@ -204,7 +205,8 @@ impl<'a> Rollout<'a> {
             .max()
             .unwrap_or(0);
         let set = &mut self.sets[self.new?];
-        set.changed |= history::annotate(&mut set.object, self.deployment, newest + 1);
+        set.changed |=
+            history::annotate(&mut set.object, self.deployment, newest.saturating_add(1));
         if set.object.spec.min_ready_seconds != self.deployment.spec.min_ready_seconds {
             set.object.spec.min_ready_seconds = self.deployment.spec.min_ready_seconds;
             set.changed = true;
@@ -248,11 +250,11 @@ impl<'a> Rollout<'a> {
             .map(|set| history::revision(&set.object))
             .max()
             .unwrap_or(0);
-        history::annotate(&mut set, self.deployment, newest + 1);
+        history::annotate(&mut set, self.deployment, newest.saturating_add(1));
         history::annotate_replicas(
             &mut set,
             wanted,
-            wanted + scaling::max_surge(self.deployment),
+            wanted.saturating_add(scaling::max_surge(self.deployment)),
         );
         let name = name_of(&set);
         if cluster
@@ -395,15 +397,8 @@ fn is_scaling(rollout: &Rollout<'_>) -> bool {
 
 fn old_pods_run(cluster: &Snapshot, rollout: &Rollout<'_>) -> Result<bool, Undecodable> {
     for at in rollout.old_by_age() {
-        let uid = Uid::from(
-            rollout.sets[at]
-                .object
-                .metadata
-                .uid
-                .as_deref()
-                .unwrap_or_default(),
-        );
-        if pods::owned_by(cluster, &uid)?
+        if OwnerId::from(&rollout.sets[at].object.metadata)
+            .owned::<Pod>(cluster)?
             .iter()
             .any(|pod| !pods::is_terminal(pod))
         {

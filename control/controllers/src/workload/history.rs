@@ -158,9 +158,13 @@ fn remember(annotations: &mut BTreeMap<String, String>, revision: String) {
     let past = annotations.get(HISTORY).cloned().unwrap_or_default();
     let mut all: Vec<&str> = past.split(',').filter(|past| !past.is_empty()).collect();
     all.push(&revision);
-    while all.len() > 1 && all.join(",").len() > HISTORY_MAX {
-        all.remove(0);
-    }
+    let mut length = 0;
+    let fitting = all.iter().rev().take_while(|one| {
+        length += one.len() + 1;
+        length <= HISTORY_MAX + 1
+    });
+    let kept = fitting.count().max(1);
+    all.drain(..all.len() - kept);
     annotations.insert(HISTORY.to_owned(), all.join(","));
 }
 

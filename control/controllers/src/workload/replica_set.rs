@@ -11,7 +11,9 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStat
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::action::{Action, Note, Plan, reference};
+use crate::deferred::BURST;
 use crate::identity::service_account::is_active;
+use crate::ownership::OwnerId;
 use crate::row::{Changed, Row, Situation, its_controller, itself, on};
 use crate::workload::{claim, pods, ranking, template};
 
@@ -26,9 +28,6 @@ pub const CONTROLLER: Row = Row {
     ],
     reconcile,
 };
-
-/// Pods created or deleted by one plan.
-const BURST: usize = 500;
 
 /// Sets that may adopt a pod that has no controller.
 fn orphan_matches(changed: &Changed<'_>) -> Vec<ObjectName> {
@@ -139,9 +138,11 @@ fn scale<O: Kind>(
     } else {
         0
     };
-    let template = set.spec.template.clone().unwrap_or_default();
-    for _ in active.len()..room {
-        plan.push(Action::create(&template::pod(owner, &template)).noted(note.clone()));
+    if active.len() < room {
+        let pod = template::pod(owner, &set.spec.template.clone().unwrap_or_default());
+        let create = Action::create_later(move || Action::create(&pod).noted(note.clone()));
+        plan.actions
+            .extend(std::iter::repeat_n(create, room - active.len()));
     }
     if active.len() > wanted {
         let mut ranked = active.to_vec();
@@ -167,13 +168,13 @@ fn related(
     let Some(owner) = claim::controller_of(&set.metadata) else {
         return Ok(own.to_vec());
     };
-    let prefix = ReplicaSet::row().prefix(None).start;
+    let deployment = OwnerId {
+        uid: &owner.uid,
+        ..OwnerId::from(&set.metadata)
+    };
     let mut related = Vec::new();
-    for entry in cluster
-        .owned_by(&owner.uid)
-        .filter(|entry| entry.key.kind_prefix() == prefix.as_str())
-    {
-        related.extend(pods::owned_by(cluster, &entry.meta.uid)?);
+    for entry in deployment.entries::<ReplicaSet>(cluster) {
+        related.extend(OwnerId::of(&entry.meta).owned::<Pod>(cluster)?);
     }
     Ok(related)
 }

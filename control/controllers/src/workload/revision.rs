@@ -68,7 +68,10 @@ pub fn sync<O: Kind>(
     let patch = patch(wanted.template);
     let current = all.iter().rposition(|revision| revision.data.0 == patch);
     let current = current.map(|at| all.remove(at));
-    let next = all.last().map_or(0, |revision| number(revision)) + 1;
+    let next = all
+        .last()
+        .map_or(0, |revision| number(revision))
+        .saturating_add(1);
     let Some(current) = current else {
         let new = new(owner, wanted, next);
         let name = new.metadata.name.as_deref().unwrap_or_default();

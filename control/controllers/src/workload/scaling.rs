@@ -45,9 +45,9 @@ pub fn resolve(value: Option<&IntOrString>, total: i32, round_up: bool) -> i32 {
         Some(IntOrString::String(text)) => text.trim_end_matches('%').parse::<i64>().unwrap_or(0),
         None => 25,
     };
-    let hundredths = percent * i64::from(total);
+    let hundredths = percent.saturating_mul(i64::from(total));
     let number = if round_up {
-        (hundredths + 99).div_euclid(100)
+        hundredths.saturating_add(99).div_euclid(100)
     } else {
         hundredths.div_euclid(100)
     };
@@ -132,7 +132,7 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
     let old_total: i32 = old
         .iter()
         .map(|at| replicas(&rollout.sets[*at].object))
-        .sum();
+        .fold(0, i32::saturating_add);
     let Some(new) = rollout.new else { return false };
     if old_total == 0 {
         return false;
@@ -163,7 +163,7 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
         .sets
         .iter()
         .map(|set| available(&set.object))
-        .sum::<i32>()
+        .fold(0, i32::saturating_add)
         - min_available;
     let mut scaled = down > 0;
     for at in &old {
@@ -219,9 +219,9 @@ pub fn scale(rollout: &mut Rollout<'_>) {
     let total: i32 = active
         .iter()
         .map(|at| replicas(&rollout.sets[*at].object))
-        .sum();
+        .fold(0, i32::saturating_add);
     let allowed = if wanted > 0 {
-        wanted + max_surge(deployment)
+        wanted.saturating_add(max_surge(deployment))
     } else {
         0
     };

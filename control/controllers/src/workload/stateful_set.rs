@@ -24,6 +24,7 @@ use crate::workload::{claim, pods};
 mod claims;
 mod manage;
 mod member;
+mod recovery;
 mod rollout;
 mod status;
 #[cfg(test)]
@@ -92,6 +93,8 @@ fn selector(spec: &StatefulSetSpec) -> Selector {
 struct Stateful<'a> {
     cluster: &'a Snapshot,
     set: &'a StatefulSet,
+    /// The same set, for deferred actions.
+    shared: Arc<StatefulSet>,
     spec: &'a StatefulSetSpec,
     /// What pods below the partition are made from.
     current: Arc<ControllerRevision>,
@@ -198,6 +201,7 @@ fn reconcile(
     let stateful = Stateful {
         cluster,
         set: &set,
+        shared: set.clone(),
         spec,
         current: old.iter().find(is_current).unwrap_or(&update).clone(),
         update,

@@ -84,7 +84,10 @@ fn by_backoff_limit(work: &Work<'_>, tally: &Tally) -> Option<End> {
     let limit = work.spec.backoff_limit.unwrap_or(6);
     // Where containers are restarted in place, each restart is a failure.
     let restarts: i32 = if restarts_in_place(work) {
-        work.pods.iter().map(|pod| restarts(pod)).sum()
+        work.pods
+            .iter()
+            .map(|pod| restarts(pod))
+            .fold(0, i32::saturating_add)
     } else {
         0
     };
@@ -108,7 +111,9 @@ fn restarts(pod: &Pod) -> i32 {
         let init = status.init_container_statuses.iter().flatten();
         init.chain(status.container_statuses.iter().flatten())
     });
-    containers.map(|container| container.restart_count).sum()
+    containers
+        .map(|container| container.restart_count)
+        .fold(0, i32::saturating_add)
 }
 
 fn by_deadline(work: &Work<'_>, plan: &mut Plan) -> Option<End> {

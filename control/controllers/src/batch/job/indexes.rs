@@ -53,7 +53,7 @@ impl Indexes {
 
     /// How many are in both.
     pub fn common(&self, other: &Self) -> i32 {
-        self.count() + other.count() - self.and(other).count()
+        self.count() - (self.and(other).count() - other.count())
     }
 
     /// Indexes below `completions` that are not here, lowest first.

@@ -29,20 +29,23 @@ pub fn is_held(pod: &Pod) -> bool {
 }
 
 /// Lets the pod go, as far as its Job is concerned.
-pub fn release(pod: &Pod) -> Action {
-    let mut pod = pod.clone();
-    if let Some(held) = &mut pod.metadata.finalizers {
-        held.retain(|held| held != FINALIZER);
-    }
-    Action::update(&pod)
+pub fn release(pod: &Arc<Pod>) -> Action {
+    Action::update_later(pod.clone(), remove_finalizer)
 }
 
 /// Lets a pod go that is about to be stopped, and is no failure.
-pub fn dismiss(pod: &Pod) -> Action {
-    let mut pod = pod.clone();
-    let annotations = pod.metadata.annotations.get_or_insert_default();
-    annotations.insert(DISMISSED.to_owned(), "true".to_owned());
-    release(&pod)
+pub fn dismiss(pod: &Arc<Pod>) -> Action {
+    Action::update_later(pod.clone(), |pod| {
+        let annotations = pod.metadata.annotations.get_or_insert_default();
+        annotations.insert(DISMISSED.to_owned(), "true".to_owned());
+        remove_finalizer(pod);
+    })
+}
+
+fn remove_finalizer(pod: &mut Pod) {
+    if let Some(held) = &mut pod.metadata.finalizers {
+        held.retain(|held| held != FINALIZER);
+    }
 }
 
 pub fn is_dismissed(pod: &Pod) -> bool {
@@ -107,17 +110,30 @@ pub fn new(work: &Work<'_>) -> Pod {
     pod
 }
 
-/// A new pod for an index; `replaced` is the one whose failures it takes over.
-pub fn new_indexed(work: &Work<'_>, index: i32, replaced: Option<&Arc<Pod>>) -> Pod {
-    let mut pod = new(work);
-    let job = work.job.metadata.name.as_deref().unwrap_or_default();
+/// What sets a pod of an indexed Job apart from the Job's other pods.
+#[derive(Clone, Copy)]
+pub struct Indexed {
+    index: i32,
+    /// Counted and ignored failures, where each index has a limit of its own.
+    failures: Option<(i32, i32)>,
+}
+
+impl Indexed {
+    /// `replaced` is the pod whose failures the new one takes over.
+    pub fn new(work: &Work<'_>, index: i32, replaced: Option<&Arc<Pod>>) -> Self {
+        let failures = work.limit_per_index().map(|_| inherited(work, replaced));
+        Indexed { index, failures }
+    }
+}
+
+/// Turns a new pod of the Job named `job` into the one for an index.
+pub fn with_index(mut pod: Pod, job: &str, Indexed { index, failures }: Indexed) -> Pod {
     let suffix = format!("-{index}-");
     let end = job.floor_char_boundary(BASE_MAX.saturating_sub(suffix.len()));
     pod.metadata.generate_name = Some(format!("{}{suffix}", &job[..end.min(job.len())]));
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(INDEX.to_owned(), index.to_string());
-    if work.limit_per_index().is_some() {
-        let (counted, ignored) = inherited(work, replaced);
+    if let Some((counted, ignored)) = failures {
         annotations.insert(FAILURES.to_owned(), counted.to_string());
         if ignored > 0 {
             annotations.insert(IGNORED_FAILURES.to_owned(), ignored.to_string());

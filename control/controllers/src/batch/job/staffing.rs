@@ -8,28 +8,40 @@ use std::sync::Arc;
 use k8s_openapi::api::batch::v1::JobStatus;
 use k8s_openapi::api::core::v1::Pod;
 
+use super::member::Indexed;
 use super::tally::Tally;
 use super::work::Work;
 use super::{active, backoff, member, note};
 use crate::action::{Action, Plan};
+use crate::deferred::BURST;
 use crate::workload::{pods, ranking};
-
-const BURST: usize = 500;
 
 #[derive(Default)]
 pub struct Staffing {
     stopped: Vec<Arc<Pod>>,
+    /// The names of `stopped`.
+    names: BTreeSet<Option<String>>,
     /// The stopped ones are no failures: they are let go before they are deleted.
     uncounted: bool,
-    started: Vec<Pod>,
+    /// One entry per new pod.
+    started: Vec<Option<Indexed>>,
 }
 
 impl Staffing {
     /// The Job is over: whatever still runs is stopped.
     pub fn stop(work: &Work<'_>) -> Self {
+        Self::stopping(active(&work.pods), false)
+    }
+
+    fn stopping(stopped: Vec<Arc<Pod>>, uncounted: bool) -> Self {
         Staffing {
-            stopped: active(&work.pods),
-            ..Staffing::default()
+            names: stopped
+                .iter()
+                .map(|pod| pod.metadata.name.clone())
+                .collect(),
+            stopped,
+            uncounted,
+            started: Vec::new(),
         }
     }
 
@@ -38,7 +50,7 @@ impl Staffing {
     }
 
     pub fn stops(&self, pod: &Arc<Pod>) -> bool {
-        self.stopped.iter().any(|stopped| Arc::ptr_eq(stopped, pod))
+        self.names.contains(&pod.metadata.name)
     }
 
     /// How many pods will run or wait once this is done.
@@ -64,14 +76,28 @@ impl Staffing {
         let (created, deleted) = note(work.job);
         let held = self.stopped.iter().filter(|pod| member::is_held(pod));
         let mut stops: Vec<Action> = if self.uncounted {
-            held.map(|pod| member::dismiss(pod)).collect()
+            held.map(member::dismiss).collect()
         } else {
             Vec::new()
         };
         let deletions = self.stopped.iter().map(|pod| Action::delete(&**pod));
         stops.extend(deletions.map(|delete| delete.noted(deleted.clone())));
-        let starts = self.started.iter().map(Action::create);
-        let starts = starts.map(|create| create.noted(created.clone()));
+        if self.started.is_empty() {
+            return (stops, Vec::new());
+        }
+        let job = work.job.metadata.name.clone().unwrap_or_default();
+        let shared = Arc::new((member::new(work), job, created));
+        let starts = self.started.into_iter().map(|indexed| {
+            let shared = shared.clone();
+            Action::create_later(move || {
+                let (pod, job, note) = &*shared;
+                let create = match indexed {
+                    Some(indexed) => Action::create(&member::with_index(pod.clone(), job, indexed)),
+                    None => Action::create(pod),
+                };
+                create.noted(note.clone())
+            })
+        });
         (stops, starts.collect())
     }
 }
@@ -87,11 +113,7 @@ pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Staffing {
     let mut stopped = surplus(work, &active, active.len().saturating_sub(wanted));
     stopped.truncate(BURST);
     if !stopped.is_empty() {
-        return Staffing {
-            stopped,
-            uncounted: true,
-            started: Vec::new(),
-        };
+        return Staffing::stopping(stopped, true);
     }
     let leaving = if work.waits_for_end() {
         work.terminating().count()
@@ -109,10 +131,10 @@ pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Staffing {
     } else if work.is_indexed() {
         let pending = pending(work, tally).take(missing);
         pending
-            .map(|index| member::new_indexed(work, index, None))
+            .map(|index| Some(Indexed::new(work, index, None)))
             .collect()
     } else {
-        (0..missing).map(|_| member::new(work)).collect()
+        vec![None; missing]
     };
     Staffing {
         started,
@@ -172,13 +194,18 @@ fn pending(work: &Work<'_>, tally: &Tally) -> impl Iterator<Item = i32> {
 }
 
 /// Each index waits for itself.
-fn start_indexes(work: &Work<'_>, tally: &Tally, missing: usize, plan: &mut Plan) -> Vec<Pod> {
+fn start_indexes(
+    work: &Work<'_>,
+    tally: &Tally,
+    missing: usize,
+    plan: &mut Plan,
+) -> Vec<Option<Indexed>> {
     let mut started = Vec::new();
     for index in pending(work, tally).take(missing) {
         let failed = tally.replaceable.get(&index);
         match failed.and_then(|failed| backoff::of_index(failed)) {
             Some(at) if at > work.now => plan.again(at),
-            _ => started.push(member::new_indexed(work, index, failed)),
+            _ => started.push(Some(Indexed::new(work, index, failed))),
         }
     }
     started

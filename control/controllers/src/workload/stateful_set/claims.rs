@@ -3,6 +3,8 @@
 //! Follows `pkg/controller/statefulset/stateful_pod_control.go`. Whoever is to take a claim along owns it; the garbage collector
 //! does the rest.
 
+use std::collections::BTreeSet;
+
 use caravel_api::{Kind, ObjectName};
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -12,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use super::{IDENTITY, Stateful, member};
 use crate::action::{Action, Note, Plan, reference};
 use crate::events::EventRecord;
+use crate::ownership::OwnerId;
 use crate::workload::claim;
 
 /// Names of templates, and of the claims that a pod has of them.
@@ -32,17 +35,17 @@ pub enum Claims {
     Going,
 }
 
+/// Creates the missing claims of a pod, at most `room` of them.
 pub fn prepare(
     stateful: &Stateful<'_>,
     ordinal: i64,
+    room: &mut usize,
     plan: &mut Plan,
 ) -> Result<Claims, Undecodable> {
     let mut missing = Vec::new();
-    let set = stateful.set;
-    let templates = stateful.spec.volume_claim_templates.iter().flatten();
-    for ((_, name), template) in names(set, ordinal).into_iter().zip(templates) {
+    for (template, (_, name)) in names(stateful.set, ordinal).into_iter().enumerate() {
         let Some(found) = get(stateful, &name)? else {
-            missing.push(new(stateful, template, name, ordinal));
+            missing.push((template, name));
             continue;
         };
         let pod = stateful.pods.get(&ordinal);
@@ -54,19 +57,24 @@ pub fn prepare(
     if missing.is_empty() {
         return Ok(Claims::Ready);
     }
-    for claim in missing {
-        let about = format!(
-            "create Claim {} Pod {} in StatefulSet {}",
-            claim.metadata.name.as_deref().unwrap_or_default(),
-            member::name(set, ordinal),
-            set.metadata.name.as_deref().unwrap_or_default()
-        );
-        let note = Note {
-            about: reference(set),
-            done: ("SuccessfulCreate", format!("{about} success")),
-            failed: ("FailedCreate", format!("{about} failed error: {{error}}")),
-        };
-        plan.push(Action::create(&claim).noted(note));
+    missing.truncate(*room);
+    *room -= missing.len();
+    for (template, name) in missing {
+        let set = stateful.shared.clone();
+        let owner = owner(stateful, ordinal).map(|owner| owner.reference);
+        plan.push(Action::create_later(move || {
+            let about = format!(
+                "create Claim {name} Pod {} in StatefulSet {}",
+                member::name(&set, ordinal),
+                set.metadata.name.as_deref().unwrap_or_default()
+            );
+            let note = Note {
+                about: reference(&*set),
+                done: ("SuccessfulCreate", format!("{about} success")),
+                failed: ("FailedCreate", format!("{about} failed error: {{error}}")),
+            };
+            Action::create(&new(&set, template, name.clone(), owner.clone())).noted(note)
+        }));
     }
     Ok(Claims::Coming)
 }
@@ -81,30 +89,29 @@ fn get(
         .get(&ObjectName::new(namespace.unwrap_or_default(), name))
 }
 
+/// A claim of the set's template at this position.
 fn new(
-    stateful: &Stateful<'_>,
-    template: &PersistentVolumeClaim,
+    set: &StatefulSet,
+    template: usize,
     name: String,
-    ordinal: i64,
+    owner: Option<OwnerReference>,
 ) -> PersistentVolumeClaim {
+    let templates = set
+        .spec
+        .volume_claim_templates
+        .as_deref()
+        .unwrap_or_default();
+    let template = &templates[template];
     let mut labels = template.metadata.labels.clone().unwrap_or_default();
-    labels.extend(
-        stateful
-            .spec
-            .selector
-            .match_labels
-            .clone()
-            .unwrap_or_default(),
-    );
-    let owner = owner(stateful, ordinal).map(|owner| vec![owner.reference]);
+    labels.extend(set.spec.selector.match_labels.clone().unwrap_or_default());
     PersistentVolumeClaim {
         metadata: ObjectMeta {
             name: Some(name),
-            namespace: stateful.set.metadata.namespace.clone(),
+            namespace: set.metadata.namespace.clone(),
             annotations: template.metadata.annotations.clone(),
             finalizers: template.metadata.finalizers.clone(),
             labels: Some(labels),
-            owner_references: owner,
+            owner_references: owner.map(|owner| vec![owner]),
             ..ObjectMeta::default()
         },
         spec: template.spec.clone(),
@@ -218,9 +225,9 @@ pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<
         new.extend(wanted.clone());
         let same = new.len() == owners.len() && new.iter().all(|owner| owners.contains(owner));
         if !same {
-            let mut claim = (*found).clone();
-            claim.metadata.owner_references = (!new.is_empty()).then_some(new);
-            plan.push(Action::update(&claim));
+            plan.push(Action::update_later(found, move |claim| {
+                claim.metadata.owner_references = (!new.is_empty()).then(|| new.clone());
+            }));
         }
     }
     Ok(())
@@ -231,39 +238,25 @@ pub fn release(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecod
     if deletes(stateful).deleted {
         return Ok(false);
     }
-    let (uid, claims, before) = (
-        Who::set(stateful).reference.uid,
-        PersistentVolumeClaim::row().prefix(None),
-        plan.actions.len(),
-    );
-    for entry in stateful
-        .cluster
-        .owned_by(&uid)
-        .filter(|entry| claims.contains(&entry.key))
-    {
-        let ordinal = entry
-            .meta
-            .name
-            .rsplit('-')
-            .next()
-            .and_then(|ordinal| ordinal.parse().ok());
-        if ordinal.is_some_and(|ordinal| {
-            names(stateful.set, ordinal)
-                .iter()
-                .any(|(_, name)| *name == entry.meta.name)
-        }) {
-            let mut claim = (*entry.decode::<PersistentVolumeClaim>()?).clone();
-            claim.metadata.owner_references = claim
-                .metadata
-                .owner_references
-                .map(|owners| {
-                    owners
-                        .into_iter()
-                        .filter(|owner| owner.uid != uid)
-                        .collect::<Vec<_>>()
-                })
-                .filter(|owners| !owners.is_empty());
-            plan.push(Action::update(&claim));
+    let templates = stateful.spec.volume_claim_templates.iter().flatten();
+    let templates: BTreeSet<&str> = templates
+        .filter_map(|template| template.metadata.name.as_deref())
+        .collect();
+    let is_from_template = |claim: &str| {
+        let ordinal = claim.rsplit_once('-')?.1.parse().ok()?;
+        let template = claim.strip_suffix(&format!("-{}", member::name(stateful.set, ordinal)))?;
+        Some(templates.contains(template))
+    };
+    let (set, before) = (OwnerId::from(&stateful.set.metadata), plan.actions.len());
+    for entry in set.entries::<PersistentVolumeClaim>(stateful.cluster) {
+        if is_from_template(&entry.meta.name) == Some(true) {
+            let uid = set.uid.to_owned();
+            let claim = entry.decode::<PersistentVolumeClaim>()?;
+            plan.push(Action::update_later(claim, move |claim| {
+                let mut owners = claim.metadata.owner_references.take().unwrap_or_default();
+                owners.retain(|owner| owner.uid != uid);
+                claim.metadata.owner_references = (!owners.is_empty()).then_some(owners);
+            }));
         }
     }
     Ok(plan.actions.len() > before)

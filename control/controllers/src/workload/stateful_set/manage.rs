@@ -3,15 +3,14 @@
 //! Follows `processReplica` and `processCondemned` of `pkg/controller/statefulset/stateful_set_control.go`.
 
 use caravel_store::Undecodable;
+use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::claims::{self, Claims};
-use super::{Stateful, is_going, member};
+use super::{Stateful, is_going, member, recovery};
 use crate::action::{Action, Note, Plan, reference};
+use crate::deferred::BURST;
 use crate::workload::pods;
-
-/// Pods created by one plan.
-const BURST: usize = 500;
 
 /// Can an update go on after this?
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
@@ -24,14 +23,18 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecoda
 
 fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
     let ordered = stateful.is_ordered();
-    let mut created = 0;
+    // Pods and claims that this plan may still create or wait for.
+    let mut room = BURST;
     for ordinal in stateful.range() {
+        if room == 0 {
+            return Ok(false);
+        }
         let Some(pod) = stateful.pods.get(&ordinal) else {
-            if claims::prepare(stateful, ordinal, plan)? == Claims::Ready {
+            if claims::prepare(stateful, ordinal, &mut room, plan)? == Claims::Ready {
                 plan.push(create(stateful, ordinal));
             }
-            created += 1;
-            if ordered || created == BURST {
+            room = room.saturating_sub(1);
+            if ordered {
                 return Ok(false);
             }
             continue;
@@ -46,14 +49,15 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
             continue;
         }
         if pods::phase(pod) == "Pending" && !is_going(pod) {
-            claims::prepare(stateful, ordinal, plan)?;
+            claims::prepare(stateful, ordinal, &mut room, plan)?;
         }
         if ordered && !stateful.is_well(pod) {
+            if recovery::is_stuck(stateful, ordinal, pod) {
+                plan.push(delete(stateful, pod));
+            }
             return Ok(false);
         }
-        if let Some(identified) = member::identified(pod, ordinal) {
-            plan.push(Action::update(&identified));
-        }
+        plan.actions.extend(member::identify(pod, ordinal));
         claims::retain(stateful, ordinal, plan)?;
     }
     Ok(true)
@@ -90,19 +94,18 @@ fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodab
 }
 
 fn create(stateful: &Stateful<'_>, ordinal: i64) -> Action {
-    let pod = member::pod(stateful, ordinal);
-    let note = note(
-        stateful,
-        "create",
-        &pod,
-        ("SuccessfulCreate", "FailedCreate"),
-    );
-    Action::create(&pod).noted(note)
+    let set = stateful.shared.clone();
+    let revision = member::revision_for(stateful, ordinal).clone();
+    Action::create_later(move || {
+        let pod = member::pod(&set, &revision, ordinal);
+        let note = note(&set, "create", &pod, ("SuccessfulCreate", "FailedCreate"));
+        Action::create(&pod).noted(note)
+    })
 }
 
 pub fn delete(stateful: &Stateful<'_>, pod: &Pod) -> Action {
     let note = note(
-        stateful,
+        stateful.set,
         "delete",
         pod,
         ("SuccessfulDelete", "FailedDelete"),
@@ -110,19 +113,14 @@ pub fn delete(stateful: &Stateful<'_>, pod: &Pod) -> Action {
     Action::delete(pod).noted(note)
 }
 
-fn note(
-    stateful: &Stateful<'_>,
-    verb: &str,
-    pod: &Pod,
-    reasons: (&'static str, &'static str),
-) -> Note {
+fn note(set: &StatefulSet, verb: &str, pod: &Pod, reasons: (&'static str, &'static str)) -> Note {
     let about = format!(
         "{verb} Pod {} in StatefulSet {}",
         pod.metadata.name.as_deref().unwrap_or_default(),
-        stateful.set.metadata.name.as_deref().unwrap_or_default()
+        set.metadata.name.as_deref().unwrap_or_default()
     );
     Note {
-        about: reference(stateful.set),
+        about: reference(set),
         done: (reasons.0, format!("{about} successful")),
         failed: (reasons.1, format!("{about} failed error: {{error}}")),
     }

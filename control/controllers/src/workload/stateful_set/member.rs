@@ -2,12 +2,14 @@
 //!
 //! Follows `newVersionedStatefulSetPod`, `updateIdentity` and `updateStorage` of `pkg/controller/statefulset`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume};
 
 use super::{Stateful, claims};
+use crate::action::Action;
 use crate::workload::{revision, template};
 
 const NAME: &str = "statefulset.kubernetes.io/pod-name";
@@ -29,7 +31,7 @@ pub fn ordinal(set: &StatefulSet, pod: &str) -> Option<i64> {
 }
 
 /// The revision that a new pod of this number is made from.
-fn revision_for<'a>(stateful: &'a Stateful<'_>, ordinal: i64) -> &'a ControllerRevision {
+pub fn revision_for<'a>(stateful: &'a Stateful<'_>, ordinal: i64) -> &'a Arc<ControllerRevision> {
     let strategy = stateful.spec.update_strategy.as_ref();
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let kept = match rolling {
@@ -51,12 +53,11 @@ fn revision_for<'a>(stateful: &'a Stateful<'_>, ordinal: i64) -> &'a ControllerR
 }
 
 /// A new pod.
-pub fn pod(stateful: &Stateful<'_>, ordinal: i64) -> Pod {
-    let revision = revision_for(stateful, ordinal);
+pub fn pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i64) -> Pod {
     let template = revision::template(revision);
-    let template = template.as_ref().unwrap_or(&stateful.spec.template);
-    let mut pod = template::pod(stateful.set, template);
-    let name = name(stateful.set, ordinal);
+    let template = template.as_ref().unwrap_or(&set.spec.template);
+    let mut pod = template::pod(set, template);
+    let name = name(set, ordinal);
     pod.metadata.name = Some(name.clone());
     let labels = pod.metadata.labels.get_or_insert_default();
     labels.extend(identity(&name, ordinal));
@@ -66,10 +67,11 @@ pub fn pod(stateful: &Stateful<'_>, ordinal: i64) -> Pod {
     );
     let spec = pod.spec.get_or_insert_default();
     spec.hostname = Some(name);
-    spec.subdomain.clone_from(&stateful.spec.service_name);
-    let claims = claims::names(stateful.set, ordinal);
+    spec.subdomain.clone_from(&set.spec.service_name);
+    let claims = claims::names(set, ordinal);
     let volumes = spec.volumes.get_or_insert_default();
-    volumes.retain(|volume| !claims.iter().any(|(template, _)| *template == volume.name));
+    let templates: BTreeSet<&str> = claims.iter().map(|(template, _)| *template).collect();
+    volumes.retain(|volume| !templates.contains(volume.name.as_str()));
     volumes.extend(claims.into_iter().map(|(template, claim_name)| Volume {
         name: template.to_owned(),
         persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
@@ -89,17 +91,15 @@ fn identity(name: &str, ordinal: i64) -> BTreeMap<String, String> {
     ])
 }
 
-/// The pod with the labels of its identity, if it lacks one: adopted pods do.
-pub fn identified(pod: &Pod, ordinal: i64) -> Option<Pod> {
+/// The update that gives a pod the labels of its identity, if it lacks one: adopted pods do.
+pub fn identify(pod: &Arc<Pod>, ordinal: i64) -> Option<Action> {
     let wanted = identity(pod.metadata.name.as_deref().unwrap_or_default(), ordinal);
-    let labels = pod.metadata.labels.clone().unwrap_or_default();
-    if wanted
-        .iter()
-        .all(|(key, value)| labels.get(key) == Some(value))
-    {
+    let label = |key: &String| pod.metadata.labels.as_ref()?.get(key);
+    if wanted.iter().all(|(key, value)| label(key) == Some(value)) {
         return None;
     }
-    let mut pod = pod.clone();
-    pod.metadata.labels.get_or_insert_default().extend(wanted);
-    Some(pod)
+    Some(Action::update_later(pod.clone(), move |pod| {
+        let labels = pod.metadata.labels.get_or_insert_default();
+        labels.extend(wanted.clone());
+    }))
 }

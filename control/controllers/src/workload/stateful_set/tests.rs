@@ -47,10 +47,18 @@ data: {{spec: {{template: {{$patch: replace, metadata: {{labels: {{app: s}}, fin
     )
 }
 
-/// A pod that is (`+`) or is not (`-`) ready, is going (`~`) or has failed (`!`).
+/// A pod that is (`+`) or is not (`-`) ready, is pending (`?`), is going (`~`) or has failed (`!`).
 fn pod(ordinal: i64, revision: &str, state: char) -> String {
-    let phase = if state == '!' { "Failed" } else { "Running" };
-    let ready = if state == '-' { "False" } else { "True" };
+    let phase = match state {
+        '!' => "Failed",
+        '?' => "Pending",
+        _ => "Running",
+    };
+    let ready = if "-?".contains(state) {
+        "False"
+    } else {
+        "True"
+    };
     let going = if state == '~' {
         "deletionTimestamp: 2026-01-01T00:00:00Z, "
     } else {
@@ -156,6 +164,38 @@ async fn what_becomes_of_the_pods() {
             vec![(0, "old", '+'), (1, "old", '+'), (2, "new", '-')],
             "",
         ),
+        (
+            "a pod of an abandoned template is replaced",
+            three,
+            vec![(0, "old", '+'), (1, "old", '+'), (2, "bad", '-')],
+            "delete s-2",
+        ),
+        (
+            "not while the newest template fails too",
+            three,
+            vec![(0, "old", '+'), (1, "bad", '-'), (2, "new", '-')],
+            "",
+        ),
+        (
+            "nor with OnDelete",
+            "replicas: 1\n  updateStrategy: {type: OnDelete}",
+            vec![(0, "bad", '-')],
+            "",
+        ),
+        (
+            "nor below the partition",
+            "replicas: 1\n  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 1}}",
+            vec![(0, "bad", '-')],
+            "",
+        ),
+        (
+            "a first template that never ran is replaced",
+            three,
+            old("?"),
+            "delete s-0",
+        ),
+        ("but not out of order", three, old("+?+"), ""),
+        ("a pod that was ready is waited for", three, old("++-"), ""),
         (
             "ends at the partition",
             "replicas: 3\n  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 2}}",

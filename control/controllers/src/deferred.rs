@@ -1,0 +1,101 @@
+//! Writes whose object is built only when its batch is carried out.
+//!
+//! A template times its replicas can be gigabytes. A plan therefore holds one small closure per object, and `carry_out` builds
+//! one batch at a time. Every controller that writes many objects in one plan uses these constructors.
+
+use std::fmt;
+use std::sync::Arc;
+
+use caravel_api::Kind;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::action::Action;
+
+/// The most objects that one plan creates, adopts or releases. Upstream's `BurstReplicas`.
+pub const BURST: usize = 500;
+
+/// Which neighbours in a plan an action is sent together with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Batching {
+    /// In batches of 1, 2, 4, ... that stop at the first refusal.
+    Create,
+    Delete,
+    /// There may be hundreds in a plan, and none depends on another.
+    PodUpdate,
+    Alone,
+}
+
+#[derive(Clone)]
+pub struct Deferred {
+    batching: Batching,
+    build: Arc<dyn Fn() -> Action + Send + Sync>,
+}
+
+impl Deferred {
+    pub fn build(&self) -> Action {
+        (self.build)().built()
+    }
+}
+
+impl Action {
+    /// A create. `build` should share its template with the plan's other creates, through an `Arc`.
+    pub fn create_later(build: impl Fn() -> Action + Send + Sync + 'static) -> Self {
+        Self::deferred(Batching::Create, build)
+    }
+
+    /// An update of `object`, with `change` applied to a copy.
+    pub fn update_later<K: Kind>(
+        object: Arc<K>,
+        change: impl Fn(&mut K) + Send + Sync + 'static,
+    ) -> Self {
+        let batching = if *K::row() == *Pod::row() {
+            Batching::PodUpdate
+        } else {
+            Batching::Alone
+        };
+        Self::deferred(batching, move || {
+            let mut object = (*object).clone();
+            change(&mut object);
+            Action::update(&object)
+        })
+    }
+
+    pub(crate) fn deferred(
+        batching: Batching,
+        build: impl Fn() -> Action + Send + Sync + 'static,
+    ) -> Self {
+        let build = Arc::new(build);
+        Action::Deferred(Deferred { batching, build })
+    }
+
+    /// The action with its object in it.
+    #[must_use]
+    pub fn built(self) -> Self {
+        match self {
+            Action::Deferred(deferred) => deferred.build(),
+            other => other,
+        }
+    }
+
+    pub(crate) fn batching(&self) -> Batching {
+        match self {
+            Action::Deferred(deferred) => deferred.batching,
+            Action::Create { .. } => Batching::Create,
+            Action::Delete { .. } => Batching::Delete,
+            Action::Update { row, .. } if **row == *Pod::row() => Batching::PodUpdate,
+            _ => Batching::Alone,
+        }
+    }
+}
+
+impl PartialEq for Deferred {
+    fn eq(&self, other: &Self) -> bool {
+        self.build() == other.build()
+    }
+}
+
+impl fmt::Debug for Deferred {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.build().fmt(f)
+    }
+}

@@ -1,0 +1,69 @@
+//! Looks up owners and dependents. An owner reference never crosses a namespace: anybody can write any UID into one.
+//!
+//! Controllers use these functions in place of `Snapshot::owned_by` and `Snapshot::by_uid`, which know only the UID.
+
+use std::sync::Arc;
+
+use caravel_api::{Kind, Meta};
+use caravel_store::{Entry, Snapshot, Undecodable};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+/// An object that may have dependents.
+#[derive(Clone, Copy)]
+pub struct OwnerId<'a> {
+    /// Empty for a cluster-scoped owner, which may own objects in every namespace.
+    pub namespace: &'a str,
+    pub uid: &'a str,
+}
+
+impl<'a> From<&'a Meta> for OwnerId<'a> {
+    fn from(meta: &'a Meta) -> Self {
+        OwnerId {
+            namespace: &meta.namespace,
+            uid: meta.uid.as_str(),
+        }
+    }
+}
+
+impl<'a> From<&'a ObjectMeta> for OwnerId<'a> {
+    fn from(metadata: &'a ObjectMeta) -> Self {
+        OwnerId {
+            namespace: metadata.namespace.as_deref().unwrap_or_default(),
+            uid: metadata.uid.as_deref().unwrap_or_default(),
+        }
+    }
+}
+
+impl<'a> OwnerId<'a> {
+    pub fn of(meta: &'a Meta) -> Self {
+        meta.into()
+    }
+
+    pub fn may_own(self, dependent: &Meta) -> bool {
+        self.namespace.is_empty() || self.namespace == dependent.namespace
+    }
+
+    /// Its dependents, of every kind.
+    pub fn dependents(self, cluster: &'a Snapshot) -> impl Iterator<Item = &'a Arc<Entry>> {
+        let named = cluster.owned_by(self.uid);
+        named.filter(move |entry| self.may_own(&entry.meta))
+    }
+
+    /// Its dependents of one kind, not decoded.
+    pub fn entries<K: Kind>(self, cluster: &'a Snapshot) -> impl Iterator<Item = &'a Arc<Entry>> {
+        let kind = K::row().prefix(None);
+        self.dependents(cluster)
+            .filter(move |entry| kind.contains(&entry.key))
+    }
+
+    /// Its dependents of one kind.
+    pub fn owned<K: Kind>(self, cluster: &'a Snapshot) -> Result<Vec<Arc<K>>, Undecodable> {
+        self.entries::<K>(cluster).map(Entry::decode).collect()
+    }
+}
+
+/// The object that controls `dependent`, if it exists and may own it.
+pub fn controller(cluster: &Snapshot, dependent: &Meta) -> Option<Arc<Entry>> {
+    let found = cluster.by_uid(&dependent.controller()?.uid)?;
+    OwnerId::of(&found.meta).may_own(dependent).then_some(found)
+}

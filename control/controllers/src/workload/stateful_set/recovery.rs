@@ -1,0 +1,63 @@
+//! Replaces a broken pod of an outdated template, which would otherwise block an `OrderedReady` StatefulSet for ever.
+//!
+//! Upstream waits for such a pod to become ready even after a rollback, until somebody deletes it. Here a pod is replaced only
+//! if that cannot spread a bad template: a pod that is briefly unready in the middle of a rollout is left alone.
+
+use caravel_api::time;
+use k8s_openapi::api::core::v1::Pod;
+
+use super::{Stateful, is_going, is_of, member};
+use crate::workload::pods;
+
+/// A Ready condition that was last changed this soon after the pod's start has been false since then.
+const START_SECONDS: i64 = 2;
+
+/// Whether `pod`, the lowest one that is not available, is to be deleted so that it is created from the newest template.
+pub fn is_stuck(stateful: &Stateful<'_>, ordinal: i64, pod: &Pod) -> bool {
+    let Some(rolling) = stateful.rolling() else {
+        return false;
+    };
+    let range = stateful.range();
+    let partition = range.start + i64::from(rolling.partition.unwrap_or(0));
+    if ordinal < partition
+        || is_going(pod)
+        || pods::is_ready(pod)
+        || is_of(pod, &stateful.update)
+        || is_of(pod, member::revision_for(stateful, ordinal))
+    {
+        return false;
+    }
+    let mut higher = stateful
+        .pods
+        .range(ordinal + 1..range.end)
+        .map(|(_, pod)| pod);
+    let is_updated = |pod: &Pod| is_of(pod, &stateful.update);
+    if is_of(pod, &stateful.current) {
+        // This template has worked, or it is the set's first. The pod must be the next in the rollout's order.
+        cannot_start(pod) && higher.all(|pod| is_updated(pod) && stateful.is_well(pod))
+    } else {
+        // Its rollout was abandoned. The newest template must not be failing elsewhere, unless it is the proven one.
+        let is_rollback = stateful.current.metadata.name == stateful.update.metadata.name;
+        is_rollback || higher.all(|pod| !is_updated(pod) || stateful.is_well(pod))
+    }
+}
+
+/// It is pending, crash looping, or has never been ready.
+fn cannot_start(pod: &Pod) -> bool {
+    let Some(status) = &pod.status else {
+        return true;
+    };
+    let crashes = status.container_statuses.iter().flatten().any(|container| {
+        let waiting = container
+            .state
+            .as_ref()
+            .and_then(|state| state.waiting.as_ref());
+        waiting.is_some_and(|waiting| waiting.reason.as_deref() == Some("CrashLoopBackOff"))
+    });
+    let unready =
+        pods::condition(pod, "Ready").and_then(|ready| ready.last_transition_time.as_ref());
+    let never_ready = unready
+        .zip(status.start_time.as_ref())
+        .is_some_and(|(since, start)| since.0 <= time::after(start.0, START_SECONDS));
+    pods::phase(pod) == "Pending" || crashes || never_ready
+}
