@@ -1,7 +1,8 @@
 //! Deletes pods that do not tolerate their node's NoExecute taints, at once or when their patience ends.
 //!
 //! Follows `pkg/controller/tainteviction`: of a taint's tolerations the first counts, and its `tolerationSeconds` from when this
-//! controller saw the taint for this pod. Who set the taint, and what time that says, does not matter.
+//! controller saw the taint for this pod. Who set the taint, and what time that says, does not matter. The timers
+//! are in [`timers`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +19,8 @@ use crate::events::EventRecord;
 use crate::row::{Changed, Row, Situation, itself, on};
 use crate::workload::pods;
 
+mod timers;
+
 pub const CONTROLLER: Row = Row {
     name: "taint-eviction",
     identity: "taint-eviction-controller",
@@ -25,6 +28,9 @@ pub const CONTROLLER: Row = Row {
     wakes: &[on::<Pod>(bound), on::<Node>(of_tainted)],
     reconcile,
 };
+
+/// Among a plan's waits once the pod is being deleted.
+const EVICTING: &str = "evicting";
 
 fn bound(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.meta().node.is_none() {
@@ -68,7 +74,7 @@ fn reconcile(
     let Some(node) = cluster.get::<Node>(&ObjectName::cluster(node))? else {
         return Ok(Plan::nothing());
     };
-    if !pods::is_active(&pod) {
+    if pod.metadata.deletion_timestamp.is_some() {
         return Ok(Plan::nothing());
     }
     let tolerations: Vec<&Toleration> = pod
@@ -81,34 +87,31 @@ fn reconcile(
         .iter()
         .flat_map(|spec| spec.taints.iter().flatten())
         .filter(|taint| taint.effect == "NoExecute");
-    let mut waits = BTreeMap::new();
-    for taint in taints {
-        if let Some(patience) = patience(taint, &tolerations) {
-            let name = format!(
-                "{}={}",
-                taint.key,
-                taint.value.as_deref().unwrap_or_default()
-            );
-            let waited = situation.last.waited.get(&name).copied();
-            let left = patience.saturating_sub(waited.unwrap_or_default());
-            waits.insert(name, left);
-        }
+    let tolerated: BTreeMap<&str, Duration> = taints
+        .filter_map(|taint| Some((taint.key.as_str(), patience(taint, &tolerations)?)))
+        .collect();
+    if tolerated.is_empty() {
+        let mut plan = cancelled(key, situation);
+        plan.actions.extend(timers::unmark(&pod));
+        return Ok(plan);
     }
-    let Some(left) = waits.values().min().copied() else {
-        return Ok(cancelled(key, situation));
-    };
     let mut plan = Plan::nothing();
+    let left = timers::left(&pod, &tolerated, situation, &mut plan);
     if !left.is_zero() {
+        plan.actions.extend(timers::mark(&pod, situation.now));
         // Whole seconds, and never early.
         let seconds = i64::try_from(left.as_secs()).unwrap_or(i64::MAX);
         plan.again(time::after(
             situation.now,
             seconds.saturating_add(i64::from(left.subsec_nanos() > 0)),
         ));
-        plan.waits = waits.into_keys().collect();
         return Ok(plan);
     }
-    if pods::condition(&pod, "DisruptionTarget").is_none_or(|condition| condition.status != "True")
+    plan.waits.insert(EVICTING.to_owned());
+    // A finished pod is not disrupted: a Job must still count how it ended.
+    if !pods::is_terminal(&pod)
+        && pods::condition(&pod, "DisruptionTarget")
+            .is_none_or(|condition| condition.status != "True")
     {
         plan.push(Action::update_status(&disrupted(
             &pod,
@@ -130,7 +133,7 @@ fn reconcile(
 
 /// What was to be evicted is not any more.
 fn cancelled(key: &ObjectName, situation: &Situation<'_>) -> Plan {
-    if situation.last.waited.is_empty() {
+    if situation.last.waited.is_empty() || situation.last.waited.contains_key(EVICTING) {
         return Plan::nothing();
     }
     let about = ObjectReference {
@@ -189,8 +192,18 @@ mod tests {
             (0, taint, "{operator: Exists}", ""),
             (0, taint, "{key: k, value: v, effect: NoExecute}", ""),
             (0, taint, "{key: k, value: w}", gone),
-            (0, taint, five, "again at 2026-01-01T00:06:00Z\n"),
-            (100, by_hand, five, "again at 2026-01-01T00:04:20Z\n"),
+            (
+                0,
+                taint,
+                five,
+                "status pod a/p\nagain at 2026-01-01T00:06:00Z\n",
+            ),
+            (
+                100,
+                by_hand,
+                five,
+                "status pod a/p\nagain at 2026-01-01T00:04:20Z\n",
+            ),
             (300, by_hand, five, gone),
             (
                 0,
@@ -203,7 +216,7 @@ mod tests {
                 30,
                 taint,
                 "{key: k, operator: Exists, tolerationSeconds: 300}, {operator: Exists, tolerationSeconds: 20}",
-                "again at 2026-01-01T00:05:30Z\n",
+                "status pod a/p\nagain at 2026-01-01T00:05:30Z\n",
             ),
         ] {
             let objects = [node(taints), pod(tolerations)];

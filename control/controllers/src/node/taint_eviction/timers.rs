@@ -1,0 +1,228 @@
+//! How long a pod may still stay on a tainted node.
+//!
+//! Each taint key has a timer, and the pod has one that runs while any taint that it tolerates for a limited time is there, so
+//! that alternating taints cannot keep it for ever. Timers run on the leader's monotonic clock. The start of the pod's timer is
+//! also stored as a pod condition, which a new leader reads once (`docs/adr/016-*`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use caravel_api::time;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, PodCondition};
+
+use crate::action::{Action, Plan, Tried};
+use crate::row::Situation;
+use crate::workload::pods;
+
+const CONDITION: &str = "caravel.io/TaintEvictionScheduled";
+
+/// The time left, given how long the pod tolerates each taint key. Keeps the timers running in `plan`.
+pub fn left(
+    pod: &Pod,
+    tolerated: &BTreeMap<&str, Duration>,
+    situation: &Situation<'_>,
+    plan: &mut Plan,
+) -> Duration {
+    // By UID: a new pod of the same name starts at zero.
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let (last, now) = (situation.last, situation.now);
+    let mut waited = |timer: &str| {
+        let name = format!("{uid} {timer}");
+        let waited = last.waited.get(&name).copied().unwrap_or_default();
+        plan.waits.insert(name);
+        waited
+    };
+    let by_taints = tolerated
+        .iter()
+        .map(|(key, patience)| patience.saturating_sub(waited(&format!("taint {key}"))));
+    let by_taints = by_taints.min().unwrap_or_default();
+    let elapsed = waited("pod");
+
+    let mut remember = |what: &str, update: &dyn Fn(Option<u64>) -> u64| {
+        let name = format!("{uid} {what}");
+        let seconds = update(last.tried.get(&name).map(|known| known.times.into()));
+        let times = u32::try_from(seconds).unwrap_or(u32::MAX);
+        plan.tried.insert(name, Tried { times, last: now });
+        Duration::from_secs(seconds)
+    };
+    let inherited = remember("inherited", &|known| {
+        known.unwrap_or_else(|| marked_for(pod, now))
+    });
+    let longest = tolerated.values().max().map_or(0, Duration::as_secs);
+    let longest = remember("longest", &|known| known.unwrap_or(0).max(longest));
+    by_taints.min(longest.saturating_sub(inherited + elapsed))
+}
+
+/// Seconds since an earlier leader started the pod's timer.
+fn marked_for(pod: &Pod, now: Timestamp) -> u64 {
+    let since = pods::condition(pod, CONDITION).and_then(|mark| mark.last_transition_time.as_ref());
+    // Both times are rounded down, and no eviction comes early.
+    let seconds = since.map_or(0, |since| now.as_second() - since.0.as_second() - 1);
+    u64::try_from(seconds).unwrap_or(0)
+}
+
+/// Stores the start of the pod's timer, unless it is stored already.
+pub fn mark(pod: &Pod, now: Timestamp) -> Option<Action> {
+    pods::condition(pod, CONDITION).is_none().then(|| {
+        let mut pod = pod.clone();
+        let status = pod.status.get_or_insert_default();
+        status
+            .conditions
+            .get_or_insert_default()
+            .push(PodCondition {
+                type_: CONDITION.to_owned(),
+                status: "True".to_owned(),
+                reason: Some("NoExecuteTaint".to_owned()),
+                message: Some(
+                    "The pod is deleted when its tolerationSeconds have passed".to_owned(),
+                ),
+                last_transition_time: Some(time::time(now)),
+                ..PodCondition::default()
+            });
+        Action::update_status(&pod)
+    })
+}
+
+/// Removes the stored timer, if there is one.
+pub fn unmark(pod: &Pod) -> Option<Action> {
+    pods::condition(pod, CONDITION)?;
+    let mut pod = pod.clone();
+    let conditions = pod.status.as_mut()?.conditions.as_mut()?;
+    conditions.retain(|condition| condition.type_ != CONDITION);
+    Some(Action::update_status(&pod))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::CONTROLLER;
+    use super::*;
+    use crate::testing::{cluster, decide_deferred};
+    use crate::{Outcomes, Settings};
+
+    /// The pod's next plan, as text, after each step of a taint (or none) and the seconds that it then stands.
+    async fn after(status: &str, steps: &[(&str, u64)]) -> String {
+        let pod = format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p}}, status: {{{status}}}, spec: {{nodeName: n, tolerations: [\
+             {{key: short, operator: Exists, tolerationSeconds: 5}}, {{key: a, operator: Exists, tolerationSeconds: 30}}, {{key: b, operator: Exists, tolerationSeconds: 30}}]}}}}"
+        );
+        let (mut last, mut text) = (Outcomes::default(), String::new());
+        for (taint, seconds) in steps {
+            let taint = match taint.split_once('=') {
+                Some((key, value)) => {
+                    format!("{{key: {key}, value: '{value}', effect: NoExecute}}")
+                }
+                None => String::new(),
+            };
+            let node = format!(
+                "{{apiVersion: v1, kind: Node, metadata: {{name: n}}, spec: {{taints: [{taint}]}}}}"
+            );
+            let snapshot = cluster(&[&node, &pod]).await.0.snapshot();
+            let plan = decide_deferred(
+                0,
+                &last,
+                &CONTROLLER,
+                &snapshot,
+                "a/p",
+                &Settings::default(),
+            );
+            text = plan
+                .to_string()
+                .replace("2026-01-01T00:", "")
+                .replace('\n', "; ");
+            let waited = plan.waits.into_iter().map(|what| {
+                let before = last.waited.get(&what).copied().unwrap_or_default();
+                (what, before + Duration::from_secs(*seconds))
+            });
+            last = Outcomes {
+                waited: waited.collect(),
+                tried: plan.tried,
+                refused: Vec::new(),
+            };
+        }
+        text
+    }
+
+    #[tokio::test]
+    async fn timers_outlive_taints_leaders_and_refusals() {
+        let marked = |at: &str| {
+            format!(
+                "conditions: [{{type: {CONDITION}, status: 'True', lastTransitionTime: '2026-01-01T00:{at}Z'}}]"
+            )
+        };
+        let (evicted, in_ten) = (
+            "status pod a/p; delete pod a/p; ",
+            "status pod a/p; again at 01:10Z; ",
+        );
+        for (story, status, steps, expected) in [
+            (
+                "the value changes",
+                String::new(),
+                &[("a=1", 20), ("a=2", 0)][..],
+                in_ten,
+            ),
+            (
+                "another key takes over",
+                String::new(),
+                &[("a=", 20), ("b=", 0)],
+                in_ten,
+            ),
+            (
+                "keys alternate",
+                String::new(),
+                &[("a=", 20), ("b=", 10), ("a=", 0)],
+                evicted,
+            ),
+            (
+                "a break resets",
+                String::new(),
+                &[("a=", 25), ("", 1), ("a=", 20), ("a=", 0)],
+                in_ten,
+            ),
+            (
+                "a shorter toleration starts with its taint",
+                String::new(),
+                &[("a=", 20), ("short=", 0)],
+                "status pod a/p; again at 01:05Z; ",
+            ),
+            (
+                "the eviction is refused",
+                String::new(),
+                &[("a=", 30), ("a=", 0), ("a=", 0)],
+                evicted,
+            ),
+            (
+                "a new leader",
+                marked("00:39"),
+                &[("a=", 0)],
+                "again at 01:10Z; ",
+            ),
+            (
+                "which reads the condition once",
+                marked("00:39"),
+                &[("a=", 10), ("a=", 0)],
+                evicted,
+            ),
+            (
+                "a condition from the future",
+                marked("59:00"),
+                &[("a=", 0)],
+                "again at 01:30Z; ",
+            ),
+            (
+                "the taint is removed",
+                marked("00:39"),
+                &[("", 0)],
+                "status pod a/p; ",
+            ),
+            (
+                "a finished pod",
+                "phase: Succeeded".to_owned(),
+                &[("other=", 0)],
+                "delete pod a/p; ",
+            ),
+        ] {
+            assert_eq!(after(&status, steps).await, expected, "{story}");
+        }
+    }
+}
