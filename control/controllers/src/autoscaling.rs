@@ -6,6 +6,7 @@
 
 pub mod api;
 pub mod decide;
+mod history;
 mod limits;
 mod measure;
 mod memory;

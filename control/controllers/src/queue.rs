@@ -1,7 +1,8 @@
 //! Which keys to work on next: each once, none twice at a time, failed ones later and later.
 //!
 //! Pure but for the instants it is given. Follows client-go's rate-limiting work queue (5 ms doubled at each
-//! failure), with a lower ceiling. Its size is bounded by the number of objects.
+//! failure), with a lower ceiling. Its size is bounded by the number of objects. Namespaces take turns, so a
+//! backlog in one does not delay the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -16,7 +17,10 @@ const LONGEST_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub struct Queue {
-    ready: VecDeque<ObjectName>,
+    /// By namespace; no list is empty.
+    ready: BTreeMap<String, VecDeque<ObjectName>>,
+    /// The namespaces in `ready`, the next one first.
+    turns: VecDeque<String>,
     /// What is in `ready`.
     waiting: BTreeSet<ObjectName>,
     busy: BTreeSet<ObjectName>,
@@ -36,13 +40,33 @@ impl Queue {
         if self.busy.contains(&key) {
             self.dirty.insert(key);
         } else if self.waiting.insert(key.clone()) {
-            self.ready.push_back(key);
+            let ready = self.ready.entry(key.namespace.clone()).or_default();
+            if ready.is_empty() {
+                self.turns.push_back(key.namespace.clone());
+            }
+            ready.push_back(key);
         }
     }
 
-    /// The next key, which is busy until [`Queue::done`].
-    pub fn take(&mut self) -> Option<ObjectName> {
-        let key = self.ready.pop_front()?;
+    /// The next key, which is busy until [`Queue::done`]; none while `workers` keys are busy.
+    ///
+    /// A namespace with no busy key may then use one of as many spare workers, so that another's slow keys do not hold it up.
+    /// A controller with one worker relies on running serially and has no spare.
+    pub fn take(&mut self, workers: usize) -> Option<ObjectName> {
+        let is_idle = |namespace: &String| self.busy.iter().all(|key| key.namespace != *namespace);
+        let turn = match self.busy.len() {
+            busy if busy < workers => 0,
+            busy if workers > 1 && busy < 2 * workers => self.turns.iter().position(is_idle)?,
+            _ => return None,
+        };
+        let namespace = self.turns.remove(turn)?;
+        let ready = self.ready.get_mut(&namespace)?;
+        let key = ready.pop_front()?;
+        if ready.is_empty() {
+            self.ready.remove(&namespace);
+        } else {
+            self.turns.push_back(namespace);
+        }
         self.waiting.remove(&key);
         self.busy.insert(key.clone());
         Some(key)
@@ -95,7 +119,7 @@ impl Queue {
     /// Tells how much there is to do.
     pub fn tell(&mut self, metric: &QueueMetric) {
         let (adds, retries) = (mem::take(&mut self.adds), mem::take(&mut self.retries));
-        metric.tell(self.ready.len(), adds, retries);
+        metric.tell(self.waiting.len(), adds, retries);
     }
 
     pub fn next_due(&self) -> Option<Instant> {
@@ -117,16 +141,16 @@ mod tests {
         queue.add(key("a"));
         queue.add(key("a"));
         queue.add(key("b"));
-        assert_eq!(queue.take(), Some(key("a")));
+        assert_eq!(queue.take(9), Some(key("a")));
         queue.add(key("a"));
-        assert_eq!(queue.take(), Some(key("b")));
-        assert_eq!(queue.take(), None, "a is busy");
+        assert_eq!(queue.take(9), Some(key("b")));
+        assert_eq!(queue.take(9), None, "a is busy");
         queue.done(&key("a"), true, None, now);
-        assert_eq!(queue.take(), Some(key("a")), "it changed meanwhile");
+        assert_eq!(queue.take(9), Some(key("a")), "it changed meanwhile");
         queue.done(&key("a"), true, Some(now + Duration::from_secs(9)), now);
-        assert_eq!(queue.take(), None);
+        assert_eq!(queue.take(9), None);
         queue.wake(now + Duration::from_secs(9));
-        assert_eq!(queue.take(), Some(key("a")));
+        assert_eq!(queue.take(9), Some(key("a")));
     }
 
     #[test]
@@ -135,15 +159,33 @@ mod tests {
         let mut delays = Vec::new();
         for _ in 0..20 {
             queue.add(key("a"));
-            queue.take();
+            queue.take(9);
             queue.done(&key("a"), false, None, now);
             let due = queue.next_due().unwrap();
             delays.push((due - now).as_millis());
             queue.wake(due);
-            queue.take();
+            queue.take(9);
             queue.busy.clear();
         }
         assert_eq!(delays[..4], [5, 10, 20, 40]);
         assert_eq!(*delays.last().unwrap(), 60_000);
+    }
+
+    #[test]
+    fn a_backlog_in_one_namespace_does_not_delay_another() {
+        let mut queue = Queue::default();
+        for number in 0..100 {
+            queue.add(ObjectName::new("busy", number.to_string()));
+        }
+        let take = |queue: &mut Queue, workers| queue.take(workers).map(|key| key.to_string());
+        assert_eq!(take(&mut queue, 2).as_deref(), Some("busy/0"));
+        queue.add(ObjectName::new("quiet", "0"));
+        assert_eq!(take(&mut queue, 1), None, "one worker has no spare");
+        assert_eq!(take(&mut queue, 2).as_deref(), Some("busy/1"));
+        queue.add(ObjectName::new("quiet", "1"));
+        assert_eq!(take(&mut queue, 2).as_deref(), Some("quiet/0"), "a spare");
+        assert_eq!(take(&mut queue, 2), None);
+        let rest: Vec<_> = (0..3).filter_map(|_| take(&mut queue, 9)).collect();
+        assert_eq!(rest, ["busy/2", "quiet/1", "busy/3"]);
     }
 }

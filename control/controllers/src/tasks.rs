@@ -158,9 +158,7 @@ async fn control(row: &'static Row, world: Arc<World>, inbox: Arc<Inbox>) {
 
     loop {
         queue.wake(Instant::now());
-        while workers.len() < row.workers
-            && let Some(key) = queue.take()
-        {
+        while let Some(key) = queue.take(row.workers) {
             let last = last.remove(&key).unwrap_or_default();
             workers.spawn(work(row, world.clone(), key, last));
         }

@@ -1,7 +1,7 @@
 //! What was asked for and done of late: stabilization windows and rates look back at it.
 //!
-//! Kept by the leader only. A new leader begins with what the status says, as if it had been asked for just now, so that a
-//! change of leader neither scales in early nor forgets what was added. Times are by a clock that never jumps.
+//! A new leader takes the current size as just recommended, so that it does not scale in early, and reads past changes from
+//! the stored [`History`]. Times are by a clock that never jumps.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,8 +9,10 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscalerStatus;
 
+use super::history::History;
+
 /// The longest window that the API takes.
-const LONGEST: Duration = Duration::from_secs(3600);
+pub const LONGEST: Duration = Duration::from_secs(3600);
 /// More looks than a window has at the usual period; the oldest go.
 const MOST: usize = 1024;
 
@@ -23,6 +25,8 @@ pub struct Memory {
     recommended: VecDeque<(Moment, i32)>,
     /// By how many the target grew (or shrank, below 0).
     changes: VecDeque<(Moment, i32)>,
+    /// The same changes by the wall clock, for the next leader.
+    pub history: History,
 }
 
 impl Memory {
@@ -44,6 +48,19 @@ impl Memory {
         });
         memory.changes.extend(changed);
         memory
+    }
+
+    /// Replaces what the status says with the stored history, if there is one.
+    #[must_use]
+    pub fn with_history(mut self, history: History, at: Moment, now: Timestamp) -> Self {
+        if !history.0.is_empty() {
+            let changes = history.0.iter().filter_map(|(then, by)| {
+                let since = Duration::try_from(now.duration_since(*then)).unwrap_or_default();
+                Some((at.checked_sub(since)?, *by))
+            });
+            self.changes = changes.collect();
+        }
+        Memory { history, ..self }
     }
 
     pub fn recommend(&mut self, at: Moment, replicas: i32) {

@@ -1,16 +1,19 @@
-//! Gathers what a decision needs: the target's scale, its pods, and each metric, all read at the same time.
+//! Gathers what a decision needs: the target's scale, its pods, and each metric, a few at a time.
 
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use caravel_store::Snapshot;
-use futures::future::join_all;
+use futures::{StreamExt, stream};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use parking_lot::Mutex;
 
 use super::api::{self, Api};
 use super::decide::{First, Seen, first};
 use super::selection::{self, Selectors};
+
+/// Metrics of one autoscaler that are read at a time. All autoscalers share one identity, and so its queue at the API.
+const AT_ONCE: usize = 4;
 
 /// Where the scale lies, and what was seen. Metrics are read only where the size does not follow from bounds alone.
 pub async fn observe(
@@ -61,6 +64,7 @@ pub async fn observe(
     };
     let metrics = seen.hpa.spec.metrics.iter().flatten();
     let reading = metrics.map(|metric| api::read(api, &own.namespace, selector, metric));
-    seen.readings = join_all(reading).await;
+    let reading: Vec<_> = reading.collect();
+    seen.readings = stream::iter(reading).buffered(AT_ONCE).collect().await;
     (Some(path), seen)
 }

@@ -104,7 +104,8 @@ pub fn requests(
         let request = request(pod, &name, container, resource)?;
         Ok((name, request))
     };
-    pods.iter().map(of).collect()
+    // Finished and terminating pods are not measured, so they need no requests.
+    pods.iter().filter(|pod| is_active(pod)).map(of).collect()
 }
 
 fn request(pod: &Pod, name: &str, container: Option<&str>, resource: &str) -> Result<i64, String> {

@@ -124,7 +124,7 @@ impl Counting<'_> {
             return Ok(propose(if self.tolerance.holds(ratio) {
                 self.asked
             } else {
-                up(ratio * groups.ready as f64)
+                self.in_direction(ratio, up(ratio * groups.ready as f64))
             }));
         }
         let mut assume = |pod: &String, value| {
@@ -151,6 +151,16 @@ impl Counting<'_> {
         }))
     }
 
+    /// A rollout runs more or fewer pods than the target asks for. That is no reason to scale out below the metric's target,
+    /// or in above it.
+    fn in_direction(&self, ratio: f64, replicas: i32) -> i32 {
+        if ratio < 1.0 {
+            replicas.min(self.asked)
+        } else {
+            replicas.max(self.asked)
+        }
+    }
+
     /// For one value that all pods cause together, and the target of that value.
     pub fn by_value(&self, usage: i64, target: i64) -> Result<Proposal, String> {
         let ratio = usage as f64 / target as f64;
@@ -165,7 +175,7 @@ impl Counting<'_> {
                 .pods
                 .iter()
                 .filter(|pod| phase(pod) == "Running" && is_ready(pod));
-            up(ratio * ready.count() as f64)
+            self.in_direction(ratio, up(ratio * ready.count() as f64))
         };
         Ok(Proposal {
             replicas,
@@ -231,5 +241,7 @@ fn up(replicas: f64) -> i32 {
     replicas.ceil() as i32
 }
 
+#[cfg(test)]
+mod rollout_tests;
 #[cfg(test)]
 mod tests;

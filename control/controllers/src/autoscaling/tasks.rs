@@ -20,12 +20,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::api::{self, Api};
 use super::decide::{Decision, Seen, decide};
+use super::history::History;
 use super::measure::Reading;
-use super::memory::Memory;
+use super::memory::{LONGEST, Memory};
 use super::observe::observe;
 use super::selection::Selectors;
 use super::{IDENTITY, Tuning, status};
-use crate::action::{Action, reference};
+use crate::action::{Action, name_of, reference};
 use crate::events::EventRecord;
 use crate::hand::Hand;
 use crate::queue::Queue;
@@ -114,9 +115,7 @@ async fn control(world: Arc<World>) {
         drop(snapshot);
         loop {
             queue.wake(Instant::now());
-            while workers.len() < TOGETHER
-                && let Some(name) = queue.take()
-            {
+            while let Some(name) = queue.take(TOGETHER) {
                 workers.spawn(look(world.clone(), memories.remove(&name), name));
             }
             let due = queue.next_due();
@@ -189,10 +188,12 @@ async fn look_at(world: &World, memory: Option<Memory>, name: &ObjectName) -> Op
     };
     let (path, seen) = observe(&*world.api, &snapshot, name, hpa.clone(), &world.selectors).await;
     drop(snapshot);
-    let (at, now) = (world.began.elapsed(), time::now());
+    // The clock starts late enough for what earlier leaders did.
+    let (at, now) = (LONGEST + world.began.elapsed(), time::now());
     let mut memory = memory.or_else(|| {
         let asked = seen.scale.as_ref().ok()?.asked;
-        Some(Memory::begin(hpa.status.as_ref(), asked, at, now))
+        let memory = Memory::begin(hpa.status.as_ref(), asked, at, now);
+        Some(memory.with_history(History::of(&hpa), at, now))
     });
     let mut unused = Memory::default();
     let kept = memory.as_mut().unwrap_or(&mut unused);
@@ -206,16 +207,22 @@ async fn look_at(world: &World, memory: Option<Memory>, name: &ObjectName) -> Op
         if told.is_ok() {
             tracing::info!(autoscaler = %name, from = rescale.from, to = rescale.to, why = rescale.why, "rescaled");
             kept.changed(at, rescale.to - rescale.from);
+            kept.history.add(now, rescale.to - rescale.from);
         }
         decision.told(told.map_err(|error| error.to_string()));
     }
-    tell(world, &hpa, &decision).await;
+    tell(world, &hpa, &decision, &kept.history).await;
     let next = next(&seen, world.tuning.period, clock::now());
     Some(Looked { memory, next })
 }
 
 /// Writes the status, if it says anything new, and events.
-async fn tell(world: &World, hpa: &HorizontalPodAutoscaler, decision: &Decision) {
+async fn tell(
+    world: &World,
+    hpa: &HorizontalPodAutoscaler,
+    decision: &Decision,
+    history: &History,
+) {
     let about = reference(hpa);
     let emit = |warning: bool, reason: &str, message: &str| {
         let record = EventRecord::normal(about.clone(), IDENTITY, reason, message);
@@ -226,10 +233,19 @@ async fn tell(world: &World, hpa: &HorizontalPodAutoscaler, decision: &Decision)
     for note in &decision.notes {
         emit(note.warning, note.reason, &note.message);
     }
-    if status::is_said(hpa, decision.status()) {
+    // Annotations are written with a status, and may have changed while the metrics were read.
+    let newest = world
+        .store
+        .snapshot()
+        .get::<HorizontalPodAutoscaler>(&name_of(hpa));
+    let newest = newest.ok().flatten();
+    let Some(newest) = newest.filter(|newest| newest.metadata.uid == hpa.metadata.uid) else {
+        return;
+    };
+    let mut new = (*newest).clone();
+    if !history.store(&mut new) && status::is_said(hpa, decision.status()) {
         return;
     }
-    let mut new = hpa.clone();
     new.status = Some(decision.status().clone());
     // Whatever else changed meanwhile, this is what was seen.
     new.metadata.resource_version = None;

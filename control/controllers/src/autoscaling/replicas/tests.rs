@@ -28,7 +28,7 @@ fn pod(index: usize, kind: char, request: &str) -> Arc<Pod> {
     Arc::new(serde_json::from_value(pod).unwrap())
 }
 
-fn pods(kinds: &str, requests: &[&str]) -> Vec<Arc<Pod>> {
+pub(super) fn pods(kinds: &str, requests: &[&str]) -> Vec<Arc<Pod>> {
     let request = |index: usize| requests.get(index).or(requests.last()).unwrap();
     kinds
         .chars()
@@ -37,7 +37,7 @@ fn pods(kinds: &str, requests: &[&str]) -> Vec<Arc<Pod>> {
         .collect()
 }
 
-fn samples(levels: &[i64]) -> Samples {
+pub(super) fn samples(levels: &[i64]) -> Samples {
     let sample = |value| Sample {
         value,
         at: now(),
@@ -50,7 +50,7 @@ fn samples(levels: &[i64]) -> Samples {
         .collect()
 }
 
-fn tuning() -> Tuning {
+pub(super) fn tuning() -> Tuning {
     Tuning {
         cpu_initialization: Duration::from_secs(120),
         readiness_delay: Duration::from_secs(10),
@@ -58,7 +58,7 @@ fn tuning() -> Tuning {
     }
 }
 
-fn counting<'a>(
+pub(super) fn counting<'a>(
     pods: &'a [Arc<Pod>],
     asked: i32,
     tolerance: (f64, f64),

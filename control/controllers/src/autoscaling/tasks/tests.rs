@@ -175,3 +175,38 @@ async fn without_a_target_it_waits_for_one() {
         .await;
     scene.end().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_policy_holds_across_a_change_of_leader() {
+    let policy = "behavior: {scaleUp: {policies: [{type: Pods, value: 1, periodSeconds: 1800}]}}";
+    let first = scene(&[TARGET.to_owned(), autoscaler("h", policy)]).await;
+    first.queue("50");
+    first
+        .until("one pod is added", |snapshot| replicas(snapshot) == 2)
+        .await;
+    // Later statuses no longer show that change.
+    sleep(Duration::from_secs(60)).await;
+    first.cancel.cancel();
+    first.running.await.unwrap();
+
+    let (store, api, cancel) = (first.store, first.api, CancellationToken::new());
+    let hand = Arc::new(FakeHand::new(store.clone()));
+    let all = run(
+        store.clone(),
+        hand,
+        api.clone(),
+        Tuning::default(),
+        cancel.clone(),
+    );
+    let second = Scene {
+        store,
+        api,
+        cancel,
+        running: tokio::spawn(all),
+    };
+    let waited = second
+        .until("the next", |snapshot| replicas(snapshot) == 3)
+        .await;
+    assert!(waited > 1500, "{waited}");
+    second.end().await;
+}

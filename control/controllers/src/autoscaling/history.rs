@@ -1,0 +1,83 @@
+//! The autoscaler's recent changes of size, stored in an annotation so that its policies hold across a change of leader.
+//!
+//! The value is `2026-01-01T00:00:00Z=+2,2026-01-01T00:05:00Z=-1`, oldest first (`docs/adr/016-*`). It is written together
+//! with the status, and only for autoscalers that have `spec.behavior`.
+
+use caravel_api::time;
+use jiff::Timestamp;
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+
+const ANNOTATION: &str = "caravel.io/scaling-history";
+/// The longest `periodSeconds` that the API accepts.
+const LONGEST_SECONDS: i64 = 1800;
+/// One change every five seconds for that long.
+const MOST: usize = 360;
+
+/// When the target was scaled, and by how many replicas.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct History(pub Vec<(Timestamp, i32)>);
+
+impl History {
+    /// Entries that cannot be parsed are ignored.
+    pub fn of(hpa: &HorizontalPodAutoscaler) -> Self {
+        let text = annotation(hpa).unwrap_or_default();
+        let entries = text.rsplit(',').take(MOST).filter_map(|entry| {
+            let (at, by) = entry.split_once('=')?;
+            Some((at.parse().ok()?, by.parse().ok()?))
+        });
+        let mut entries: Vec<_> = entries.collect();
+        entries.sort_unstable();
+        History(entries)
+    }
+
+    pub fn add(&mut self, now: Timestamp, by: i32) {
+        self.0
+            .retain(|(at, _)| time::after(*at, LONGEST_SECONDS) > now);
+        self.0.drain(..(self.0.len() + 1).saturating_sub(MOST));
+        self.0.push((now, by));
+    }
+
+    /// Writes the annotation, and returns whether that changed it.
+    pub fn store(&self, hpa: &mut HorizontalPodAutoscaler) -> bool {
+        if hpa.spec.behavior.is_none() || self.0.is_empty() {
+            return false;
+        }
+        let entries = self
+            .0
+            .iter()
+            .map(|(at, by)| format!("{}={by:+}", time::rfc3339(*at)));
+        let text = entries.collect::<Vec<_>>().join(",");
+        let changed = annotation(hpa) != Some(&text);
+        let annotations = hpa.metadata.annotations.get_or_insert_default();
+        annotations.insert(ANNOTATION.to_owned(), text);
+        changed
+    }
+}
+
+fn annotation(hpa: &HorizontalPodAutoscaler) -> Option<&str> {
+    Some(hpa.metadata.annotations.as_ref()?.get(ANNOTATION)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::now;
+
+    #[test]
+    fn the_stored_form_is_stable_and_bounded() {
+        let mut hpa = HorizontalPodAutoscaler::default();
+        hpa.spec.behavior = Some(Default::default());
+        let mut history = History::default();
+        history.add(time::after(now(), -1800), 9);
+        history.add(time::after(now(), -60), 2);
+        history.add(now(), -1);
+        assert!(history.store(&mut hpa) && !history.store(&mut hpa));
+        assert_eq!(
+            annotation(&hpa),
+            Some("2026-01-01T00:00:00Z=+2,2026-01-01T00:01:00Z=-1")
+        );
+        assert_eq!(History::of(&hpa), history);
+        (0..1000).for_each(|_| history.add(now(), 1));
+        assert_eq!(history.0.len(), MOST);
+    }
+}

@@ -1,0 +1,31 @@
+//! Pods that a selector finds beside the target's own: those of a rollout, and finished ones.
+
+use super::tests::{counting, pods, samples, tuning};
+use super::*;
+
+#[test]
+fn extra_or_missing_pods_never_scale_against_the_metric() {
+    let tuning = tuning();
+    for (asked, kinds, level, expected) in [
+        (2, "RRRR", 750, 2),
+        (2, "RRRR", 200, 1),
+        (2, "RRRR", 1500, 6),
+        (4, "RR", 1500, 4),
+    ] {
+        let pods = pods(kinds, &["1"]);
+        let counting = counting(&pods, asked, (0.1, 0.1), &tuning);
+        let each = counting.by_average(samples(&vec![level; kinds.len()]), "", 1000);
+        assert_eq!(each.unwrap().replicas, expected, "{kinds} at {level}");
+        assert_eq!(counting.by_value(level, 1000).unwrap().replicas, expected);
+    }
+}
+
+#[test]
+fn a_finished_pod_needs_no_requests() {
+    let (tuning, mut pods) = (tuning(), pods("R", &["1"]));
+    let finished = serde_json::json!({"metadata": {"name": "migrate"}, "spec": {"containers": [{"name": "c"}]}, "status": {"phase": "Succeeded"}});
+    pods.push(Arc::new(serde_json::from_value(finished).unwrap()));
+    let proposal =
+        counting(&pods, 1, (0.1, 0.1), &tuning).by_utilization(samples(&[3000]), "cpu", None, 50);
+    assert_eq!(proposal.unwrap().replicas, 3);
+}
