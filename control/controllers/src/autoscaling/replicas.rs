@@ -175,7 +175,9 @@ impl Counting<'_> {
                 .pods
                 .iter()
                 .filter(|pod| phase(pod) == "Running" && is_ready(pod));
-            self.in_direction(ratio, up(ratio * ready.count() as f64))
+            // Above the target this is upstream's count even if it is lower: the ready pods are enough for the whole value.
+            let replicas = up(ratio * ready.count() as f64);
+            replicas.min(self.in_direction(ratio, replicas))
         };
         Ok(Proposal {
             replicas,

@@ -191,11 +191,13 @@ mod tests {
             let selector = Selector::from_label_selector(Some(&set.spec.selector)).unwrap();
             let step = sync(&store.snapshot(), &set, &wanted(&set, &selector));
             let told = match step.unwrap() {
-                SetChange::First(actions) => match &actions[..] {
-                    [Action::Create { object, .. }] => format!("create {}", object["revision"]),
-                    [Action::Update { object, .. }] => format!("update {}", object["revision"]),
-                    other => format!("{other:?}"),
-                },
+                SetChange::First(actions) => {
+                    match &actions.into_iter().map(Action::built).collect::<Vec<_>>()[..] {
+                        [Action::Create { object, .. }] => format!("create {}", object["revision"]),
+                        [Action::Update { object, .. }] => format!("update {}", object["revision"]),
+                        other => format!("{other:?}"),
+                    }
+                }
                 SetChange::Collision => "collision".to_owned(),
                 SetChange::Ready(revisions) => format!("ready {}", number(&revisions.current)),
             };

@@ -103,7 +103,7 @@ mod tests {
     /// The pod's next plan, as text, after each step of a taint (or none) and the seconds that it then stands.
     async fn after(status: &str, steps: &[(&str, u64)]) -> String {
         let pod = format!(
-            "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p}}, status: {{{status}}}, spec: {{nodeName: n, tolerations: [\
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p}}, status: {{{status}}}, spec: {{nodeName: n1, tolerations: [\
              {{key: short, operator: Exists, tolerationSeconds: 5}}, {{key: a, operator: Exists, tolerationSeconds: 30}}, {{key: b, operator: Exists, tolerationSeconds: 30}}]}}}}"
         );
         let (mut last, mut text) = (Outcomes::default(), String::new());
@@ -115,7 +115,7 @@ mod tests {
                 None => String::new(),
             };
             let node = format!(
-                "{{apiVersion: v1, kind: Node, metadata: {{name: n}}, spec: {{taints: [{taint}]}}}}"
+                "{{apiVersion: v1, kind: Node, metadata: {{name: n1}}, spec: {{taints: [{taint}]}}}}"
             );
             let snapshot = cluster(&[&node, &pod]).await.0.snapshot();
             let plan = decide_deferred(
