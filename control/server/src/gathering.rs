@@ -1,5 +1,6 @@
 //! Gathers the nodes' metrics while this server leads, for the APIs that answer from them (`caravel_metrics_api`).
 
+mod inventory;
 mod monitoring;
 mod tasks;
 
@@ -70,7 +71,8 @@ impl Gathering {
     /// The nodes' pages that every round reads, each for whom it is.
     fn readings(&self) -> Vec<Arc<dyn Reading>> {
         let mut readings: Vec<Arc<dyn Reading>> = vec![self.usages.clone()];
-        if let Some(series) = PodSeries::of(&self.adapter) {
+        let cluster = Arc::new(inventory::Stored(self.store.clone()));
+        if let Some(series) = PodSeries::of(&self.adapter, cluster) {
             readings.push(Arc::new(series));
         }
         readings

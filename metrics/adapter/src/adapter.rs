@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::promql::{BadQuery, Query, Value, evaluate};
+use crate::promql::{BadQuery, Query, Value};
 use crate::{Catalogue, Gathered, Prometheus, PrometheusError, Rules, TooMany};
 
 /// How long a query waits until nodes have told what nobody asked them for before.
@@ -30,6 +30,8 @@ pub enum QueryError {
     Prometheus(#[from] PrometheusError),
     #[error("not every node has told of these series yet; try again in a few seconds")]
     NotYet,
+    #[error("the metric has more series than the namespace's limits allow")]
+    TooLarge,
 }
 
 pub struct Adapter {
@@ -41,7 +43,7 @@ pub struct Adapter {
 }
 
 enum From {
-    Nodes(Nodes),
+    Nodes(Box<Nodes>),
     Prometheus(Prometheus, RwLock<Listed>),
 }
 
@@ -63,12 +65,12 @@ impl Adapter {
     pub fn of_nodes(rules: Rules, hurry: Arc<Notify>) -> Self {
         Self::new(
             rules,
-            From::Nodes(Nodes {
+            From::Nodes(Box::new(Nodes {
                 gathered: RwLock::default(),
                 heard: Notify::new(),
                 hurry,
                 hurried: Mutex::default(),
-            }),
+            })),
         )
     }
 
@@ -109,12 +111,18 @@ impl Adapter {
         let fresh = match &self.source {
             From::Nodes(nodes) => {
                 let gathered = nodes.gathered.read();
-                let version = gathered.version();
+                let version = gathered.families.version();
                 match &*made {
                     Some((known, catalogue)) if *known == version => {
                         return Ok(catalogue.clone());
                     }
-                    _ => (version, Catalogue::new(&self.rules, gathered.families())),
+                    made => {
+                        let before = made.as_ref().map(|(_, before)| &**before);
+                        (
+                            version,
+                            Catalogue::of_nodes(&self.rules, &gathered.families, before),
+                        )
+                    }
                 }
             }
             // Made anew whenever the list is.
@@ -134,9 +142,11 @@ impl Adapter {
         Ok(catalogue)
     }
 
+    /// `namespace` is the one that the query is for, and whose limits it counts towards; empty for the whole cluster.
+    ///
     /// # Errors
     /// What keeps the source from a whole answer: half a one would be a wrong value.
-    pub async fn query(&self, text: &str) -> Result<Value, QueryError> {
+    pub async fn query(&self, namespace: &str, text: &str) -> Result<Value, QueryError> {
         let nodes = match &self.source {
             From::Prometheus(prometheus, _) => return Ok(prometheus.query(text).await?),
             From::Nodes(nodes) => nodes,
@@ -147,11 +157,14 @@ impl Adapter {
         loop {
             let heard = nodes.heard.notified();
             let now = self.at(Instant::now());
-            nodes.gathered.write().want(&wants, now)?;
+            let serial = nodes.gathered.write().want(namespace, &wants, now)?;
             {
                 let gathered = nodes.gathered.read();
-                if gathered.has(&wants) {
-                    return Ok(evaluate(&query, &gathered.at(now)));
+                if gathered.has(serial) {
+                    if wants.iter().any(|want| gathered.is_partial(want, now)) {
+                        return Err(QueryError::TooLarge);
+                    }
+                    return gathered.evaluate(&query, now).ok_or(QueryError::TooLarge);
                 }
             }
             if Instant::now() >= until {

@@ -1,150 +1,178 @@
 //! Which metrics exist: the rules, applied to the series that their source has. Pure.
-//! Upstream: pkg/custom-provider/series_registry.go.
+//!
+//! Each namespace has its own names, so a series in one never decides what a metric means in another. Where several rules make
+//! the same metric, the last one counts. Upstream, with one list for the cluster: pkg/custom-provider/series_registry.go.
 
+mod discovery;
+
+use std::cell::OnceCell;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use caravel_api::{Catalog, Row};
 use caravel_scrape::wire::Family;
+use parking_lot::Mutex;
 
 use crate::Rules;
+use crate::gathered::Families;
 use crate::rules::Rule;
 
-/// Where a metric comes from. Of several series that would become one metric, the first rule's first has it.
+/// Where a metric comes from.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub series: String,
     pub rule: Rule,
 }
 
-type SeriesByMetric = BTreeMap<String, String>;
+/// By metric: the position of each rule that makes it, and of which series. The last rule comes first.
+type Sources = BTreeMap<String, Vec<(usize, Arc<Family>)>>;
 
-#[derive(Clone, Debug, Default)]
+/// The metrics of one namespace.
+#[derive(Debug)]
+struct Names {
+    version: u64,
+    custom: Sources,
+    external: Sources,
+}
+
+#[derive(Debug)]
 pub struct Catalogue {
-    /// For each rule, its series by label and metric. Kinds come and go, so labels are matched with them on each request.
-    custom: Vec<(Rule, BTreeMap<String, SeriesByMetric>)>,
-    external: BTreeMap<String, Entry>,
+    rules: Rules,
+    /// Under the empty name: series of a Prometheus that belong to no namespace.
+    namespaces: BTreeMap<String, Arc<Names>>,
+    /// The last [`Self::all_custom`], and the kinds that it was for.
+    listed: Mutex<Option<(Catalog, discovery::Listed)>>,
+}
+
+impl Names {
+    fn new(rules: &Rules, mut families: Vec<Arc<Family>>, version: u64) -> Self {
+        families.sort_unstable();
+        let selectors = rules.selectors();
+        let sources = |rules: &[Rule]| {
+            let mut sources = Sources::new();
+            for (position, rule) in rules.iter().enumerate().rev() {
+                let place = selectors.iter().position(|known| known.0 == rule.series.0);
+                let place = place.and_then(|place| u32::try_from(place).ok());
+                let is_chosen = |family: &&Arc<Family>| {
+                    place.is_some_and(|place| family.selectors.contains(&place))
+                };
+                for family in families.iter().filter(is_chosen) {
+                    if let Some(metric) = rule.metric(&family.name) {
+                        sources
+                            .entry(metric)
+                            .or_default()
+                            .push((position, family.clone()));
+                    }
+                }
+            }
+            sources
+        };
+        Names {
+            version,
+            custom: sources(&rules.custom),
+            external: sources(&rules.external),
+        }
+    }
 }
 
 impl Catalogue {
     /// `families` name the rules' selectors by their places in [`Rules::selectors`].
     pub fn new<'a>(rules: &Rules, families: impl Iterator<Item = &'a Family>) -> Self {
-        let mut families: Vec<&Family> = families.collect();
-        families.sort_unstable();
-        let selectors = rules.selectors();
-        let chosen = |rule: &Rule| {
-            let place = selectors.iter().position(|known| known.0 == rule.series.0);
-            let place = place.and_then(|place| u32::try_from(place).ok());
-            let of_rule =
-                move |family: &&&Family| place.is_some_and(|p| family.selectors.contains(&p));
-            families.iter().filter(of_rule).copied().collect::<Vec<_>>()
+        let mut by_namespace: BTreeMap<&str, Vec<Arc<Family>>> = BTreeMap::new();
+        for family in families {
+            let of_namespace = by_namespace.entry(&family.namespace).or_default();
+            of_namespace.push(Arc::new(family.clone()));
+        }
+        let names = |(namespace, families): (&str, _)| {
+            (
+                namespace.to_owned(),
+                Arc::new(Names::new(rules, families, 0)),
+            )
         };
-        let mut catalogue = Self::default();
-        for rule in &rules.custom {
-            let mut by_label: BTreeMap<String, SeriesByMetric> = BTreeMap::new();
-            for family in chosen(rule) {
-                let Some(metric) = rule.metric(&family.name) else {
-                    continue;
-                };
-                for label in &family.labels {
-                    let metrics = by_label.entry(label.clone()).or_default();
-                    metrics
-                        .entry(metric.clone())
-                        .or_insert_with(|| family.name.clone());
-                }
-            }
-            catalogue.custom.push((rule.clone(), by_label));
-        }
-        for rule in &rules.external {
-            for family in chosen(rule) {
-                if let Some(metric) = rule.metric(&family.name) {
-                    let entry = || Entry::new(rule, &family.name);
-                    catalogue.external.entry(metric).or_insert_with(entry);
-                }
-            }
-        }
-        catalogue
+        Self::of(rules, by_namespace.into_iter().map(names).collect())
     }
 
-    /// The source of a metric of one kind, and the label that names the objects.
-    pub fn custom(&self, kinds: &Catalog, row: &Row, metric: &str) -> Option<(Entry, String)> {
-        self.custom.iter().find_map(|(rule, by_label)| {
-            let label = rule.label(kinds, row)?;
-            Some((Entry::new(rule, by_label.get(&label)?.get(metric)?), label))
-        })
+    /// Only namespaces whose series have changed since `before` are computed again.
+    pub(crate) fn of_nodes(rules: &Rules, families: &Families, before: Option<&Self>) -> Self {
+        let namespaces = families.namespaces().map(|(namespace, listed)| {
+            let known = before.and_then(|before| before.namespaces.get(namespace));
+            let names = match known.filter(|known| known.version == listed.version) {
+                Some(known) => known.clone(),
+                None => Arc::new(Names::new(rules, listed.families(), listed.version)),
+            };
+            (namespace.clone(), names)
+        });
+        Self::of(rules, namespaces.collect())
     }
 
-    pub fn external(&self, metric: &str) -> Option<&Entry> {
-        self.external.get(metric)
-    }
-
-    /// `pods/http_requests`, and whether those are in namespaces.
-    pub fn all_custom(&self, kinds: &Catalog) -> impl Iterator<Item = (String, bool)> + use<> {
-        let mut all = BTreeMap::new();
-        for (rule, by_label) in &self.custom {
-            for (label, row) in rule.objects(kinds) {
-                for metric in by_label.get(&label).into_iter().flat_map(BTreeMap::keys) {
-                    all.insert(
-                        format!("{}/{metric}", row.group_resource()),
-                        row.is_namespaced(),
-                    );
-                }
-            }
-        }
-        all.into_iter()
-    }
-
-    pub fn all_external(&self) -> impl Iterator<Item = &str> {
-        self.external.keys().map(String::as_str)
-    }
-}
-
-impl Entry {
-    fn new(rule: &Rule, series: &str) -> Self {
+    fn of(rules: &Rules, namespaces: BTreeMap<String, Arc<Names>>) -> Self {
         Self {
-            series: series.to_owned(),
-            rule: rule.clone(),
+            rules: rules.clone(),
+            namespaces,
+            listed: Mutex::default(),
         }
+    }
+
+    /// The source of a metric of one kind in a namespace, and the label that names the objects.
+    pub fn custom(
+        &self,
+        kinds: &Catalog,
+        row: &Row,
+        namespace: &str,
+        metric: &str,
+    ) -> Option<(Entry, String)> {
+        let rules = &self.rules.custom;
+        // Kinds come and go, so labels are matched with them on each request.
+        let labels = vec![OnceCell::new(); rules.len()];
+        let label = |rule: usize| {
+            labels[rule]
+                .get_or_init(|| rules[rule].label(kinds, row))
+                .as_ref()
+        };
+        let names_it = |rule: usize, family: &Family| {
+            label(rule).is_some_and(|label| family.labels.contains(label))
+        };
+        let (position, entry) =
+            self.find(rules, |names| names.custom.get(metric), namespace, names_it)?;
+        Some((entry, label(position)?.clone()))
+    }
+
+    pub fn external(&self, namespace: &str, metric: &str) -> Option<Entry> {
+        let found = self.find(
+            &self.rules.external,
+            |names| names.external.get(metric),
+            namespace,
+            |_, _| true,
+        );
+        found.map(|(_, entry)| entry)
+    }
+
+    /// Another namespace's series count for a rule that is not namespaced, and where the namespace has none of its own: a
+    /// rule's query decides which series it reads.
+    fn find<'a>(
+        &'a self,
+        rules: &[Rule],
+        sources: impl Fn(&'a Names) -> Option<&'a Vec<(usize, Arc<Family>)>>,
+        namespace: &str,
+        fits: impl Fn(usize, &Family) -> bool,
+    ) -> Option<(usize, Entry)> {
+        let candidates = self.namespaces.iter().filter_map(|(of, names)| {
+            let (position, family) = sources(names)?
+                .iter()
+                .find(|(rule, family)| fits(*rule, family))?;
+            let is_own = of == namespace;
+            let applies = is_own || of.is_empty() || !rules[*position].is_namespaced();
+            Some((applies, *position, is_own, Reverse(&family.name)))
+        });
+        let (_, position, _, Reverse(series)) = candidates.max()?;
+        let entry = Entry {
+            series: series.clone(),
+            rule: rules[position].clone(),
+        };
+        Some((position, entry))
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::rules::Source;
-
-    #[test]
-    fn the_defaults_find_objects_by_labels() {
-        let family = |name: &str, labels: &str| Family {
-            name: name.into(),
-            labels: labels.split(',').map(str::to_owned).collect(),
-            selectors: vec![1],
-        };
-        let families = [
-            family("http_requests_total", "code,namespace,node,pod,service"),
-            family("http_requests_total", "code,namespace,node,pod"),
-            family("queue_length", "deployment,namespace"),
-        ];
-        let catalogue = Catalogue::new(&Rules::defaults(Source::Nodes), families.iter());
-        let all: Vec<String> = catalogue
-            .all_custom(&Catalog::built_in())
-            .map(|(name, namespaced)| format!("{name}{}", if namespaced { "" } else { " cluster" }))
-            .collect();
-        assert_eq!(
-            all,
-            [
-                "deployments.apps/queue_length",
-                "namespaces/http_requests cluster",
-                "namespaces/queue_length cluster",
-                "nodes/http_requests cluster",
-                "pods/http_requests",
-                "services/http_requests",
-            ]
-        );
-        let external: Vec<&str> = catalogue.all_external().collect();
-        assert_eq!(external, ["http_requests", "queue_length"]);
-        assert_eq!(
-            catalogue.external("http_requests").unwrap().series,
-            "http_requests_total"
-        );
-    }
-}
+mod tests;

@@ -13,7 +13,7 @@ mod rules;
 
 pub use adapter::{Adapter, QueryError};
 pub use catalogue::{Catalogue, Entry};
-pub use gathered::{Gathered, TooMany};
+pub use gathered::{Gathered, Inventory, Question, TooMany};
 pub use prometheus::{Prometheus, PrometheusConfig, PrometheusError};
 pub use reading::PodSeries;
 pub use rules::{BadRules, Rule, Rules, Source, resource};

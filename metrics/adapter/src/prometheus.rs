@@ -113,7 +113,7 @@ impl Prometheus {
             .as_secs()
             .saturating_sub(300)
             .to_string();
-        let mut found: BTreeMap<(String, Vec<String>), Vec<u32>> = BTreeMap::new();
+        let mut found: BTreeMap<OfSeries, Vec<u32>> = BTreeMap::new();
         for (place, selector) in (0..).zip(selectors) {
             let parameters = [("match[]", *selector), ("start", &start)];
             let Families(families) = self.ask("api/v1/series", &parameters, SERIES).await?;
@@ -121,8 +121,9 @@ impl Prometheus {
                 found.entry(family).or_default().push(place);
             }
         }
-        let family = |((name, labels), selectors)| Family {
+        let family = |(OfSeries(name, labels, namespace), selectors)| Family {
             name,
+            namespace,
             labels,
             selectors,
         };
@@ -190,9 +191,11 @@ struct Point {
 }
 
 /// Names and labels' names, each once: of a hundred thousand series, some hundred are left while they are read.
-struct Families(BTreeSet<(String, Vec<String>)>);
+struct Families(BTreeSet<OfSeries>);
 
-struct OfSeries(String, Vec<String>);
+/// A name, the names of its labels, and its namespace.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct OfSeries(String, Vec<String>, String);
 
 impl<'de> Deserialize<'de> for Families {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -206,8 +209,8 @@ impl<'de> Deserialize<'de> for Families {
 
             fn visit_seq<A: SeqAccess<'de>>(self, mut series: A) -> Result<Families, A::Error> {
                 let mut found = BTreeSet::new();
-                while let Some(OfSeries(name, labels)) = series.next_element()? {
-                    found.insert((name, labels));
+                while let Some(one) = series.next_element()? {
+                    found.insert(one);
                 }
                 Ok(Families(found))
             }
@@ -228,16 +231,23 @@ impl<'de> Deserialize<'de> for OfSeries {
 
             fn visit_map<A: MapAccess<'de>>(self, mut labels: A) -> Result<OfSeries, A::Error> {
                 let (mut name, mut names) = (String::new(), Vec::new());
+                let mut namespace = String::new();
                 while let Some(label) = labels.next_key::<String>()? {
                     if label == NAME {
                         name = labels.next_value()?;
+                    } else if label == "namespace"
+                        || (label == "kubernetes_namespace" && namespace.is_empty())
+                    {
+                        // The two names that the usual scrape configurations give it.
+                        namespace = labels.next_value()?;
+                        names.push(label);
                     } else {
                         labels.next_value::<IgnoredAny>()?;
                         names.push(label);
                     }
                 }
                 names.sort_unstable();
-                Ok(OfSeries(name, names))
+                Ok(OfSeries(name, names, namespace))
             }
         }
         deserializer.deserialize_map(One)

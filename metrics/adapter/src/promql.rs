@@ -106,6 +106,14 @@ impl Query {
         let mut wants = Vec::new();
         self.selectors(&mut |selector| {
             let exactly = |label| selector.exactly(label).unwrap_or_default().to_owned();
+            // A client's own selector may name another namespace beside its own; no series is in both.
+            let mut conditions = selector.0.iter().filter(|one| one.label == "namespace");
+            if selector
+                .exactly("namespace")
+                .is_some_and(|named| conditions.any(|one| !one.matches(named)))
+            {
+                return;
+            }
             wants.push(Want {
                 series: exactly(NAME),
                 namespace: exactly("namespace"),

@@ -5,28 +5,30 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use caravel_gather::{Answer, Reading, Unreadable};
-use caravel_scrape::wire::{Answer as Told, Ask};
+use caravel_scrape::wire::Answer as Told;
 use parking_lot::Mutex;
 use prost::Message;
 
-use crate::Adapter;
 use crate::adapter::Nodes;
+use crate::{Adapter, Inventory, Question};
 
-/// What all pods of a node tell of the metrics in use.
-const MOST: usize = 32 * 1024 * 1024;
+/// What all pods of a node tell of the metrics in use: above the sum of a node's own limits.
+const MOST: usize = 96 * 1024 * 1024;
 
 /// What nodes read of their pods, for an adapter whose source they are.
 pub struct PodSeries {
     adapter: Arc<Adapter>,
+    cluster: Arc<dyn Inventory>,
     /// What each node was asked last.
-    asked: Mutex<HashMap<String, Ask>>,
+    asked: Mutex<HashMap<String, Question>>,
 }
 
 impl PodSeries {
     /// None where a Prometheus is the source.
-    pub fn of(adapter: &Arc<Adapter>) -> Option<Self> {
+    pub fn of(adapter: &Arc<Adapter>, cluster: Arc<dyn Inventory>) -> Option<Self> {
         adapter.nodes().map(|_| Self {
             adapter: adapter.clone(),
+            cluster,
             asked: Mutex::default(),
         })
     }
@@ -36,7 +38,7 @@ impl PodSeries {
         self.adapter.nodes().map(|nodes| (nodes, now))
     }
 
-    fn asked(&self, node: &str) -> Ask {
+    fn asked(&self, node: &str) -> Question {
         self.asked.lock().remove(node).unwrap_or_default()
     }
 }
@@ -50,8 +52,11 @@ impl Reading for PodSeries {
         let Some((nodes, now)) = self.nodes() else {
             return Bytes::new();
         };
-        let ask = nodes.gathered.write().ask(node, &self.adapter.rules, now);
-        let question = ask.encode_to_vec();
+        let ask = nodes
+            .gathered
+            .write()
+            .ask(node, &self.adapter.rules, &*self.cluster, now);
+        let question = ask.ask.encode_to_vec();
         self.asked.lock().insert(node.to_owned(), ask);
         question.into()
     }
@@ -65,10 +70,13 @@ impl Reading for PodSeries {
     }
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
-        let told = Told::decode(answer.body).map_err(|error| Unreadable(error.to_string()))?;
+        let told = Told::decode_bounded(answer.body).map_err(Unreadable)?;
         let (ask, heard) = (self.asked(node), self.adapter.at(answer.heard));
         if let Some((nodes, _)) = self.nodes() {
-            nodes.gathered.write().take(node, &ask, told, heard);
+            nodes
+                .gathered
+                .write()
+                .take(node, ask, told, &*self.cluster, heard);
             nodes.heard.notify_waiters();
         }
         Ok(())
@@ -85,7 +93,7 @@ impl Reading for PodSeries {
     fn forget(&self, node: &str) {
         self.asked(node);
         if let Some((nodes, _)) = self.nodes() {
-            nodes.gathered.write().retain(|known| known != node);
+            nodes.gathered.write().forget(node);
         }
     }
 }

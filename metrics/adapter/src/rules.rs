@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use caravel_api::selector::Selector as LabelSelector;
 use caravel_api::{Catalog, Row, RowRef};
-use caravel_scrape::Selector;
+use caravel_scrape::{Selector, is_metric_name};
 use regex::Regex;
 
 pub use file::BadRules;
@@ -56,9 +56,16 @@ struct Name {
 }
 
 impl Rules {
+    /// A text without anything but comments gives the defaults.
+    ///
     /// # Errors
     /// What is wrong first, with its place in the text.
     pub fn parse(text: &str, source: Source) -> Result<Self, BadRules> {
+        let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        if lines.all(|line| line.is_empty() || line == "---" || line.starts_with('#')) {
+            tracing::warn!("the metrics rules file is empty: using the default rules");
+            return Ok(Self::defaults(source));
+        }
         file::parse(text, source)
     }
 
@@ -69,7 +76,12 @@ impl Rules {
             Source::Nodes => "1m",
             Source::Prometheus => "2m",
         };
-        Self::parse(&DEFAULTS.replace("<rate>", rate), source).expect("a test reads the defaults")
+        let mut rules = Self::parse(&DEFAULTS.replace("<rate>", rate), source)
+            .expect("a test reads the defaults");
+        // The last rule counts, and the defaults are written best first: a gauge `x` before the rate of `x_total`.
+        rules.custom.reverse();
+        rules.external.reverse();
+        rules
     }
 
     /// Every `seriesQuery` once: what sources are asked for.
@@ -91,12 +103,22 @@ impl Rule {
             .filters
             .iter()
             .all(|(regex, is)| regex.is_match(series) == *is);
-        let captures = self.name.matches.captures(series).filter(|_| kept)?;
+        // The name becomes part of a query, and a node or a Prometheus may send any text.
+        let captures = self
+            .name
+            .matches
+            .captures(series)
+            .filter(|_| kept && is_metric_name(series))?;
         let mut metric = String::new();
         captures.expand(&self.name.becomes, &mut metric);
         // Whatever stands in a path of the API.
         let good = !metric.is_empty() && !metric.contains(['/', '%', '?', '#']);
         good.then_some(metric)
+    }
+
+    /// Whether its external metrics read only the requesting namespace's series.
+    pub fn is_namespaced(&self) -> bool {
+        self.resources.namespaced
     }
 
     /// The kind of object that each label names.
@@ -127,7 +149,7 @@ impl Rule {
             conditions.push(template::Condition::one(label, namespace));
         }
         conditions.push(template::Condition::names(label, names));
-        Ok(self.query.fill(series, &conditions, label))
+        self.query.fill(series, &conditions, label)
     }
 
     /// The query for an external metric.
@@ -145,6 +167,6 @@ impl Rule {
             let label = &self.resources.namespace_label;
             conditions.push(template::Condition::one(label, namespace));
         }
-        Ok(self.query.fill(series, &conditions, ""))
+        self.query.fill(series, &conditions, "")
     }
 }

@@ -77,6 +77,17 @@ struct Wanted<'a> {
 }
 
 impl<'a> Wanted<'a> {
+    /// The namespace whose metrics these are; empty for nodes and the like.
+    fn tenant(&self) -> &'a str {
+        match (
+            self.row.kind == "Namespace" && self.row.group.is_empty(),
+            self.name,
+        ) {
+            (true, name) if name != "*" => name,
+            _ => self.namespace,
+        }
+    }
+
     fn of(asked: &Asked<'a>, kinds: &'a Catalog) -> Option<Self> {
         let (resource_name, namespace) = (asked.resource, asked.namespace);
         // Namespaces are described by `namespaces/<name>/metrics/<metric>`.
@@ -114,15 +125,15 @@ impl AnsweredApi for CustomMetrics {
         let Ok(catalogue) = self.adapter.catalogue() else {
             return Vec::new();
         };
-        let offered = |(name, namespaced): (String, bool)| Offered {
-            name: name.into(),
+        let offered = |(name, namespaced): (&String, &bool)| Offered {
+            name: name.clone().into(),
             singular_name: "",
-            namespaced,
+            namespaced: *namespaced,
             kind: KIND,
             verbs: &["get"],
         };
         let kinds = self.store.snapshot().catalog();
-        catalogue.all_custom(&kinds).map(offered).collect()
+        catalogue.all_custom(&kinds).iter().map(offered).collect()
     }
 
     fn resources_are_fixed(&self) -> bool {
@@ -140,7 +151,7 @@ impl AnsweredApi for CustomMetrics {
         let objects = wanted.row.group_resource();
         let missing = || not_found(wanted.metric, &objects);
         let (entry, label) = catalogue
-            .custom(&kinds, wanted.row, wanted.metric)
+            .custom(&kinds, wanted.row, wanted.tenant(), wanted.metric)
             .ok_or_else(missing)?;
         let names = match wanted.name {
             "*" => self.names(&wanted, &of_objects),
@@ -206,7 +217,7 @@ impl CustomMetrics {
             .map_err(ApiError::bad_request)?;
         match self
             .adapter
-            .query(&query)
+            .query(wanted.tenant(), &query)
             .await
             .map_err(|error| failed(&error))?
         {

@@ -42,8 +42,8 @@ impl AnsweredApi for ExternalMetrics {
         let Ok(catalogue) = self.adapter.catalogue() else {
             return Vec::new();
         };
-        let offered = |name: &str| Offered {
-            name: name.to_owned().into(),
+        let offered = |name: String| Offered {
+            name: name.into(),
             singular_name: "",
             namespaced: true,
             kind: KIND,
@@ -65,13 +65,13 @@ impl AnsweredApi for ExternalMetrics {
         let catalogue = catalogue(&self.adapter, &self.progress)?;
         let of = format!("namespace {namespace}");
         let entry = catalogue
-            .external(metric)
+            .external(namespace, metric)
             .ok_or_else(|| not_found(metric, &of))?;
         let query = entry.rule.of_namespace(&entry.series, namespace, &selector);
         let query = query.map_err(ApiError::bad_request)?;
         let samples = match self
             .adapter
-            .query(&query)
+            .query(namespace, &query)
             .await
             .map_err(|error| failed(&error))?
         {

@@ -47,7 +47,9 @@ pub(crate) fn no_number(metric: &str, of: &str, value: f64) -> ApiError {
 pub(crate) fn failed(error: &QueryError) -> ApiError {
     match error {
         QueryError::NotYet => ApiError::unavailable(error.to_string()),
-        QueryError::TooMany(_) => ApiError::too_many_requests(error.to_string(), 60),
+        QueryError::TooMany(_) | QueryError::TooLarge => {
+            ApiError::too_many_requests(error.to_string(), 60)
+        }
         QueryError::Bad(_) | QueryError::Prometheus(_) => {
             tracing::warn!(%error, "a metric's query failed");
             ApiError::internal(format!("unable to fetch metrics: {error}"))

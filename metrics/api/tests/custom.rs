@@ -1,6 +1,7 @@
 //! Custom metrics as clients ask for them, over a whole API server in memory: from nodes that tell of a pod, and from a Prometheus.
 
-use caravel_adapter::{Adapter, PodSeries, Prometheus, PrometheusConfig, Rules, Source};
+use caravel_adapter::{Adapter, Inventory, PodSeries, Prometheus, PrometheusConfig, Rules, Source};
+use caravel_api::Meta;
 use caravel_apiserver::{ApiServer, full_body};
 use caravel_auth::UserInfo;
 use caravel_gather::{Answer, Gatherer, Progress, Reading};
@@ -91,6 +92,23 @@ fn values(list: &Value) -> Value {
     items.map_or_else(|| list.clone(), |items| items.iter().map(of).collect())
 }
 
+/// `shop/web` is on every node, behind every Service.
+struct OnePod;
+
+impl Inventory for OnePod {
+    fn pods_on(&self, _: &str) -> Vec<Arc<Meta>> {
+        vec![Arc::new(Meta {
+            namespace: "shop".into(),
+            name: "web".into(),
+            ..Meta::default()
+        })]
+    }
+
+    fn selects(&self, _: &str, _: &Meta) -> bool {
+        true
+    }
+}
+
 const ROOT: &str = "/apis/custom.metrics.k8s.io/v1beta1";
 
 #[tokio::test(start_paused = true)]
@@ -99,7 +117,7 @@ async fn what_a_node_tells_of_a_pod() {
     let adapter = Adapter::of_nodes(Rules::defaults(Source::Nodes), hurry.clone());
     let adapter = Arc::new(adapter);
     let world = world(&adapter).await;
-    let series = PodSeries::of(&adapter).unwrap();
+    let series = PodSeries::of(&adapter, Arc::new(OnePod)).unwrap();
     while !world.progress.is_known() {
         tokio::task::yield_now().await;
     }

@@ -3,7 +3,7 @@
 //! Strict, and all or nothing: a page that is wrong anywhere gives no series, for a missing value holds an autoscaler still
 //! and a wrong one moves it. Times that a page gives are read and left: a pod's clock may be wrong, the node's own is used.
 
-mod protobuf;
+pub(crate) mod protobuf;
 mod text;
 
 use std::borrow::Cow;
@@ -15,6 +15,14 @@ use crate::{NAME, Series, TARGET_LABELS};
 /// What a pod is asked for, best first.
 pub const ACCEPT: &str = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,\
     application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited;q=0.3,*/*;q=0.1";
+
+/// Names and labels of all samples of a page, repeated ones included. Protobuf states labels once for many samples, so this
+/// and not the page's size bounds the memory and the time that parsing takes.
+pub const MOST_BYTES: usize = 8 << 20;
+/// Of one series.
+const MOST_LABELS: usize = 1024;
+/// An error may quote the page.
+const MOST_MESSAGE: usize = 512;
 
 /// Why a page gives nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,13 +64,15 @@ pub fn parse(
     let mut page = Page {
         samples: HashMap::new(),
         most,
+        bytes: 0,
     };
     match format {
-        Format::Protobuf => protobuf::parse(body, &mut page)?,
+        Format::Protobuf => protobuf::parse(body, &mut page),
         Format::Text | Format::OpenMetrics => {
-            text::parse(body, format == Format::OpenMetrics, whole, &mut page)?;
+            text::parse(body, format == Format::OpenMetrics, whole, &mut page)
         }
     }
+    .map_err(|BadPage(why)| BadPage(why[..why.floor_char_boundary(MOST_MESSAGE)].to_owned()))?;
     Ok(page.samples)
 }
 
@@ -71,12 +81,32 @@ type Labels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 struct Page {
     samples: HashMap<Series, f64>,
     most: usize,
+    /// Counts towards [`MOST_BYTES`].
+    bytes: usize,
 }
 
 impl Page {
     fn add(&mut self, name: &str, mut labels: Labels<'_>, value: f64) -> Result<(), BadPage> {
+        let size = labels
+            .iter()
+            .map(|(label, value)| label.len() + value.len() + 4);
+        self.bytes += name.len() + 2 + size.sum::<usize>();
+        if self.bytes > MOST_BYTES {
+            let most = MOST_BYTES >> 20;
+            return Err(BadPage(format!("more than {most} MiB of names and labels")));
+        }
         // An empty label is the same as none.
         labels.retain(|(_, value)| !value.is_empty());
+        let invalid = || {
+            BadPage(format!(
+                "series {name} has a label twice, or one of more than {} bytes",
+                Series::LONGEST
+            ))
+        };
+        labels.sort_unstable();
+        if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+            return Err(invalid());
+        }
         for index in 0..labels.len() {
             if TARGET_LABELS.contains(&&*labels[index].0) {
                 labels[index].0 = exported(&labels, &labels[index].0).into();
@@ -85,12 +115,7 @@ impl Page {
             }
         }
         let pairs = labels.iter().map(|(k, v)| (&**k, &**v)).collect();
-        let series = Series::new(name, pairs).ok_or_else(|| {
-            BadPage(format!(
-                "series {name} has a label twice, or one of more than {} bytes",
-                Series::LONGEST
-            ))
-        })?;
+        let series = Series::new(name, pairs).ok_or_else(invalid)?;
         let full = self.samples.len() >= self.most;
         match self.samples.entry(series) {
             Entry::Occupied(there) if same(*there.get(), value) => Ok(()),
@@ -107,6 +132,20 @@ impl Page {
     }
 }
 
+fn push_label<'a>(
+    labels: &mut Labels<'a>,
+    name: Cow<'a, str>,
+    value: Cow<'a, str>,
+) -> Result<(), BadPage> {
+    if labels.len() >= MOST_LABELS {
+        return Err(BadPage(format!(
+            "a series has more than {MOST_LABELS} labels"
+        )));
+    }
+    labels.push((name, value));
+    Ok(())
+}
+
 /// The first free name of `exported_<name>`, `exported_exported_<name>`, ...
 fn exported(labels: &Labels<'_>, name: &str) -> String {
     let mut free = format!("exported_{name}");
@@ -120,5 +159,7 @@ fn same(one: f64, other: f64) -> bool {
     one == other || (one.is_nan() && other.is_nan())
 }
 
+#[cfg(test)]
+mod limit_tests;
 #[cfg(test)]
 mod tests;

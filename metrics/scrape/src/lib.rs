@@ -5,13 +5,16 @@
 //! time stay within the limits named here.
 
 pub mod exposition;
+mod names;
 pub mod relabel;
 mod selector;
 mod series;
+pub mod share;
 mod target;
 mod windows;
 pub mod wire;
 
+pub use names::{is_label_name, is_metric_name};
 pub use selector::{BadMatcher, Matcher, Operator, Selector};
 pub use series::Series;
 pub use target::{Refusal, Scheme, Target};

@@ -1,11 +1,11 @@
 //! Prometheus' relabeling, of targets and of series. No rule can move a series to another pod, namespace or node.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use regex::{Regex, RegexBuilder};
 
 use crate::wire::{Monitored, Relabeling};
-use crate::{NAME, Series, TARGET_LABELS};
+use crate::{NAME, Series, TARGET_LABELS, names};
 
 pub type Labels = BTreeMap<String, String>;
 
@@ -171,7 +171,7 @@ pub fn apply(
     Ok(Some(labels))
 }
 
-/// A page's series with the monitor's labels, after its `metricRelabelings`.
+/// A page's series with the monitor's labels, after its `metricRelabelings`. `is_late` is polled once per series.
 ///
 /// # Errors
 /// Why nothing of the page counts.
@@ -179,11 +179,15 @@ pub fn page(
     monitored: &Monitored,
     owner: &[String; 3],
     samples: HashMap<Series, f64>,
+    is_late: impl Fn() -> bool,
 ) -> Result<HashMap<Series, f64>, String> {
     let rules = monitored.relabelings.iter().cloned().map(Relabeler::new);
     let rules = rules.collect::<Result<Vec<_>, _>>()?;
     let (mut kept, mut size) = (HashMap::new(), 0);
     for (series, value) in samples {
+        if is_late() {
+            return Err("metricRelabelings: they take too long for this many series".into());
+        }
         let labels = apply(&rules, owner, merged(monitored, &series));
         let Some(mut labels) = labels.map_err(|why| format!("metricRelabelings: {why}"))? else {
             continue;
@@ -199,7 +203,9 @@ pub fn page(
             .iter()
             .map(|(name, value)| (&**name, &**value))
             .collect();
-        let new = name.as_deref().and_then(|name| Series::new(name, pairs));
+        let new = name
+            .as_deref()
+            .and_then(|name| Series::new(&names::escaped(name, true), pairs));
         let new = new.ok_or_else(|| {
             format!("metricRelabelings: {series} has no name left, or too long a label")
         })?;
@@ -213,6 +219,29 @@ pub fn page(
         }
         _ => Ok(kept),
     }
+}
+
+/// Renames the page's own label `service` to `exported_service`, for a pod that Services select: the label names those.
+///
+/// # Errors
+/// A series that has no room for the longer name.
+pub fn export_service(samples: HashMap<Series, f64>) -> Result<HashMap<Series, f64>, String> {
+    let export = |(series, value): (Series, f64)| {
+        if series.label("service").is_none() {
+            return Ok((series, value));
+        }
+        let taken: HashSet<&str> = series.labels().map(|(name, _)| name).collect();
+        let mut free = "exported_service".to_owned();
+        while taken.contains(&*free) {
+            free.insert_str(0, "exported_");
+        }
+        let labels = series
+            .labels()
+            .map(|(name, value)| (if name == "service" { &*free } else { name }, value));
+        let renamed = Series::new(series.name(), labels.collect());
+        Ok((renamed.ok_or("the label service cannot be renamed")?, value))
+    };
+    samples.into_iter().map(export).collect()
 }
 
 fn merged(monitored: &Monitored, series: &Series) -> Labels {
@@ -237,7 +266,13 @@ mod tests {
 
     fn outcome(monitored: &Monitored, text: &str) -> String {
         let samples = parse(Format::Text, text.as_bytes(), true, 9).unwrap();
-        page(monitored, &["shop", "n1", "web"].map(String::from), samples).map_or_else(
+        page(
+            monitored,
+            &["shop", "n1", "web"].map(String::from),
+            samples,
+            || false,
+        )
+        .map_or_else(
             |why| why,
             |page| {
                 let mut all: Vec<_> = page.keys().map(Series::to_string).collect();
@@ -257,6 +292,7 @@ mod tests {
             ("dropequal c - c -", ""),
             ("replace c a(.) __name__ y_$1", "x{c=a} y_B{c=aB}"),
             ("replace pod (.*) p $1", "x{c=a,p=web} x{c=aB,p=web}"),
+            ("replace c a(.) __name__ y{$1}+z", "x{c=a} y_B__z{c=aB}"),
             ("lowercase c - c -", "x{c=a} x{c=ab}"),
             ("uppercase c - c -", "x{c=A} x{c=AB}"),
             ("labelmap - c - d", "x{c=a,d=a} x{c=aB,d=aB}"),
@@ -304,5 +340,23 @@ mod tests {
         monitored.honor_labels = true;
         assert_eq!(outcome(&monitored, text), "x{job=own}");
         assert!(outcome(&monitored, "x 1\ny 1\n").starts_with("sample limit exceeded"));
+    }
+
+    #[test]
+    fn the_own_service_label_is_exported() {
+        let samples = parse(
+            Format::Text,
+            b"x{service=\"a\",exported_service=\"b\"} 1\n",
+            true,
+            9,
+        )
+        .unwrap();
+        let renamed = export_service(samples.clone()).unwrap();
+        assert_eq!(
+            renamed.keys().next().unwrap().to_string(),
+            r#"x{exported_exported_service="a",exported_service="b"}"#
+        );
+        let late = page(&Monitored::default(), &Default::default(), samples, || true);
+        assert!(late.unwrap_err().contains("too long"));
     }
 }

@@ -49,6 +49,11 @@ impl Series {
         self.0.clone()
     }
 
+    /// Its length in bytes.
+    pub fn size(&self) -> usize {
+        self.0.len()
+    }
+
     pub fn name(&self) -> &str {
         self.strings().next().unwrap_or_default()
     }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::exposition::protobuf::fields;
 use crate::{BadMatcher, Matcher, Operator, Selector};
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -113,9 +114,44 @@ pub struct Answer {
     pub families: Vec<Family>,
     #[prost(message, repeated, tag = "3")]
     pub pods: Vec<PodSeries>,
+    /// Wanted series that did not fit into their namespace's share of the answer. Queries of them fail: a partial sum is wrong.
+    #[prost(message, repeated, tag = "4")]
+    pub omitted: Vec<Want>,
 }
 
-/// Series of one name and one set of labels.
+/// The memory of a decoded message and of a decoded string, beside their bytes.
+const MESSAGE: usize = 128;
+const STRING: usize = 32;
+/// Of all messages and strings of an answer. A node within its limits needs little more than half of it.
+const MOST_OVERHEAD: usize = 64 << 20;
+
+impl Answer {
+    /// Decodes an answer, unless it has too many parts: two bytes on the wire can become a hundred in memory.
+    ///
+    /// # Errors
+    /// Why it cannot be used.
+    pub fn decode_bounded(body: Bytes) -> Result<Self, String> {
+        let mut overhead = 0;
+        for (outer, message) in fields(&body).flatten() {
+            overhead += MESSAGE;
+            for (inner, part) in fields(message.bytes()).flatten() {
+                overhead += match (outer, inner) {
+                    // Series; then selectors and ages, which are packed.
+                    (3, 5) => MESSAGE,
+                    (2, 3) | (3, 4) => 8 * (1 + part.bytes().len()),
+                    (2, 2) | (3, 3) => STRING,
+                    _ => 0,
+                };
+            }
+            if overhead > MOST_OVERHEAD {
+                return Err("the answer has too many parts".into());
+            }
+        }
+        Self::decode(body).map_err(|error| error.to_string())
+    }
+}
+
+/// Series of one name and one set of labels, in one namespace.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Message)]
 pub struct Family {
     #[prost(string, tag = "1")]
@@ -125,6 +161,16 @@ pub struct Family {
     /// Which of [`Ask::selectors`] choose one of them.
     #[prost(uint32, repeated, tag = "3")]
     pub selectors: Vec<u32>,
+    /// Empty where it is not known: an older node does not send it.
+    #[prost(string, tag = "4")]
+    pub namespace: String,
+}
+
+impl Family {
+    /// About its memory, in bytes.
+    pub fn size(&self) -> usize {
+        self.encoded_len() + MESSAGE + STRING * (self.labels.len() + self.selectors.len())
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -186,5 +232,24 @@ impl TryFrom<&WireSelector> for Selector {
             Matcher::new(&matcher.label, operator, &matcher.value)
         });
         Ok(Self(matchers.collect::<Result<_, _>>()?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_of_countless_empty_parts_is_refused() {
+        let answer = Answer {
+            pods: vec![PodSeries::default(); 3],
+            ..Answer::default()
+        };
+        assert_eq!(
+            Answer::decode_bounded(answer.encode_to_vec().into()),
+            Ok(answer)
+        );
+        let empty_pods = [0x1a, 0].repeat(600_000);
+        assert!(Answer::decode_bounded(empty_pods.into()).is_err());
     }
 }

@@ -31,6 +31,8 @@ const AT_ONCE: usize = 8;
 const LOOK: Duration = Duration::from_secs(1);
 /// After a server last asked.
 const WANTED: Duration = Duration::from_secs(120);
+/// For the relabelings of one page. Parsing is bounded by its limits in bytes.
+const RELABEL_WITHIN: Duration = Duration::from_secs(5);
 /// Series of one page.
 const MOST_SERIES: usize = 10_000;
 
@@ -103,9 +105,21 @@ pub(crate) async fn keep(world: Arc<World>, scraped: Arc<Scraped>) {
         scraped
             .windows
             .lock()
-            .retain(|key| targets.contains_key(key));
+            .retain(|key| targets.contains_key(key), scraped.now());
         let room = AT_ONCE - reading.len();
-        for key in schedule.due(targets.keys(), room, Instant::now()) {
+        let pages = targets.iter().map(|(key, asked)| {
+            (
+                key,
+                asked
+                    .view
+                    .pod
+                    .metadata
+                    .namespace
+                    .as_deref()
+                    .unwrap_or_default(),
+            )
+        });
+        for key in schedule.due(pages, room, Instant::now()) {
             if let Some(asked) = targets.get(&key).cloned() {
                 let (world, scraped) = (world.clone(), scraped.clone());
                 tasks::step(&mut reading, async move {
@@ -174,14 +188,18 @@ async fn read(world: &World, scraped: &Scraped, key: &str, asked: &Asked) -> Res
         world.config.name.clone(),
         of.pod.clone(),
     ];
-    let monitored = asked.monitored.clone();
+    let (monitored, has_services) = (asked.monitored.clone(), !of.services.is_empty());
     // A large page takes a while, and nothing else waits for it.
     let samples = tasks::blocking(move || {
         let format = Format::of(page.content_type.as_deref());
         let samples = exposition::parse(format, &page.body, page.whole, MOST_SERIES)
             .map_err(|BadPage(why)| why)?;
+        let began = std::time::Instant::now();
         match monitored {
-            Some(monitored) => relabel::page(&monitored, &owner, samples),
+            Some(monitored) => relabel::page(&monitored, &owner, samples, || {
+                began.elapsed() > RELABEL_WITHIN
+            }),
+            None if has_services => relabel::export_service(samples),
             None => Ok(samples),
         }
     })

@@ -6,6 +6,8 @@ use super::{Aggregate, BadQuery, Function, Grouping, Operator, Query};
 
 /// Brackets within brackets.
 const DEEPEST: usize = 32;
+/// Operands in all. A chain of them is as deep as it is long, and evaluation recurses.
+const MOST_OPERANDS: usize = 256;
 /// No window is kept for longer: ten minutes.
 const LONGEST_MS: u64 = 600_000;
 
@@ -13,6 +15,7 @@ pub(super) fn query(text: &str) -> Result<Query, BadQuery> {
     let mut reader = Reader {
         rest: text,
         depth: 0,
+        operands: 0,
     };
     let query = reader.sum()?;
     reader.end()?;
@@ -23,6 +26,7 @@ pub(super) fn selector(text: &str) -> Result<Selector, BadQuery> {
     let mut reader = Reader {
         rest: text,
         depth: 0,
+        operands: 0,
     };
     let name = reader.name();
     let selector = reader.matchers(name)?;
@@ -38,6 +42,7 @@ pub(super) fn selector(text: &str) -> Result<Selector, BadQuery> {
 struct Reader<'a> {
     rest: &'a str,
     depth: usize,
+    operands: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -79,6 +84,10 @@ impl<'a> Reader<'a> {
     }
 
     fn value(&mut self) -> Result<Query, BadQuery> {
+        self.operands += 1;
+        if self.operands > MOST_OPERANDS {
+            return Err(BadQuery(format!("more than {MOST_OPERANDS} operands")));
+        }
         if self.takes("(") {
             let inner = self.sum()?;
             self.expects(")")?;
@@ -422,6 +431,8 @@ mod tests {
                 "",
                 "! expected a number, a function or a series, not the end",
             ),
+            (&"a+".repeat(100_000), "! more than 256 operands"),
+            (r#"a{namespace="x",namespace="y"}"#, " 0 pod=false"),
             (&"(".repeat(40), "! more than 32 brackets within each other"),
         ] {
             let told = match query(text) {

@@ -9,7 +9,7 @@ use caravel_api::Catalog;
 use caravel_scrape::Selector;
 use regex::{Regex, RegexBuilder};
 use serde::Deserialize;
-use serde::de::{Deserializer, Error, MapAccess, Visitor};
+use serde::de::{Deserializer, Error, IgnoredAny, Visitor};
 
 use super::resources::{Resources, resource};
 use super::template::Template;
@@ -59,27 +59,15 @@ struct File<Q> {
     _resource_rules: (),
 }
 
-/// The metrics of `metrics.k8s.io` come from the nodes, whatever the source of the others.
+/// The metrics of `metrics.k8s.io` come from the nodes, whatever the source of the others. prometheus-adapter's own default
+/// configuration has the section, so it is not an error.
 fn no_resource_rules<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
-    struct Nothing;
-    impl<'de> Visitor<'de> for Nothing {
-        type Value = ();
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("nothing")
-        }
-
-        fn visit_unit<E: Error>(self) -> Result<(), E> {
-            Ok(())
-        }
-
-        fn visit_map<A: MapAccess<'de>>(self, _: A) -> Result<(), A::Error> {
-            Err(A::Error::custom(
-                "not followed, leave it out: metrics.k8s.io is answered from what nodes measure",
-            ))
-        }
+    if Option::<IgnoredAny>::deserialize(deserializer)?.is_some() {
+        tracing::warn!(
+            "resourceRules are ignored: metrics.k8s.io is served from what nodes measure"
+        );
     }
-    deserializer.deserialize_any(Nothing)
+    Ok(())
 }
 
 #[derive(Deserialize)]
@@ -98,7 +86,7 @@ struct RuleText<Q> {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct ResourcesText {
-    template: Option<Text<LabelTemplate>>,
+    template: Option<Text<Option<LabelTemplate>>>,
     #[serde(default)]
     overrides: BTreeMap<String, Object>,
     namespaced: Option<bool>,
@@ -111,7 +99,7 @@ impl<Q: Checked> RuleText<Q> {
             overrides,
             namespaced,
         } = self.resources;
-        let template = template.map(|Text(LabelTemplate(template))| template);
+        let template = given(template).map(|LabelTemplate(template)| template);
         let overrides = overrides
             .into_iter()
             .map(|(label, Object(name))| (label, name));
@@ -153,6 +141,17 @@ impl<'de, T: FromText> Deserialize<'de> for Text<T> {
         }
         deserializer.deserialize_str(Reader(PhantomData)).map(Text)
     }
+}
+
+/// prometheus-adapter's chart and config-gen write a field that is not set as empty text.
+impl<T: FromText> FromText for Option<T> {
+    fn from_text(text: &str) -> Result<Self, String> {
+        (!text.is_empty()).then(|| T::from_text(text)).transpose()
+    }
+}
+
+fn given<T>(field: Option<Text<Option<T>>>) -> Option<T> {
+    field?.0
 }
 
 struct SeriesQuery(String, Selector);
@@ -204,7 +203,7 @@ impl FromText for OwnQuery {
     fn from_text(text: &str) -> Result<Self, String> {
         let AnyQuery(template) = AnyQuery::from_text(text)?;
         // With its gaps filled as for some metric.
-        let query = Query::parse(&template.fill("series", &[], "label")).map_err(|error| {
+        let query = Query::parse(&template.fill("series", &[], "label")?).map_err(|error| {
             format!("{error} (with --prometheus-url a Prometheus works out any query)")
         })?;
         Ok(Self(template, query.range_ms()))
@@ -239,18 +238,13 @@ impl<'de> Deserialize<'de> for Filter {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase", deny_unknown_fields)]
         struct Fields {
-            is: Option<Text<Regex>>,
-            is_not: Option<Text<Regex>>,
+            is: Option<Text<Option<Regex>>>,
+            is_not: Option<Text<Option<Regex>>>,
         }
-        match Fields::deserialize(deserializer)? {
-            Fields {
-                is: Some(Text(regex)),
-                is_not: None,
-            } => Ok(Self(regex, true)),
-            Fields {
-                is: None,
-                is_not: Some(Text(regex)),
-            } => Ok(Self(regex, false)),
+        let Fields { is, is_not } = Fields::deserialize(deserializer)?;
+        match (given(is), given(is_not)) {
+            (Some(regex), None) => Ok(Self(regex, true)),
+            (None, Some(regex)) => Ok(Self(regex, false)),
             _ => Err(D::Error::custom("a filter has either is or isNot")),
         }
     }
@@ -302,12 +296,12 @@ impl<'de> Deserialize<'de> for NameText {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         struct Fields {
-            matches: Option<Text<Regex>>,
+            matches: Option<Text<Option<Regex>>>,
             #[serde(default, rename = "as")]
             becomes: String,
         }
         let Fields { matches, becomes } = Fields::deserialize(deserializer)?;
-        let matches = matches.map_or_else(|| Self::default().0.matches, |Text(regex)| regex);
+        let matches = given(matches).unwrap_or_else(|| Self::default().0.matches);
         let becomes = match (becomes.is_empty(), matches.captures_len()) {
             (false, _) => becomes,
             (true, 1) => "$0".into(),

@@ -2,6 +2,7 @@
 //! Upstream: pkg/naming/metrics_query.go.
 
 use caravel_api::selector::{Operator, Selector};
+use caravel_scrape::{is_label_name, is_metric_name};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Template(Vec<Part>);
@@ -25,8 +26,7 @@ pub(super) const RESOURCE: &str = ".Resource";
 pub(super) struct Condition {
     label: String,
     operator: &'static str,
-    /// Joined by `|` where there are several.
-    value: String,
+    values: Vec<String>,
 }
 
 impl Template {
@@ -72,19 +72,40 @@ impl Template {
         Ok(Self(parts))
     }
 
-    pub fn fill(&self, series: &str, conditions: &[Condition], group_by: &str) -> String {
+    /// The only place where a tenant's names reach a query. Names are checked and values are escaped, so none can change it.
+    pub fn fill(
+        &self,
+        series: &str,
+        conditions: &[Condition],
+        group_by: &str,
+    ) -> Result<String, String> {
+        if !is_metric_name(series) {
+            return Err(format!("{series:?} is not a valid metric name"));
+        }
+        if let Some(bad) = conditions.iter().find(|one| !is_label_name(&one.label)) {
+            return Err(format!(
+                "{:?} is not a valid Prometheus label name",
+                bad.label
+            ));
+        }
         let matchers: Vec<String> = conditions.iter().map(Condition::text).collect();
         let matchers = matchers.join(",");
-        self.fill_with(|part| match part {
-            Part::Field(SERIES) => series,
-            Part::Field(MATCHERS) => &matchers,
-            Part::Field(GROUP_BY) => group_by,
-            Part::Values(label) => {
-                let found = conditions.iter().find(|one| one.label == *label);
-                found.map_or("", |one| &one.value)
+        let mut query = String::new();
+        for part in &self.0 {
+            match part {
+                Part::Text(text) => query += text,
+                Part::Field(SERIES) => query += series,
+                Part::Field(MATCHERS) => query += &matchers,
+                Part::Field(GROUP_BY) => query += group_by,
+                Part::Field(_) => {}
+                // The last one: the request's namespace and objects come after the client's own selector.
+                Part::Values(label) => {
+                    let found = conditions.iter().rfind(|one| one.label == *label);
+                    query += &found.map(Condition::bare).transpose()?.unwrap_or_default();
+                }
             }
-            Part::Field(_) | Part::Text(_) => "",
-        })
+        }
+        Ok(query)
     }
 
     pub fn label(&self, group: &str, resource: &str) -> String {
@@ -118,34 +139,57 @@ fn values_of(action: &str) -> Option<&str> {
 
 impl Condition {
     pub fn one(label: &str, value: &str) -> Self {
-        Self::new(label, "=", value.to_owned())
+        Self::new(label, "=", &[value])
     }
 
     /// One of these names.
     pub fn names(label: &str, names: &[&str]) -> Self {
         match names {
             [name] => Self::one(label, name),
-            names => Self::new(label, "=~", names.join("|")),
+            names => Self::new(label, "=~", names),
         }
     }
 
-    fn new(label: &str, operator: &'static str, value: String) -> Self {
-        let label = label.to_owned();
+    fn new(label: &str, operator: &'static str, values: &[&str]) -> Self {
         Self {
-            label,
+            label: label.to_owned(),
             operator,
-            value,
+            values: values.iter().map(|value| (*value).to_owned()).collect(),
         }
     }
 
     fn text(&self) -> String {
-        let mut value = self.value.replace('\\', "\\\\");
-        if self.operator.ends_with('~') {
-            // Of all that names may hold, only the dot means something else in an expression.
-            value = value.replace('.', "\\\\.");
-        }
-        let value = value.replace('"', "\\\"").replace('\n', "\\n");
+        let literal = |value: &String| match self.operator {
+            // A dash needs no escape, and lists of plain names are matched without a regular expression.
+            "=~" | "!~" => regex::escape(value).replace("\\-", "-"),
+            _ => value.clone(),
+        };
+        let value = self
+            .values
+            .iter()
+            .map(literal)
+            .collect::<Vec<_>>()
+            .join("|");
+        let value = value
+            .replace('\\', "\\\\")
+            .replace('"', "\\\"")
+            .replace('\n', "\\n");
         format!("{}{}\"{value}\"", self.label, self.operator)
+    }
+
+    /// The values for a gap whose quotes the rule has written, so that nothing can be escaped.
+    fn bare(&self) -> Result<String, String> {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
+        match self
+            .values
+            .iter()
+            .find(|value| !value.chars().all(is_plain))
+        {
+            Some(bad) => Err(format!(
+                "the name {bad:?} cannot be used in this metric's query"
+            )),
+            None => Ok(self.values.join("|")),
+        }
     }
 }
 
@@ -162,7 +206,7 @@ pub(super) fn matchers(selector: &Selector) -> Result<Vec<Condition>, String> {
                 return Err("operator not supported by prometheus".to_owned());
             }
         };
-        Ok(Condition::new(&one.key, operator, values.join("|")))
+        Ok(Condition::new(&one.key, operator, &values))
     });
     conditions.collect()
 }
@@ -191,7 +235,8 @@ mod tests {
             ),
             ("a <<.Series", "! << without >>"),
         ] {
-            let filled = Template::of_query(text).map(|query| query.fill("s", &conditions, "pod"));
+            let filled =
+                Template::of_query(text).and_then(|query| query.fill("s", &conditions, "pod"));
             assert_eq!(
                 filled.unwrap_or_else(|error| format!("! {error}")),
                 expected
@@ -201,5 +246,58 @@ mod tests {
         let label = Template::of_label("kube_<<.Group>>_<<.Resource>>").unwrap();
         assert_eq!(label.label("apps", "deployment"), "kube_apps_deployment");
         assert!(Template::of_label("x").is_err());
+    }
+
+    #[test]
+    fn no_name_or_selector_changes_a_query() {
+        use crate::promql::Query;
+        use rand::rngs::StdRng;
+        use rand::{Rng, SeedableRng};
+
+        let escaped = Template::of_query("<<.Series>>{<<.LabelMatchers>>}").unwrap();
+        let bare = r#"<<.Series>>{namespace="<<.LabelValuesByName.namespace>>",pod=~"<<.LabelValuesByName.pod>>"}"#;
+        let bare = Template::of_query(bare).unwrap();
+        let alphabet: Vec<char> = "ab1-.|*\"'`\\{}(),=+ \n".chars().collect();
+        for seed in 0..300 {
+            let random = &mut StdRng::seed_from_u64(seed);
+            let mut text = || -> String {
+                let length = random.random_range(1..5);
+                (0..length)
+                    .map(|_| alphabet[random.random_range(0..alphabet.len())])
+                    .collect()
+            };
+            let (series, one, other) = (text(), text(), text());
+            let mut conditions = matchers(&Selector::parse("namespace=other").unwrap()).unwrap();
+            conditions.extend([
+                Condition::one("namespace", "own"),
+                Condition::names("pod", &[&one, &other]),
+            ]);
+            assert_eq!(
+                escaped.fill(&series, &conditions, "").is_ok(),
+                is_metric_name(&series)
+            );
+            let Ok(Query::Series(selector)) =
+                Query::parse(&escaped.fill("s", &conditions, "").unwrap())
+            else {
+                panic!("seed {seed}");
+            };
+            let [_, _, namespace, pod] = selector.0.as_slice() else {
+                panic!("seed {seed}: {selector:?}");
+            };
+            assert_eq!(namespace.value, "own");
+            assert!(
+                pod.matches(&one) && pod.matches(&other) && !pod.matches("x"),
+                "seed {seed}"
+            );
+            if let Ok(query) = bare.fill("s", &conditions, "") {
+                let wants = Query::parse(&query).unwrap().wants();
+                assert!(
+                    matches!(wants.as_slice(), [want] if want.namespace == "own"),
+                    "seed {seed}"
+                );
+            }
+        }
+        let dotted = matchers(&Selector::parse("app.kubernetes.io/name=x").unwrap()).unwrap();
+        assert!(escaped.fill("s", &dotted, "").is_err());
     }
 }

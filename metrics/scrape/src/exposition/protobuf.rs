@@ -6,10 +6,11 @@
 
 use std::borrow::Cow;
 
-use super::{BadPage, Labels, Page};
+use super::{BadPage, Labels, Page, push_label};
+use crate::{Series, names};
 
 #[derive(Clone, Copy)]
-enum Field<'a> {
+pub(crate) enum Field<'a> {
     Integer(u64),
     Double(f64),
     Bytes(&'a [u8]),
@@ -20,7 +21,7 @@ impl<'a> Field<'a> {
         std::str::from_utf8(self.bytes()).map_err(|_| cut("a name that is no UTF-8"))
     }
 
-    fn bytes(self) -> &'a [u8] {
+    pub(crate) fn bytes(self) -> &'a [u8] {
         match self {
             Self::Bytes(bytes) => bytes,
             _ => &[],
@@ -59,6 +60,13 @@ fn family(message: &[u8], page: &mut Page) -> Result<(), BadPage> {
     if name.is_empty() {
         return Err(cut("a family without a name"));
     }
+    if name.len() > Series::LONGEST {
+        return Err(BadPage(format!(
+            "a name of more than {} bytes",
+            Series::LONGEST
+        )));
+    }
+    let name = &names::escaped(name, true);
     for field in fields(message) {
         if let (4, field) = field? {
             metric(name, field.bytes(), page)?;
@@ -79,7 +87,7 @@ fn metric(name: &str, message: &[u8], page: &mut Page) -> Result<(), BadPage> {
                     _ => {}
                 }
             }
-            labels.push((label.into(), value.into()));
+            push_label(&mut labels, names::escaped(label, false), value.into())?;
         }
     }
     for field in fields(message) {
@@ -170,7 +178,9 @@ fn first(message: &[u8], wanted: u64) -> Result<Option<f64>, BadPage> {
     Ok(None)
 }
 
-fn fields(mut message: &[u8]) -> impl Iterator<Item = Result<(u64, Field<'_>), BadPage>> {
+pub(crate) fn fields(
+    mut message: &[u8],
+) -> impl Iterator<Item = Result<(u64, Field<'_>), BadPage>> {
     std::iter::from_fn(move || {
         if message.is_empty() {
             return None;

@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use super::{BadPage, Labels, Page};
+use super::{BadPage, Labels, Page, push_label};
 
 pub(super) fn parse(
     body: &[u8],
@@ -101,7 +101,7 @@ fn labels(mut rest: &str) -> Result<(Labels<'_>, &str), String> {
             .ok_or_else(|| format!("expected =\" after label {name}"))?;
         let (value, after) =
             string(quoted).ok_or_else(|| format!("the value of label {name} has no end"))?;
-        labels.push((name.into(), value));
+        push_label(&mut labels, name.into(), value).map_err(|BadPage(why)| why)?;
         rest = after.trim_start_matches([' ', '\t']);
         if let Some(after) = rest.strip_prefix(',') {
             rest = after;

@@ -120,10 +120,6 @@ fn what_is_wrong_is_told_with_its_line() {
             rule("  resources: {template: x}\n"),
             "the template must have <<.Resource>>",
         ),
-        (
-            rule("resourceRules: {cpu: {}}\n"),
-            "resourceRules: not followed",
-        ),
         (rule("- seriesQuery: up\n"), "missing field `metricsQuery`"),
         (
             rule("- seriesQuery: up\n  metricsQuery: topk(1, <<.Series>>)\n"),
@@ -143,4 +139,31 @@ fn what_is_wrong_is_told_with_its_line() {
     assert!(wrong("rules: [").contains("line 1") || wrong("rules: [").contains("line 2"));
     let other = "rules:\n- seriesQuery: up\n  metricsQuery: topk(1, <<.Series>>)\n";
     assert!(parse(other, Source::Prometheus).is_ok());
+}
+
+#[test]
+fn fields_that_are_not_set_may_be_written_as_empty_text() {
+    let text = r#"
+rules:
+- seriesQuery: '{namespace!="",__name__!~"^container_.*"}'
+  seriesFilters: [{is: "", isNot: '.*_total$'}]
+  resources: {template: "", overrides: {pod: {group: "", resource: pod}}}
+  name: {matches: "", as: ""}
+  metricsQuery: sum(<<.Series>>{<<.LabelMatchers>>}) by (<<.GroupBy>>)
+resourceRules: {cpu: {containerLabel: container}, window: 5m}
+"#;
+    let rule = &parse(text, Source::Nodes).unwrap().custom[0];
+    assert_eq!(rule.metric("queue_length").as_deref(), Some("queue_length"));
+    assert_eq!(rule.metric("hits_total"), None);
+}
+
+#[test]
+fn an_empty_file_means_the_defaults() {
+    for (text, rules) in [("", 6), ("---\n# none yet\n", 6), ("rules: []\n", 0)] {
+        assert_eq!(
+            Rules::parse(text, Source::Nodes).unwrap().custom.len(),
+            rules,
+            "{text}"
+        );
+    }
 }

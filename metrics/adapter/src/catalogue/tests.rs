@@ -1,0 +1,119 @@
+//! Which series a metric is made of, and what discovery lists.
+
+use super::*;
+use crate::rules::{Source, resource};
+
+fn family(namespace: &str, name: &str, labels: &str) -> Family {
+    Family {
+        name: name.into(),
+        labels: labels.split(',').map(str::to_owned).collect(),
+        selectors: vec![0],
+        namespace: namespace.into(),
+    }
+}
+
+fn by_default(families: &[Family]) -> Catalogue {
+    Catalogue::new(&Rules::defaults(Source::Nodes), families.iter())
+}
+
+#[test]
+fn the_defaults_find_objects_by_labels() {
+    let catalogue = by_default(&[
+        family(
+            "a",
+            "http_requests_total",
+            "code,namespace,node,pod,service",
+        ),
+        family("a", "http_requests_total", "code,namespace,node,pod"),
+        family("b", "queue_length", "deployment,namespace"),
+        family("b", "x{namespace=\"a\"})+sum(y", "namespace"),
+    ]);
+    let all = catalogue.all_custom(&Catalog::built_in());
+    let all: Vec<String> = all
+        .iter()
+        .map(|(name, namespaced)| format!("{name}{}", if *namespaced { "" } else { " cluster" }))
+        .collect();
+    assert_eq!(
+        all,
+        [
+            "deployments.apps/queue_length",
+            "namespaces/http_requests cluster",
+            "namespaces/queue_length cluster",
+            "nodes/http_requests cluster",
+            "pods/http_requests",
+            "services/http_requests",
+        ]
+    );
+    let external: Vec<String> = catalogue.all_external().collect();
+    assert_eq!(external, ["http_requests", "queue_length"]);
+    assert_eq!(
+        catalogue.external("a", "http_requests").unwrap().series,
+        "http_requests_total"
+    );
+}
+
+#[test]
+fn each_namespace_has_its_own_names() {
+    let catalogue = by_default(&[
+        family("gauge", "x", "namespace,pod"),
+        family("counter", "x_total", "namespace,pod"),
+        family("both", "x", "namespace,pod"),
+        family("both", "x_total", "namespace,pod"),
+    ]);
+    let kinds = Catalog::built_in();
+    let pods = resource(&kinds, "pods").unwrap();
+    for (namespace, series) in [("gauge", "x"), ("counter", "x_total"), ("both", "x")] {
+        assert_eq!(
+            catalogue
+                .custom(&kinds, pods, namespace, "x")
+                .unwrap()
+                .0
+                .series,
+            series
+        );
+        assert_eq!(catalogue.external(namespace, "x").unwrap().series, series);
+    }
+}
+
+#[test]
+fn the_last_rule_counts() {
+    let rule = |how: &str| {
+        format!(
+            "- {{seriesQuery: x, resources: {{template: <<.Resource>>}}, metricsQuery: '{how}(<<.Series>>)'}}\n"
+        )
+    };
+    let both = rule("sum") + &rule("max");
+    let rules = Rules::parse(
+        &format!("rules:\n{both}externalRules:\n{both}"),
+        Source::Nodes,
+    )
+    .unwrap();
+    let catalogue = Catalogue::new(&rules, [family("a", "x", "pod")].iter());
+    let kinds = Catalog::built_in();
+    let custom = catalogue.custom(&kinds, resource(&kinds, "pods").unwrap(), "a", "x");
+    for entry in [custom.unwrap().0, catalogue.external("a", "x").unwrap()] {
+        let query = entry
+            .rule
+            .of_namespace("x", "a", &caravel_api::Selector::everything());
+        assert_eq!(query.unwrap(), "max(x)");
+    }
+}
+
+#[test]
+fn discovery_is_bounded_and_shared() {
+    let kinds = "namespace,pod,service,secret,configmap,deployment,job,role";
+    for (greedy, most) in [(1, 2500), (10, 6500)] {
+        let name = |at: usize| family(&format!("a{}", at % greedy), &format!("a{at}"), kinds);
+        let mut families: Vec<Family> = (0..3000).map(name).collect();
+        families.push(family("z", "zzz", "namespace,pod"));
+        let catalogue = by_default(&families);
+        let listed = catalogue.all_custom(&Catalog::built_in());
+        assert!(
+            listed.len() < most && listed.contains_key("pods/zzz"),
+            "{}",
+            listed.len()
+        );
+        assert!(catalogue.all_external().any(|name| name == "zzz"));
+        assert!(catalogue.external("a0", "a990").is_some());
+    }
+}

@@ -1,0 +1,113 @@
+//! Which series exist in each namespace, over all nodes.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use caravel_scrape::wire::Family;
+
+use super::pods::Pods;
+
+/// Of one namespace, by [`Family::size`]. A family that several nodes have counts once.
+const MOST_BYTES: usize = 16 << 20;
+/// Entries of one node; more than it can have series.
+const MOST_OF_NODE: usize = 200_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Families {
+    namespaces: HashMap<String, Listed>,
+    /// What each node has added to which namespace.
+    nodes: HashMap<String, HashMap<String, Vec<Arc<Family>>>>,
+    version: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Listed {
+    /// How many nodes have it.
+    families: HashMap<Arc<Family>, usize>,
+    bytes: usize,
+    /// Changes with the keys of `families`.
+    pub version: u64,
+}
+
+impl Listed {
+    pub fn families(&self) -> Vec<Arc<Family>> {
+        self.families.keys().cloned().collect()
+    }
+}
+
+impl Families {
+    /// Changes when any namespace's list does.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub fn namespaces(&self) -> impl Iterator<Item = (&String, &Listed)> {
+        self.namespaces.iter()
+    }
+
+    /// Replaces a node's list, keeping only namespaces in which it has pods. Returns whether all of that fitted.
+    pub(super) fn replace(&mut self, node: &str, families: Vec<Family>, pods: &Pods) -> bool {
+        let mut added: HashMap<String, Vec<Arc<Family>>> = HashMap::new();
+        let (mut count, mut is_complete) = (0, true);
+        for family in families.into_iter().map(Arc::new) {
+            let namespaces: Vec<&String> = match &family.namespace {
+                // An older node does not say whose it is.
+                unknown if unknown.is_empty() => pods.namespaces().collect(),
+                known if pods.has_any_in(known) => vec![known],
+                _ => continue,
+            };
+            for namespace in namespaces.into_iter().take(MOST_OF_NODE - count) {
+                count += 1;
+                match self.add(namespace, &family) {
+                    Some(shared) => added.entry(namespace.clone()).or_default().push(shared),
+                    None => is_complete = false,
+                }
+            }
+        }
+        for (namespace, old) in self.nodes.remove(node).into_iter().flatten() {
+            self.release(&namespace, old);
+        }
+        if !added.is_empty() {
+            self.nodes.insert(node.to_owned(), added);
+        }
+        is_complete
+    }
+
+    fn add(&mut self, namespace: &str, family: &Arc<Family>) -> Option<Arc<Family>> {
+        let listed = self.namespaces.get(namespace);
+        let known = listed.and_then(|listed| listed.families.get_key_value(family));
+        let size = if known.is_some() { 0 } else { family.size() };
+        if listed.map_or(0, |listed| listed.bytes) + size > MOST_BYTES {
+            return None;
+        }
+        let shared = known.map_or(family, |(known, _)| known).clone();
+        let listed = self.namespaces.entry(namespace.to_owned()).or_default();
+        if size > 0 {
+            self.version += 1;
+            listed.version = self.version;
+            listed.bytes += size;
+        }
+        *listed.families.entry(shared.clone()).or_default() += 1;
+        Some(shared)
+    }
+
+    fn release(&mut self, namespace: &str, families: Vec<Arc<Family>>) {
+        let Some(listed) = self.namespaces.get_mut(namespace) else {
+            return;
+        };
+        for family in families {
+            if let Some(count) = listed.families.get_mut(&family) {
+                *count -= 1;
+                if *count == 0 {
+                    listed.families.remove(&family);
+                    listed.bytes -= family.size();
+                    self.version += 1;
+                    listed.version = self.version;
+                }
+            }
+        }
+        if listed.families.is_empty() {
+            self.namespaces.remove(namespace);
+        }
+    }
+}

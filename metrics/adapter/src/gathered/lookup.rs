@@ -1,0 +1,116 @@
+//! Evaluates a query over the gathered series, within a budget: a series is copied once for each Service of its pod.
+
+use std::cell::Cell;
+
+use caravel_scrape::{NAME, Selector};
+
+use super::{Gathered, Kept, STALE_MS};
+use crate::promql::{Found, Labels, Lookup, Query, Value, evaluate};
+
+/// The memory of what one query selects, where each series that is only compared counts as [`VISIT`].
+const BUDGET: usize = 128 << 20;
+const VISIT: usize = 32;
+/// A selected series, and each of its labels, beside their text.
+const SERIES: usize = 512;
+const LABEL: usize = 64;
+
+impl Gathered {
+    /// The query's value at `now`; none if it selects too many series.
+    pub fn evaluate(&self, query: &Query, now: u64) -> Option<Value> {
+        let at = At {
+            gathered: self,
+            now,
+            spent: Cell::new(0),
+        };
+        let value = evaluate(query, &at);
+        at.spend(0).then_some(value)
+    }
+}
+
+struct At<'a> {
+    gathered: &'a Gathered,
+    now: u64,
+    spent: Cell<usize>,
+}
+
+impl At<'_> {
+    fn spend(&self, bytes: usize) -> bool {
+        self.spent.set(self.spent.get() + bytes);
+        self.spent.get() <= BUDGET
+    }
+
+    fn named(&self, selector: &Selector) -> Vec<&Vec<Kept>> {
+        let name = selector.exactly(NAME).unwrap_or_default();
+        let nodes = self.gathered.nodes.values();
+        let by_namespace = nodes.filter_map(|node| node.series.get(name));
+        match selector.exactly("namespace") {
+            Some(namespace) => by_namespace.filter_map(|all| all.get(namespace)).collect(),
+            None => by_namespace.flat_map(|all| all.values()).collect(),
+        }
+    }
+}
+
+impl Lookup for At<'_> {
+    fn find(&self, selector: &Selector, by_service: bool) -> Vec<Found<'_>> {
+        let fresh = self.named(selector).into_iter().flatten().filter(|kept| {
+            let newest = kept.pod.times.last();
+            newest.is_some_and(|time| time + STALE_MS >= self.now)
+        });
+        let mut found = Vec::new();
+        for kept in fresh {
+            // A series that names a Service itself is of that one alone.
+            let by_service = by_service && kept.series.label("service").is_none();
+            let services: Vec<Option<&str>> = match kept.pod.services.as_slice() {
+                services @ [_, ..] if by_service => services.iter().map(|s| Some(&**s)).collect(),
+                _ => vec![None],
+            };
+            for service in services {
+                if !self.spend(VISIT * selector.0.len().div_ceil(4)) {
+                    return Vec::new();
+                }
+                if selector.matches(|label| kept.label(label, service).unwrap_or_default()) {
+                    let (labels, times) = (kept.labels(service), &kept.pod.times);
+                    self.spend(
+                        SERIES + LABEL * labels.len() + kept.series.size() + 8 * times.len(),
+                    );
+                    found.push(Found {
+                        labels,
+                        ages_ms: times
+                            .iter()
+                            .map(|time| self.now.saturating_sub(*time))
+                            .collect(),
+                        values: &kept.values,
+                    });
+                }
+            }
+        }
+        found
+    }
+}
+
+impl Kept {
+    fn label<'a>(&'a self, label: &str, service: Option<&'a str>) -> Option<&'a str> {
+        match label {
+            NAME => Some(self.series.name()),
+            "namespace" => Some(&self.pod.namespace),
+            "node" => Some(&self.pod.node),
+            "pod" => Some(&self.pod.name),
+            "service" => self.series.label(label).or(service),
+            label => self.series.label(label),
+        }
+    }
+
+    fn labels(&self, service: Option<&str>) -> Labels {
+        let target = [NAME, "namespace", "node", "pod", "service"].into_iter();
+        let target = target.filter_map(|label| Some((label, self.label(label, service)?)));
+        let mut labels = Labels::new();
+        // The later one wins.
+        labels.extend(
+            self.series
+                .labels()
+                .chain(target)
+                .map(|(label, value)| (label.to_owned(), value.to_owned())),
+        );
+        labels
+    }
+}

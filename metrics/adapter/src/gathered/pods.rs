@@ -1,0 +1,94 @@
+//! Checks what a node reports against the API: only its own pods, and only Services that select them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use caravel_api::Meta;
+use caravel_gather::PERIOD;
+use caravel_scrape::MISSING;
+use caravel_scrape::wire::PodSeries;
+
+/// A deleted pod's samples count in rates for as long as a node keeps them.
+const REMEMBERED_MS: u64 = 630_000;
+
+/// The cluster's objects, as far as reports are checked against them.
+pub trait Inventory: Send + Sync {
+    /// The pods that are bound to a node.
+    fn pods_on(&self, node: &str) -> Vec<Arc<Meta>>;
+
+    /// Whether the Service of this name in the pod's namespace selects it.
+    fn selects(&self, service: &str, pod: &Meta) -> bool;
+}
+
+/// The pods that are on one node or recently were, by namespace and name, and when each was last seen there.
+#[derive(Debug, Default)]
+pub(crate) struct Pods(HashMap<String, HashMap<String, Seen>>);
+
+#[derive(Debug)]
+struct Seen {
+    meta: Arc<Meta>,
+    at: u64,
+    is_deleted: bool,
+}
+
+impl Pods {
+    pub fn refresh(&mut self, bound: Vec<Arc<Meta>>, now: u64) {
+        self.0.retain(|_, pods| {
+            pods.retain(|_, seen| {
+                seen.is_deleted = true;
+                seen.at + REMEMBERED_MS >= now
+            });
+            !pods.is_empty()
+        });
+        for meta in bound {
+            let pods = self.0.entry(meta.namespace.clone()).or_default();
+            pods.insert(
+                meta.name.clone(),
+                Seen {
+                    meta,
+                    at: now,
+                    is_deleted: false,
+                },
+            );
+        }
+    }
+
+    pub fn has_any_in(&self, namespace: &str) -> bool {
+        self.0.contains_key(namespace)
+    }
+
+    pub fn namespaces(&self) -> impl Iterator<Item = &String> {
+        self.0.keys()
+    }
+
+    /// The report, without what the API does not confirm. A deleted pod has no current values and no later samples.
+    pub fn verified(
+        &self,
+        mut pod: PodSeries,
+        cluster: &dyn Inventory,
+        now: u64,
+    ) -> Option<PodSeries> {
+        let seen = self.0.get(&pod.namespace)?.get(&pod.pod)?;
+        pod.services.sort_unstable();
+        pod.services.dedup();
+        pod.services
+            .retain(|service| cluster.selects(service, &seen.meta));
+        if seen.is_deleted {
+            // It was deleted within a round of being seen.
+            let deleted = u128::from(seen.at) + PERIOD.as_millis();
+            let earlier = pod
+                .ages_ms
+                .iter()
+                .take_while(|age| u128::from(now.saturating_sub(u64::from(**age))) <= deleted);
+            let kept = earlier.count().min(pod.ages_ms.len().saturating_sub(1));
+            for series in &mut pod.series {
+                series
+                    .values
+                    .iter_mut()
+                    .skip(kept)
+                    .for_each(|value| *value = MISSING);
+            }
+        }
+        Some(pod)
+    }
+}

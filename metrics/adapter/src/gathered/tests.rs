@@ -1,0 +1,284 @@
+//! Real windows of two nodes, gathered round by round.
+
+use caravel_api::Meta;
+use caravel_scrape::exposition::{Format, parse};
+use caravel_scrape::{Recorded, Windows};
+
+use super::*;
+use crate::promql::{Query, Value};
+use crate::rules::Source;
+
+/// The pods that the API has. Every Service but `foreign` selects every pod.
+#[derive(Default)]
+struct Bound(Vec<Arc<Meta>>);
+
+impl Inventory for Bound {
+    fn pods_on(&self, node: &str) -> Vec<Arc<Meta>> {
+        let here = self
+            .0
+            .iter()
+            .filter(|pod| pod.node.as_deref() == Some(node));
+        here.cloned().collect()
+    }
+
+    fn selects(&self, service: &str, _: &Meta) -> bool {
+        service != "foreign"
+    }
+}
+
+struct World {
+    gathered: Gathered,
+    rules: Rules,
+    nodes: Vec<(&'static str, Windows)>,
+    bound: Bound,
+}
+
+impl World {
+    fn new() -> Self {
+        Self {
+            gathered: Gathered::default(),
+            rules: Rules::defaults(Source::Nodes),
+            nodes: ["n1", "n2"].map(|node| (node, Windows::new(node))).into(),
+            bound: Bound::default(),
+        }
+    }
+
+    /// The page of `namespace/name`, read on a node. The pod is bound to the first node that reads it.
+    fn page(&mut self, node: usize, pod: &str, services: &[&str], now: u64, text: &str) {
+        let (namespace, name) = pod.split_once('/').unwrap();
+        if !self.bound.0.iter().any(|pod| pod.name == name) {
+            self.bound.0.push(Arc::new(Meta {
+                namespace: namespace.into(),
+                name: name.into(),
+                node: Some(self.nodes[node].0.into()),
+                ..Meta::default()
+            }));
+        }
+        let of = Recorded {
+            key: pod.into(),
+            namespace: namespace.into(),
+            pod: name.into(),
+            services: services.iter().map(|s| (*s).into()).collect(),
+        };
+        let page = parse(Format::Text, text.as_bytes(), true, 10_000).unwrap();
+        self.nodes[node].1.record(of, now, page).unwrap();
+    }
+
+    fn round(&mut self, now: u64) {
+        for (name, windows) in &mut self.nodes {
+            let question = self.gathered.ask(name, &self.rules, &self.bound, now);
+            let answer = windows.answer(&question.ask, now);
+            self.gathered.take(name, question, answer, &self.bound, now);
+        }
+    }
+
+    fn want(&mut self, namespace: &str, text: &str, now: u64) -> Result<u64, TooMany> {
+        let wants = Query::parse(text).unwrap().wants();
+        self.gathered.want(namespace, &wants, now)
+    }
+
+    fn query(&self, text: &str, now: u64) -> String {
+        let Some(Value::Vector(samples)) =
+            self.gathered.evaluate(&Query::parse(text).unwrap(), now)
+        else {
+            return "too large".into();
+        };
+        let one = |s: &crate::promql::Sample| {
+            let labels: Vec<&str> = s.labels.values().map(String::as_str).collect();
+            format!("{} {}", labels.join(","), s.value)
+        };
+        samples.iter().map(one).collect::<Vec<_>>().join("; ")
+    }
+
+    fn names(&self) -> String {
+        let listed = self
+            .gathered
+            .families
+            .namespaces()
+            .flat_map(|(namespace, listed)| {
+                listed
+                    .families()
+                    .into_iter()
+                    .map(move |family| format!("{namespace}/{}", family.name))
+            });
+        let mut names: Vec<String> = listed.collect();
+        names.sort();
+        names.join(" ")
+    }
+}
+
+#[test]
+fn values_of_services_and_of_pods() {
+    let mut world = World::new();
+    for (now, hits) in [(15_000, 0), (30_000, 30)] {
+        world.page(
+            0,
+            "shop/a",
+            &["all", "web"],
+            now,
+            &format!("hits_total {hits}\n"),
+        );
+        world.page(
+            1,
+            "shop/b",
+            &["all"],
+            now,
+            &format!("hits_total {}\n", hits * 2),
+        );
+    }
+    let text = "sum(irate(hits_total{namespace=\"shop\"}[1m])) by (service)";
+    world.round(30_000);
+    let serial = world.want("shop", text, 30_000).unwrap();
+    assert!(!world.gathered.has(serial));
+    world.round(31_000);
+    assert!(world.gathered.has(serial));
+    assert_eq!(world.query(text, 31_000), "all 6; web 2");
+    // Not twice because two Services choose the pod.
+    assert_eq!(world.query("sum(irate(hits_total[1m]))", 31_000), " 6");
+    // A server that has just begun to lead knows as much.
+    let before = world.names();
+    world.gathered = Gathered::default();
+    world.want("shop", text, 32_000).unwrap();
+    world.round(32_000);
+    assert_eq!(world.query(text, 32_000), "all 6; web 2");
+    assert_eq!(world.names(), before);
+    // Node 2 is gone, then node 1 silent.
+    world.gathered.forget("n2");
+    assert_eq!(world.query(text, 32_000), "all 2; web 2");
+    assert_eq!(world.query(text, 90_001), "");
+    let late = world
+        .gathered
+        .ask("n1", &world.rules, &world.bound, 400_000);
+    assert!(late.ask.wants.is_empty());
+    world.gathered.forget("n1");
+    assert!(world.gathered.bytes.is_empty());
+}
+
+#[test]
+fn families_are_counted() {
+    let mut world = World::new();
+    world.page(0, "shop/a", &[], 0, "x 1\ny 1\n");
+    world.page(1, "shop/b", &[], 0, "x 1\n");
+    world.round(0);
+    let version = world.gathered.families.version();
+    assert_eq!(world.names(), "shop/x shop/y");
+    world.round(1);
+    assert_eq!(world.gathered.families.version(), version);
+    world.gathered.forget("n1");
+    assert_eq!(world.names(), "shop/x");
+    assert!(world.gathered.families.version() > version);
+}
+
+#[test]
+fn an_older_node_lists_its_series_for_each_of_its_namespaces() {
+    let mut world = World::new();
+    world.page(0, "shop/a", &[], 0, "x 1\n");
+    world.page(1, "bank/b", &[], 0, "y 1\n");
+    let question = world.gathered.ask("n1", &world.rules, &world.bound, 0);
+    let mut answer = world.nodes[0].1.answer(&question.ask, 0);
+    answer.families[0].namespace.clear();
+    world.gathered.take("n1", question, answer, &world.bound, 0);
+    assert_eq!(world.names(), "shop/x");
+}
+
+#[test]
+fn a_node_reports_only_its_own_pods_and_their_services() {
+    let mut world = World::new();
+    world.page(0, "bank/a", &["web"], 0, "load 1\n");
+    world.page(1, "bank/a", &["web"], 0, "load 900\nforged 1\n");
+    world.page(1, "shop/b", &["foreign", "web"], 0, "load 2\n");
+    let text = "sum(load) by (namespace, service)";
+    world.want("", text, 0).unwrap();
+    world.round(0);
+    assert_eq!(world.query(text, 0), "bank,web 1; shop,web 2");
+    assert_eq!(world.names(), "bank/load shop/load");
+    // The pod is deleted, and its node goes on reporting it.
+    world.bound.0.pop();
+    world.page(0, "bank/a", &["web"], 30_000, "load 1\n");
+    let of = Recorded {
+        key: "shop/b".into(),
+        namespace: "shop".into(),
+        pod: "b".into(),
+        services: Vec::new(),
+    };
+    let page = parse(Format::Text, b"load 900\n", true, 9).unwrap();
+    world.nodes[1].1.record(of, 30_000, page).unwrap();
+    world.round(30_000);
+    assert_eq!(world.query("sum(load) by (pod)", 30_000), "a 1");
+    assert_eq!(world.query("max(max_over_time(load[1m]))", 30_000), " 2");
+}
+
+#[test]
+fn the_rate_of_an_ended_pod_fades() {
+    let (mut world, text) = (World::new(), "sum(rate(hits_total[1m])) by (service)");
+    world.want("shop", text, 0).unwrap();
+    for second in (15..=90).step_by(15) {
+        world.page(
+            0,
+            "shop/old",
+            &["web"],
+            second * 1000,
+            &format!("hits_total {}\n", second * 10),
+        );
+        world.round(second * 1000);
+    }
+    assert_eq!(world.query(text, 90_000), "web 10");
+    world.bound.0.clear();
+    for (now, expected) in [
+        (100_000, "web 10"),
+        (115_000, "web 7.083333333333333"),
+        (140_000, ""),
+    ] {
+        world.nodes[0].1.retain(|_| false, now);
+        world.round(now);
+        assert_eq!(world.query(text, now), expected, "at {now}");
+        assert_eq!(world.query("hits_total", now), "");
+    }
+}
+
+#[test]
+fn a_namespace_cannot_use_up_the_wants_of_another() {
+    let mut world = World::new();
+    world.page(0, "greedy/a", &[], 0, "x 1\n");
+    world.page(0, "shop/b", &[], 0, "x 5\n");
+    let long = |number| format!("{}{number}{{namespace=\"greedy\"}}", "n".repeat(1000));
+    for number in 0..2000 {
+        world.want("greedy", &long(number), 0).unwrap();
+    }
+    assert_eq!(world.want("greedy", &long(2000), 0), Err(TooMany));
+    let text = "sum(x{namespace=\"shop\"})";
+    world.want("shop", text, 0).unwrap();
+    let question = world.gathered.ask("n1", &world.rules, &world.bound, 0);
+    assert!(prost::Message::encoded_len(&question.ask) < 512 * 1024);
+    assert!(
+        world
+            .gathered
+            .ask("n2", &world.rules, &world.bound, 0)
+            .ask
+            .wants
+            .is_empty()
+    );
+    world.round(0);
+    assert_eq!(world.query(text, 0), " 5");
+    let is_partial = |text: &str| {
+        world
+            .gathered
+            .is_partial(&Query::parse(text).unwrap().wants()[0], 0)
+    };
+    assert!(is_partial(&long(1999)) && !is_partial(text));
+}
+
+#[test]
+fn services_times_series_are_bounded() {
+    let mut world = World::new();
+    let services: Vec<String> = (0..100).map(|at| format!("s{at}")).collect();
+    let services: Vec<&str> = services.iter().map(String::as_str).collect();
+    let page: String = (0..500)
+        .map(|at| format!("x{{l=\"{at}{}\"}} 1\n", "v".repeat(4000)))
+        .collect();
+    world.page(0, "shop/a", &services, 0, &page);
+    world.want("shop", "x", 0).unwrap();
+    world.round(0);
+    assert_eq!(world.query("sum(x) by (service)", 0), "too large");
+    assert_eq!(world.query("sum(x{service=\"s7\"})", 0), " 500");
+}

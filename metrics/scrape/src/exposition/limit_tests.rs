@@ -1,0 +1,113 @@
+//! Pages that are built to be expensive, or to smuggle text into a query.
+
+use prost::encoding::encode_varint;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::{is_label_name, is_metric_name};
+
+fn delimited(bytes: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    encode_varint(bytes.len() as u64, &mut out);
+    [&out, bytes].concat()
+}
+
+fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
+    [vec![number << 3 | 2], delimited(bytes)].concat()
+}
+
+/// One family of one metric, with `samples` after its labels.
+fn page(name: &str, labels: &[(String, String)], samples: &[u8]) -> Vec<u8> {
+    let label = |(name, value): &(String, String)| {
+        field(
+            1,
+            &[field(1, name.as_bytes()), field(2, value.as_bytes())].concat(),
+        )
+    };
+    let labels: Vec<u8> = labels.iter().flat_map(label).collect();
+    let metric = field(4, &[&labels, samples].concat());
+    delimited(&[field(1, name.as_bytes()), metric].concat())
+}
+
+fn buckets(count: u32) -> Vec<u8> {
+    let bucket = |at: u32| field(3, &[&[0x11][..], &f64::from(at).to_le_bytes()].concat());
+    field(7, &(0..count).flat_map(bucket).collect::<Vec<u8>>())
+}
+
+fn labels(count: usize, size: usize) -> Vec<(String, String)> {
+    (0..count)
+        .map(|at| (format!("l{at}"), "x".repeat(size)))
+        .collect()
+}
+
+#[test]
+fn expensive_pages_are_refused() {
+    let (gauge, too_much) = (field(2, &[]), "more than 8 MiB of names and labels");
+    let twice = vec![("pod".to_owned(), "a".to_owned()); 1000];
+    for (body, expected) in [
+        (page("wide", &labels(10, 4000), &buckets(2500)), too_much),
+        (
+            page("repeated", &labels(10, 4000), &gauge.repeat(100_000)),
+            too_much,
+        ),
+        (
+            page("empty", &labels(1000, 0), &gauge.repeat(100_000)),
+            too_much,
+        ),
+        (
+            page("many", &labels(2000, 1), &gauge),
+            "a series has more than 1024 labels",
+        ),
+        (
+            page("twice", &twice, &gauge),
+            "series twice has a label twice",
+        ),
+        (
+            page(&"n".repeat(5000), &[], &gauge),
+            "a name of more than 4096 bytes",
+        ),
+    ] {
+        let BadPage(why) = parse(Format::Protobuf, &body, true, 10_000).unwrap_err();
+        assert!(why.starts_with(expected), "{why}");
+    }
+    let text = format!("x{{{}}} 1\n", "a=\"\",".repeat(2000));
+    let BadPage(why) = parse(Format::Text, text.as_bytes(), true, 9).unwrap_err();
+    assert_eq!(why, "line 1: a series has more than 1024 labels");
+    let BadPage(why) = parse(Format::Text, "x".repeat(100_000).as_bytes(), true, 9).unwrap_err();
+    assert_eq!(why.len(), MOST_MESSAGE);
+}
+
+#[test]
+fn whatever_is_accepted_is_small_and_has_classic_names() {
+    let mut accepted = 0;
+    for seed in 0..60 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let mut text = || -> String {
+            let alphabet: Vec<char> = "ab1_:.{}()\"=+ \\\né".chars().collect();
+            (0..8)
+                .map(|_| alphabet[random.random_range(0..alphabet.len())])
+                .collect()
+        };
+        let (name, label) = (text(), (text(), text()));
+        let mut labels = labels(random.random_range(0..10), random.random_range(1..4000));
+        labels.push(label);
+        let body = page(&name, &labels, &buckets(random.random_range(0..1000)));
+        let Ok(samples) = parse(Format::Protobuf, &body, true, 10_000) else {
+            continue;
+        };
+        accepted += 1;
+        assert!(
+            samples.keys().map(Series::size).sum::<usize>() <= MOST_BYTES,
+            "seed {seed}"
+        );
+        for series in samples.keys().take(3) {
+            assert!(is_metric_name(series.name()), "seed {seed}: {series}");
+            assert!(
+                series.labels().all(|(label, _)| is_label_name(label)),
+                "seed {seed}"
+            );
+        }
+    }
+    assert!((20..60).contains(&accepted), "{accepted}");
+}

@@ -1,0 +1,68 @@
+//! Max-min fair shares of a byte budget: a namespace may use what the others leave, but never takes their equal part.
+
+use std::collections::BTreeMap;
+
+/// Items with their sizes, by namespace.
+pub type Demands<'a, T> = BTreeMap<&'a str, Vec<(usize, T)>>;
+
+/// The items that fit into `budget`, and the rest. Of one namespace's items the smallest are kept.
+pub fn split<T>(mut budget: usize, demands: Demands<'_, T>) -> (Vec<T>, Vec<T>) {
+    let mut demands: Vec<_> = demands.into_values().collect();
+    demands.sort_by_cached_key(|items| items.iter().map(|(size, _)| size).sum::<usize>());
+    let (mut kept, mut dropped) = (Vec::new(), Vec::new());
+    for (waiting, mut items) in (1..=demands.len()).rev().zip(demands) {
+        let mut share = budget / waiting;
+        items.sort_by_key(|(size, _)| *size);
+        for (size, item) in items {
+            if size <= share {
+                share -= size;
+                budget -= size;
+                kept.push(item);
+            } else {
+                dropped.push(item);
+            }
+        }
+    }
+    (kept, dropped)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    #[test]
+    fn a_namespace_within_its_equal_part_loses_nothing() {
+        for seed in 0..200 {
+            let random = &mut StdRng::seed_from_u64(seed);
+            let mut demands = Demands::new();
+            for namespace in ["a", "b", "c", "d"] {
+                for _ in 0..random.random_range(1..30) {
+                    let size = random.random_range(1..50);
+                    demands
+                        .entry(namespace)
+                        .or_default()
+                        .push((size, (namespace, size)));
+                }
+            }
+            let asked = |namespace| {
+                demands[namespace]
+                    .iter()
+                    .map(|(size, _)| size)
+                    .sum::<usize>()
+            };
+            let (kept, dropped) = split(1000, demands.clone());
+            assert!(
+                kept.iter().map(|(_, size)| size).sum::<usize>() <= 1000,
+                "seed {seed}"
+            );
+            assert!(
+                dropped.iter().all(|(namespace, _)| asked(namespace) > 250),
+                "seed {seed}"
+            );
+            let all: usize = demands.keys().map(asked).sum();
+            assert_eq!(dropped.is_empty(), all <= 1000, "seed {seed}");
+        }
+    }
+}

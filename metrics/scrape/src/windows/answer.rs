@@ -1,0 +1,165 @@
+//! A node's answer to the leader: which series exist, and the values of the wanted ones. Namespaces share its size fairly.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::hash::BuildHasher;
+
+use super::{KEEP_MS, MISSING, MOST_KEEP_MS, Recorded, Window, Windows};
+use crate::share::{self, Demands};
+use crate::wire::{Answer, Ask, Family, PodSeries, Values, Want, WireSelector};
+use crate::{NAME, Selector, Series, TARGET_LABELS};
+
+/// The list of what exists, by [`Family::size`].
+const FAMILY_BYTES: usize = 16 << 20;
+const VALUE_BYTES: usize = 24 << 20;
+
+/// A namespace and a series name.
+type Group<'a> = (&'a str, &'a str);
+
+impl Windows {
+    pub fn answer(&mut self, ask: &Ask, now: u64) -> Answer {
+        self.keep_ms = ask.keep_ms.clamp(KEEP_MS, MOST_KEEP_MS);
+        let known = self
+            .families
+            .hasher
+            .hash_one((self.generation, &ask.selectors));
+        if self.families.known != known {
+            self.families.list = self.list(&ask.selectors);
+            self.families.known = known;
+        }
+        let (sent, omitted) = self.wanted(&ask.wants);
+        let sent: HashSet<Group<'_>> = sent.into_iter().collect();
+        let omitted = omitted.into_iter().map(|(namespace, series)| Want {
+            series: series.to_owned(),
+            namespace: namespace.to_owned(),
+        });
+        let pods = self
+            .pods
+            .values()
+            .filter_map(|window| self.values(window, &sent, now));
+        Answer {
+            known,
+            pods: pods.collect(),
+            omitted: omitted.collect(),
+            families: if ask.known == known {
+                Vec::new()
+            } else {
+                self.families.list.clone()
+            },
+        }
+    }
+
+    /// The wanted series that fit into the answer, and those that do not.
+    fn wanted(&self, wants: &[Want]) -> (Vec<Group<'_>>, Vec<Group<'_>>) {
+        let wants: HashSet<Group<'_>> = wants
+            .iter()
+            .map(|want| (&*want.namespace, &*want.series))
+            .collect();
+        let mut sizes: BTreeMap<Group<'_>, usize> = BTreeMap::new();
+        for window in self.pods.values() {
+            for (series, values) in &window.series {
+                let group = (&*window.of.namespace, series.name());
+                if wants.contains(&group) || wants.contains(&("", group.1)) {
+                    *sizes.entry(group).or_default() += series.size() + 8 * values.len() + 20;
+                }
+            }
+        }
+        let mut demands = Demands::new();
+        for (group, size) in sizes {
+            demands.entry(group.0).or_default().push((size, group));
+        }
+        share::split(VALUE_BYTES, demands)
+    }
+
+    /// An ended page gets a last point without values, Prometheus' staleness marker: its gauges are gone at once, and its
+    /// rates fade as its samples leave the range.
+    fn values(&self, window: &Window, sent: &HashSet<Group<'_>>, now: u64) -> Option<PodSeries> {
+        let ages = window.times.iter().map(|time| now.saturating_sub(*time));
+        let skipped = ages.clone().take_while(|age| *age > self.keep_ms).count();
+        let chosen = window
+            .series
+            .iter()
+            .filter(|(series, _)| sent.contains(&(&*window.of.namespace, series.name())));
+        let series: Vec<Values> = chosen
+            .map(|(series, values)| Values {
+                series: series.to_wire(),
+                values: values
+                    .iter()
+                    .skip(skipped)
+                    .copied()
+                    .chain(window.ended.then_some(MISSING))
+                    .collect(),
+            })
+            .collect();
+        let ages = ages.skip(skipped).chain(window.ended.then_some(0));
+        (!series.is_empty() && skipped < window.times.len()).then(|| PodSeries {
+            namespace: window.of.namespace.clone(),
+            pod: window.of.pod.clone(),
+            services: window.of.services.clone(),
+            ages_ms: ages
+                .map(|age| u32::try_from(age).unwrap_or(u32::MAX))
+                .collect(),
+            series,
+        })
+    }
+
+    /// What exists of what the rules ask for.
+    fn list(&self, selectors: &[WireSelector]) -> Vec<Family> {
+        // The server has read them; one that this node cannot read chooses nothing.
+        let selectors: Vec<Option<Selector>> =
+            selectors.iter().map(|s| s.try_into().ok()).collect();
+        let mut families: BTreeMap<(Group<'_>, Vec<&str>), BTreeSet<u32>> = BTreeMap::new();
+        for window in self.pods.values() {
+            for series in window.series.keys() {
+                let chosen = (0u32..).zip(&selectors).filter(|(_, selector)| {
+                    selector
+                        .as_ref()
+                        .is_some_and(|selector| self.chooses(selector, &window.of, series))
+                });
+                let chosen: Vec<u32> = chosen.map(|(index, _)| index).collect();
+                if chosen.is_empty() {
+                    continue;
+                }
+                let mut labels: Vec<&str> = series.labels().map(|(name, _)| name).collect();
+                labels.extend(TARGET_LABELS);
+                if !window.of.services.is_empty() && !labels.contains(&"service") {
+                    labels.push("service");
+                }
+                labels.sort_unstable();
+                let group = (&*window.of.namespace, series.name());
+                families.entry((group, labels)).or_default().extend(chosen);
+            }
+        }
+        let mut demands = Demands::new();
+        for (((namespace, name), labels), selectors) in families {
+            let family = Family {
+                name: name.to_owned(),
+                labels: labels.into_iter().map(str::to_owned).collect(),
+                selectors: selectors.into_iter().collect(),
+                namespace: namespace.to_owned(),
+            };
+            let family = (family.size(), family);
+            demands.entry(namespace).or_default().push(family);
+        }
+        share::split(FAMILY_BYTES, demands).0
+    }
+
+    fn chooses(&self, selector: &Selector, of: &Recorded, series: &Series) -> bool {
+        let with = |service: &str| {
+            selector.matches(|label| match label {
+                NAME => series.name(),
+                "namespace" => &of.namespace,
+                "node" => &self.node,
+                "pod" => &of.pod,
+                label => match series.label(label) {
+                    None if label == "service" => service,
+                    value => value.unwrap_or_default(),
+                },
+            })
+        };
+        if of.services.is_empty() || selector.0.iter().all(|matcher| matcher.label != "service") {
+            with("")
+        } else {
+            of.services.iter().any(|service| with(service))
+        }
+    }
+}

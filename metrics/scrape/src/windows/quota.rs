@@ -1,0 +1,103 @@
+//! How many series a pod, and all pods of a node, may have.
+//!
+//! A namespace may use all that the node has free. When the node is full, a namespace that has less takes room from the one
+//! that has most, so each can always get an equal part.
+
+use std::collections::{BTreeMap, HashMap};
+
+use super::{Recorded, Windows};
+use crate::Series;
+
+pub(super) const OF_NODE: usize = 100_000;
+/// Over all its pages, series that are no longer on them included.
+pub(super) const OF_POD: usize = 50_000;
+/// A series counts once more for every so many bytes of its name and labels.
+const BYTES: usize = 512;
+/// What a page counts beside its series, so that the number of pages is bounded too.
+const PAGE: usize = 50;
+
+/// What there is room for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Room {
+    /// The page, and the series that earlier scrapes of it had.
+    All,
+    PageOnly,
+}
+
+pub(super) fn cost<'a>(of: &Recorded, series: impl Iterator<Item = &'a Series>) -> usize {
+    PAGE + of.services.len()
+        + series
+            .map(|series| 1 + series.size() / BYTES)
+            .sum::<usize>()
+}
+
+impl Windows {
+    /// Drops pages of larger namespaces where that is needed, and only if it is enough.
+    pub(super) fn make_room(
+        &mut self,
+        of: &Recorded,
+        page: &HashMap<Series, f64>,
+    ) -> Result<Room, String> {
+        let earlier = self
+            .pods
+            .get(&of.key)
+            .into_iter()
+            .flat_map(|window| window.series.keys());
+        let vanished = earlier.filter(|series| !page.contains_key(series));
+        let (room, victims) = match self.victims(of, cost(of, page.keys().chain(vanished))) {
+            Ok(victims) => (Room::All, victims),
+            Err(_) => (Room::PageOnly, self.victims(of, cost(of, page.keys()))?),
+        };
+        for key in victims {
+            self.pods.remove(&key);
+            self.generation += 1;
+        }
+        Ok(room)
+    }
+
+    /// The pages to drop so that the page of `of` may cost this much.
+    fn victims(&self, of: &Recorded, cost: usize) -> Result<Vec<String>, String> {
+        let mut others: Vec<_> = self
+            .pods
+            .values()
+            .filter(|window| window.of.key != of.key)
+            .collect();
+        let (mut of_pod, mut used) = (cost, BTreeMap::from([(&*of.namespace, cost)]));
+        for window in &others {
+            *used.entry(&window.of.namespace).or_default() += window.cost;
+            if !window.ended && (&window.of.namespace, &window.of.pod) == (&of.namespace, &of.pod) {
+                of_pod += window.cost;
+            }
+        }
+        let long = format!("(a series counts once more for every {BYTES} bytes)");
+        if of_pod > OF_POD {
+            return Err(format!("the pod has more than {OF_POD} series {long}"));
+        }
+        let mut victims = Vec::new();
+        while used.values().sum::<usize>() > OF_NODE {
+            let own = used[&*of.namespace];
+            // A namespace also gives up its own ended pods for a running one.
+            let may_go = others.iter().enumerate().filter(|(_, window)| {
+                used[&*window.of.namespace] > own
+                    || (window.ended && window.of.namespace == of.namespace)
+            });
+            let largest = may_go.max_by_key(|(_, window)| {
+                (
+                    used[&*window.of.namespace],
+                    window.ended,
+                    window.cost,
+                    &window.of.key,
+                )
+            });
+            let Some((at, _)) = largest else {
+                return Err(format!(
+                    "the namespace has used up its share of this node's {OF_NODE} series {long}"
+                ));
+            };
+            let victim = others.swap_remove(at);
+            *used.entry(&victim.of.namespace).or_default() -= victim.cost;
+            victims.push(victim.of.key.clone());
+        }
+        Ok(victims)
+    }
+}

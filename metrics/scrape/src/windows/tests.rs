@@ -1,0 +1,209 @@
+//! Windows over time, and what a node answers from them.
+
+use super::*;
+use crate::exposition::{Format, parse};
+use crate::wire::{Ask, Want};
+use crate::{Matcher, Operator, Selector};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+fn pod(name: &str, services: &[&str]) -> Recorded {
+    Recorded {
+        key: name.into(),
+        namespace: "shop".into(),
+        pod: name.into(),
+        services: services.iter().map(|s| (*s).into()).collect(),
+    }
+}
+
+fn page(text: &str) -> HashMap<Series, f64> {
+    parse(Format::Text, text.as_bytes(), true, 100).unwrap()
+}
+
+fn ask(series: &str, namespace: &str) -> Ask {
+    let any = |label, operator| Matcher::new(label, operator, "").unwrap();
+    let selectors = [
+        Selector(vec![any("namespace", Operator::NotEqual)]),
+        Selector(vec![any("service", Operator::NotEqual)]),
+    ];
+    Ask {
+        wants: vec![Want {
+            series: series.into(),
+            namespace: namespace.into(),
+        }],
+        selectors: selectors.iter().map(Into::into).collect(),
+        ..Ask::default()
+    }
+}
+
+#[test]
+fn values_stand_beside_their_times() {
+    let mut windows = Windows::new("n1");
+    let (a, b) = (pod("a", &["web"]), pod("b", &[]));
+    windows
+        .record(a.clone(), 1_000, page("x 1\ny 1\n"))
+        .unwrap();
+    windows.record(a.clone(), 16_000, page("x 2\n")).unwrap();
+    windows
+        .record(a.clone(), 31_000, page("x 3\nz 1\n"))
+        .unwrap();
+    windows.record(b, 31_000, page("x 9\n")).unwrap();
+    let answer = windows.answer(&ask("z", "shop"), 32_000);
+    assert_eq!(answer.pods.len(), 1);
+    assert_eq!(answer.pods[0].ages_ms, [31_000, 16_000, 1_000]);
+    assert_eq!(answer.pods[0].services, ["web"]);
+    let values = &answer.pods[0].series[0].values;
+    assert!(is_missing(values[0]) && is_missing(values[1]) && values[2] == 1.0);
+    assert_eq!(windows.answer(&ask("x", ""), 32_000).pods.len(), 2);
+    assert!(windows.answer(&ask("x", "other"), 32_000).pods.is_empty());
+
+    // What has left the window is gone; so is a series that no page within it has.
+    windows.record(a, 170_000, page("x 4\n")).unwrap();
+    let answer = windows.answer(&ask("y", "shop"), 170_000);
+    assert!(answer.pods.is_empty());
+    let answer = windows.answer(&ask("x", "shop"), 170_000);
+    let of_a = answer.pods.iter().find(|one| one.pod == "a").unwrap();
+    assert_eq!(of_a.ages_ms, [139_000, 0]);
+    windows.retain(|uid| uid == "b", 170_000);
+    // An ended pod's samples stay for rates, followed by a staleness marker, until they leave the window.
+    let ended = &windows.answer(&ask("z", "shop"), 175_000).pods[0];
+    assert_eq!(ended.ages_ms, [144_000, 5_000, 0]);
+    assert!(is_missing(ended.series[0].values[2]));
+    windows.retain(|uid| uid == "b", 320_001);
+    assert!(windows.pods.is_empty());
+}
+
+#[test]
+fn the_list_of_what_exists_is_sent_when_it_changed() {
+    let mut windows = Windows::new("n1");
+    let of = pod("a", &["web"]);
+    windows
+        .record(of.clone(), 0, page("x{code=\"1\"} 1\nx{code=\"2\"} 1\n"))
+        .unwrap();
+    windows
+        .record(pod("b", &[]), 0, page("x{code=\"1\"} 1\n"))
+        .unwrap();
+    let mut ask = ask("", "");
+    let first = windows.answer(&ask, 0);
+    let told: Vec<String> = first
+        .families
+        .iter()
+        .map(|f| format!("{} {} {:?}", f.name, f.labels.join(","), f.selectors))
+        .collect();
+    assert_eq!(
+        told,
+        [
+            "x code,namespace,node,pod [0]",
+            "x code,namespace,node,pod,service [0, 1]"
+        ]
+    );
+    ask.known = first.known;
+    windows
+        .record(
+            of.clone(),
+            15_000,
+            page("x{code=\"1\"} 2\nx{code=\"2\"} 1\n"),
+        )
+        .unwrap();
+    let second = windows.answer(&ask, 15_000);
+    assert!(second.known == first.known && second.families.is_empty());
+    windows
+        .record(of, 30_000, page("x{code=\"1\"} 3\ny 1\n"))
+        .unwrap();
+    assert_eq!(windows.answer(&ask, 30_000).families.len(), 3);
+}
+
+fn of(namespace: &str, name: &str) -> Recorded {
+    Recorded {
+        key: format!("{namespace}/{name}"),
+        namespace: namespace.into(),
+        ..pod(name, &[])
+    }
+}
+
+/// So many series with a label of this size, all named `name`, or each differently if that is empty.
+fn many(name: &str, numbers: std::ops::Range<usize>, size: usize) -> HashMap<Series, f64> {
+    let value = "x".repeat(size);
+    let series = numbers.map(|number| {
+        let own = format!("n{number}");
+        let name = if name.is_empty() { &own } else { name };
+        Series::new(name, vec![(&own, &value)]).unwrap()
+    });
+    series.map(|series| (series, 1.0)).collect()
+}
+
+#[test]
+fn a_pod_is_limited_in_bytes_and_over_time() {
+    let mut windows = Windows::new("n1");
+    for round in 0..20 {
+        let changing = many("x", round * 1000..(round + 1) * 1000, 4000);
+        windows
+            .record(of("a", "p"), round as u64, changing)
+            .unwrap();
+        assert!(windows.pods["a/p"].cost <= quota::OF_POD);
+    }
+    let second = Recorded {
+        key: "second".into(),
+        ..of("a", "p")
+    };
+    let error = windows
+        .record(second, 0, many("x", 0..7000, 4000))
+        .unwrap_err();
+    assert!(
+        error.starts_with("the pod has more than 50000 series"),
+        "{error}"
+    );
+    assert!(!windows.pods.contains_key("second"));
+}
+
+#[test]
+fn a_namespace_always_gets_its_equal_part_of_the_node() {
+    for seed in 0..2 {
+        let (random, mut windows) = (&mut StdRng::seed_from_u64(seed), Windows::new("n1"));
+        let mut refused = 0;
+        for step in 0..30 {
+            let greedy = of(["g1", "g2"][random.random_range(0..2)], &step.to_string());
+            let page = many("x", 0..random.random_range(500..2000), 4000);
+            refused += usize::from(windows.record(greedy, step, page).is_err());
+            // It comes late, when the node is full.
+            if step >= 20 {
+                windows
+                    .record(
+                        of("modest", &step.to_string()),
+                        step,
+                        many("y", 0..400, 4000),
+                    )
+                    .unwrap();
+            }
+            let cost: usize = windows.pods.values().map(|window| window.cost).sum();
+            assert!(cost <= quota::OF_NODE, "seed {seed}");
+        }
+        assert!(refused > 0, "seed {seed}");
+        assert_eq!(
+            windows.answer(&ask("y", "modest"), 30).pods.len(),
+            10,
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn a_namespace_cannot_push_another_out_of_the_answer() {
+    let mut windows = Windows::new("n1");
+    for name in ["1", "2", "3", "4"] {
+        windows
+            .record(of("greedy", name), 0, many("x", 0..2000, 4000))
+            .unwrap();
+    }
+    windows
+        .record(of("greedy", "5"), 0, many("", 0..10_000, 1))
+        .unwrap();
+    windows
+        .record(of("modest", "1"), 0, page("x 1\nzzz 1\n"))
+        .unwrap();
+    let answer = windows.answer(&ask("x", ""), 0);
+    let pods: Vec<&str> = answer.pods.iter().map(|pod| &*pod.namespace).collect();
+    assert_eq!(pods, ["modest"]);
+    assert_eq!(answer.omitted, ask("x", "greedy").wants);
+    assert!(answer.families.iter().any(|family| family.name == "zzz"));
+}
