@@ -207,6 +207,28 @@ async fn leadership_is_handed_over_and_a_removed_server_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_follows_a_server_to_its_new_address() {
+    let authority = Authority::create(DEFAULT_ISSUER).unwrap();
+    let mut servers = three(&authority).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let moved = &mut servers[2];
+    moved.address = listener.local_addr().unwrap().to_string();
+    let served = serve(listener, &moved.tls, &moved.store, moved.transport.clone()).unwrap();
+    std::mem::replace(&mut moved.served, served).stop().await;
+    let (leader, moved) = (&servers[0], &servers[2]);
+    let admitted = moved
+        .transport
+        .admit(&leader.target(), moved.request())
+        .await;
+    assert!(admitted.unwrap().voter);
+    let revision = leader.write("after-the-move").await;
+    eventually("the moved server replicates", async || {
+        moved.store.snapshot().revision().0 >= revision
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strangers_and_refilled_disks_are_refused() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
     let servers = three(&authority).await;

@@ -30,7 +30,7 @@ use crate::propose::{Waiting, Way};
 use crate::raft::Proposal;
 use crate::raft::log::LogStore;
 use crate::raft::machine::{Machine, Raft, Served};
-use crate::raft::transport::{Alone, Factory, Transport};
+use crate::raft::transport::{Addresses, Alone, Factory, Transport};
 use crate::record::Identity;
 use crate::room::Alarm;
 use crate::seal::Sealer;
@@ -188,15 +188,17 @@ impl Store {
         let machine = Machine::new(served.clone(), applied, membership, io.clone(), &config);
         let settings =
             raft_config(&config).map_err(|error| OpenError::Config(error.to_string()))?;
+        let addresses = Addresses::default();
         let raft = Raft::new(
             identity.node,
             Arc::new(settings),
-            Factory(transport.clone()),
+            Factory(transport.clone(), addresses.clone()),
             log.clone(),
             machine,
         )
         .await
         .map_err(|error| OpenError::Raft(error.to_string()))?;
+        addresses.get_or_init(|| raft.metrics());
         let leadership = watch::Sender::new(None);
         let (heard, contact) = (Arc::new(LastHeard::default()), watch::Sender::new(true));
         let leaders = Arc::new(AtomicU64::new(0));

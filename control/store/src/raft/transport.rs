@@ -5,21 +5,22 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, Stream, StreamExt as _};
-use openraft::alias::{SnapshotOf, VoteOf};
+use openraft::alias::{SnapshotOf, VoteOf, WatchReceiverOf};
+use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, BasicNode};
+use openraft::{AnyError, BasicNode, RaftMetrics};
 use parking_lot::Mutex;
 
 use super::{Batch, LogId, Outcomes, TypeConfig};
@@ -217,9 +218,12 @@ async fn heartbeat(
     }
 }
 
+/// The metrics of the Raft instance, which hold the current membership. Set once the instance exists.
+pub(crate) type Addresses = Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>;
+
 /// openraft's view of a transport.
 #[derive(Clone)]
-pub(crate) struct Factory(pub Arc<dyn Transport>);
+pub(crate) struct Factory(pub Arc<dyn Transport>, pub Addresses);
 
 impl RaftNetworkFactory<TypeConfig> for Factory {
     type Network = Link;
@@ -227,6 +231,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Link {
         Link {
             transport: self.0.clone(),
+            addresses: self.1.clone(),
             to: Target {
                 id: target,
                 address: node.addr.clone(),
@@ -238,7 +243,23 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 /// One direction to one replica.
 pub(crate) struct Link {
     transport: Arc<dyn Transport>,
+    addresses: Addresses,
     to: Target,
+}
+
+impl Link {
+    /// openraft keeps a member's link when its address changes, so the address is looked up for each request.
+    fn target(&self) -> Target {
+        let current = self.addresses.get().and_then(|metrics| {
+            let metrics = metrics.borrow_watched();
+            let node = metrics.membership_config.membership().get_node(&self.to.id);
+            node.map(|node| node.addr.clone())
+        });
+        Target {
+            id: self.to.id,
+            address: current.unwrap_or_else(|| self.to.address.clone()),
+        }
+    }
 }
 
 impl RaftNetworkV2<TypeConfig> for Link {
@@ -249,7 +270,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.transport.append(&self.to, rpc, option).await
+        self.transport.append(&self.target(), rpc, option).await
     }
 
     fn stream_append<'s, S>(
@@ -279,7 +300,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
             };
             let session = Session::new(requests);
             let requests = Box::pin(session.requests());
-            let mut answers = self.transport.appends(&self.to, requests, option).await?;
+            let mut answers = self
+                .transport
+                .appends(&self.target(), requests, option)
+                .await?;
             let answers = stream::poll_fn(move |context| {
                 // Lives as long as the answers are wanted.
                 let _ = &session;
@@ -295,7 +319,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.transport.vote(&self.to, rpc, option).await
+        self.transport.vote(&self.target(), rpc, option).await
     }
 
     async fn pre_vote(
@@ -303,7 +327,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.transport.pre_vote(&self.to, rpc, option).await
+        self.transport.pre_vote(&self.target(), rpc, option).await
     }
 
     async fn full_snapshot(
@@ -313,9 +337,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let target = self.target();
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            answer = self.transport.snapshot(&self.to, vote, snapshot, option) => answer,
+            answer = self.transport.snapshot(&target, vote, snapshot, option) => answer,
         }
     }
 
@@ -324,7 +349,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.transport.transfer_leader(&self.to, req, option).await
+        self.transport
+            .transfer_leader(&self.target(), req, option)
+            .await
     }
 }
 
