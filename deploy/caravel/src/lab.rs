@@ -64,6 +64,23 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
         LabCommand::Stop { dir, host } => on_host(&layout(&dir)?, &host, daemon::stop)?,
         LabCommand::Start { dir, host } => on_host(&layout(&dir)?, &host, daemon::start)?,
         LabCommand::Kill { dir, host } => on_host(&layout(&dir)?, &host, daemon::kill)?,
+        LabCommand::Reboot {
+            dir,
+            host,
+            graceful,
+            no_start,
+        } => {
+            let layout = layout(&dir)?;
+            let record = Record::load(&layout)?;
+            let host = record.host(&host)?;
+            if graceful {
+                caravel_lab::reboot::shut_down(&layout, host)?;
+            }
+            caravel_lab::reboot::power_cycle(&layout, &record, host)?;
+            if !no_start {
+                daemon::start(&layout, host)?;
+            }
+        }
         LabCommand::Pause { dir, host } => on_host(&layout(&dir)?, &host, daemon::pause)?,
         LabCommand::Resume { dir, host } => on_host(&layout(&dir)?, &host, daemon::resume)?,
         LabCommand::Cut { dir, a, b, one_way } => {

@@ -137,6 +137,10 @@ fn unshare_into(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result
             Path::new("/etc/hosts"),
         )?;
     }
+    let boot_id = layout.boot_id(&host.name);
+    if boot_id.exists() {
+        bind(&boot_id, Path::new("/proc/sys/kernel/random/boot_id"))?;
+    }
     // The pins of other hosts must not be held by this one.
     let _ = umount2(&layout.pins(), MntFlags::MNT_DETACH);
     Ok(())

@@ -78,6 +78,11 @@ impl Layout {
         })
     }
 
+    /// Exists once the host has been rebooted. Until then the host has the machine's boot ID.
+    pub fn boot_id(&self, host: &str) -> PathBuf {
+        self.host(host).join("boot_id")
+    }
+
     pub fn bin(&self) -> PathBuf {
         self.dir.join("bin")
     }

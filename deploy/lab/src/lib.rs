@@ -19,6 +19,7 @@ pub mod layout;
 pub mod links;
 pub mod mounts;
 pub mod process;
+pub mod reboot;
 pub mod record;
 pub mod resolver;
 pub mod status;

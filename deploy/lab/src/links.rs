@@ -37,9 +37,11 @@ pub fn create_bridge(layout: &Layout, record: &Record) -> anyhow::Result<()> {
         record.gateway(),
         record.subnet.prefix_len(),
     );
+    // Without an address of its own, a bridge takes that of a port and changes it when the port is removed.
+    let mac = mac_address(gateway);
     ip(
         &format!(
-            "link add {bridge} type bridge\naddress add {gateway}/{bits} dev {bridge}\nlink set {bridge} up\n"
+            "link add {bridge} address {mac} type bridge\naddress add {gateway}/{bits} dev {bridge}\nlink set {bridge} up\n"
         ),
         Command::new("ip"),
     )?;
@@ -69,10 +71,12 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
         record.subnet.prefix_len(),
     );
     let pin = layout.pin(&host.name, "net");
+    // Neighbours cache the hardware address, so it stays the same across a reboot.
+    let mac = mac_address(host.address);
     // The peer is made inside the host's namespace: nothing is ever half moved.
     ip(
         &format!(
-            "link add {veth} type veth peer name eth0 netns {}\nlink set {veth} master {bridge} up\n",
+            "link add {veth} type veth peer name eth0 address {mac} netns {}\nlink set {veth} master {bridge} up\n",
             pin.display()
         ),
         Command::new("ip"),
@@ -85,6 +89,12 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
     let mut nsenter = Command::new("nsenter");
     nsenter.arg(format!("--net={}", pin.display())).arg("ip");
     ip(&inside, nsenter)
+}
+
+/// Removes the host's link; one that does not exist is no error.
+pub fn disconnect(layout: &Layout, record: &Record, host: &Host) {
+    let veth = layout.veth(record.index(&host.name));
+    let _ = ip(&format!("link delete {veth}\n"), Command::new("ip"));
 }
 
 /// Removes bridge, veths and table; what is not there is no error.
@@ -106,6 +116,11 @@ pub fn remove(layout: &Layout) -> anyhow::Result<()> {
     }
     let table = layout.table();
     nft(&format!("table ip {table}\ndelete table ip {table}\n"))
+}
+
+fn mac_address(address: std::net::Ipv4Addr) -> String {
+    let [a, b, c, d] = address.octets();
+    format!("02:cb:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
 fn ip(batch: &str, command: Command) -> anyhow::Result<()> {

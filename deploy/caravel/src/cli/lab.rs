@@ -75,6 +75,19 @@ pub enum LabCommand {
         dir: LabDir,
         host: String,
     },
+    /// Cut a host's power and boot it again. Its containers, mounts, links and rules are lost; its disk stays.
+    Reboot {
+        #[command(flatten)]
+        dir: LabDir,
+        /// The host, such as node-1 or server-1.
+        host: String,
+        /// Shut down in order first, as `systemctl reboot` does: a node stops its pods.
+        #[arg(long)]
+        graceful: bool,
+        /// Do not start the host's daemon; `caravel lab start` does.
+        #[arg(long)]
+        no_start: bool,
+    },
     /// Freeze a host's daemon (SIGSTOP): it answers nothing and believes that no time passes.
     Pause {
         #[command(flatten)]

@@ -1,0 +1,49 @@
+//! Reboots a lab host. Its processes, mounts, `/run`, links and packet rules are lost; its disk and address stay; its boot ID is new.
+//!
+//! The machine's page cache is not dropped, so unsynced writes survive. `tests/chaos` covers those with a simulated disk.
+
+use crate::layout::Layout;
+use crate::record::{Host, Record, Role};
+use crate::{cgroups, daemon, enter, host, links};
+use anyhow::Context as _;
+use nix::mount::{MntFlags, umount2};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::time::Duration;
+
+const KILL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longer than any `--shutdown-grace-period` that a lab is likely to have.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Lets the host's daemon stop its pods and exit, as an init system does before it kills what is left.
+pub fn shut_down(layout: &Layout, host: &Host) -> anyhow::Result<()> {
+    let (Role::Node, Some(process)) = (host.role, daemon::running(layout, host)) else {
+        return daemon::stop(layout, host);
+    };
+    daemon::resume(layout, host)?;
+    process.end(Signal::SIGPWR, SHUTDOWN_TIMEOUT)
+}
+
+/// Cuts the host's power and boots it again, up to the point at which its daemon would start.
+pub fn power_cycle(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
+    let cgroup = layout.host_cgroup(&host.name);
+    // Stopped first: a shim must not record the exit of a container that is killed a moment before it.
+    for pid in cgroups::processes(&cgroup) {
+        let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
+    }
+    links::disconnect(layout, record, host);
+    cgroups::kill_all(&cgroup, KILL_TIMEOUT)?;
+    cgroups::remove(&cgroup)?;
+    for (namespace, _) in enter::NAMESPACES {
+        let pin = layout.pin(&host.name, namespace);
+        match umount2(&pin, MntFlags::MNT_DETACH) {
+            // An earlier, interrupted reboot has done it.
+            Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
+            Err(error) => return Err(error).with_context(|| format!("unmount {}", pin.display())),
+        }
+    }
+    let boot_id = std::fs::read("/proc/sys/kernel/random/uuid").context("generate a boot ID")?;
+    let file = layout.boot_id(&host.name);
+    std::fs::write(&file, boot_id).with_context(|| format!("write {}", file.display()))?;
+    host::create(layout, record, host).with_context(|| format!("boot {}", host.name))
+}
