@@ -100,9 +100,8 @@ fn reconcile(
         }
     }
     // A node that is heard of again tells of its pods itself, also before it has told of its conditions.
-    if dead_at < situation.now
-        && condition(&node, "Ready").is_some_and(|ready| ready.status == "Unknown")
-    {
+    let ready = condition(&node, "Ready").map(|ready| ready.status.as_str());
+    if ready == Some("False") || ready == Some("Unknown") && dead_at < situation.now {
         unready_pods(cluster, &key.name, situation.now, &mut plan)?;
     }
     Ok(plan)
@@ -283,7 +282,7 @@ fn tainted(node: &Node, executes: bool, now: Timestamp) -> Option<Node> {
     Some(node)
 }
 
-/// Nobody vouches for the pods of a node that is not heard of: they leave their Services.
+/// The pods of a node that is silent or NotReady leave their Services.
 fn unready_pods(
     cluster: &Snapshot,
     node: &str,
@@ -372,7 +371,7 @@ mod tests {
                 "not ready, by its own word",
                 10,
                 vec![node("False", ""), lease("2025-12-31"), other.clone(), pod],
-                "update node n\nevent Normal NodeNotReady: Node n status is now: NodeNotReady\nagain at 2026-01-01T00:01:05Z\n",
+                "update node n\nevent Normal NodeNotReady: Node n status is now: NodeNotReady\nevent Warning NodeNotReady: Node is not ready\nstatus pod a/p\nagain at 2026-01-01T00:01:05Z\n",
             ),
             (
                 "tainted for that",
