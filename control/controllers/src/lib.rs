@@ -76,6 +76,7 @@ pub static CONTROLLERS: &[Row] = &[
     node::health::CONTROLLER,
     node::taint_eviction::CONTROLLER,
     node::pod_gc::CONTROLLER,
+    node::terminated_pods::CONTROLLER,
     storage::claim::CONTROLLER,
     storage::volume::CONTROLLER,
     storage::ephemeral::CONTROLLER,

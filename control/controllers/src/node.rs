@@ -5,3 +5,4 @@ mod disruption;
 pub mod health;
 pub mod pod_gc;
 pub mod taint_eviction;
+pub mod terminated_pods;

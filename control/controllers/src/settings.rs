@@ -21,6 +21,8 @@ pub struct Settings {
     pub node_grace_seconds: i64,
     /// How often to look at a node that is heard of (`--node-monitor-period`).
     pub node_period_seconds: i64,
+    /// Terminated pods above this number are deleted; 0 keeps all (`--terminated-pod-gc-threshold`).
+    pub terminated_pod_threshold: usize,
     /// Events live this long (`--event-ttl`).
     pub event_ttl_seconds: i64,
     /// The API's own Service, and the servers behind it; not kept where none is named.
@@ -47,6 +49,7 @@ impl Default for Settings {
             node_mask: 24,
             node_grace_seconds: 50,
             node_period_seconds: 5,
+            terminated_pod_threshold: 12_500,
             event_ttl_seconds: 3600,
             api: None,
             answered: Vec::new(),

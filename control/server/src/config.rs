@@ -63,6 +63,8 @@ pub struct ServerConfig {
     pub metrics: MetricsConfig,
     /// How pods are scaled by their metrics (`--horizontal-pod-autoscaler-*`).
     pub autoscaler: Tuning,
+    /// Terminated pods above this number are deleted; 0 keeps all.
+    pub terminated_pod_threshold: usize,
     /// Profiles and extenders (`--scheduler-config`).
     pub scheduler: Arc<caravel_scheduler::Config>,
 }
@@ -128,6 +130,8 @@ impl Default for ServerConfig {
             audit_log: None,
             metrics: MetricsConfig::default(),
             autoscaler: Tuning::default(),
+            terminated_pod_threshold: caravel_controllers::Settings::default()
+                .terminated_pod_threshold,
             scheduler: Arc::default(),
         }
     }

@@ -263,6 +263,7 @@ fn settings(config: &ServerConfig, store: &Store, authority: &Arc<Authority>) ->
             .admission
             .node_grace_seconds
             .unwrap_or(defaults.node_grace_seconds),
+        terminated_pod_threshold: config.terminated_pod_threshold,
         ..defaults
     }
 }

@@ -275,6 +275,14 @@ pub struct ServerArgs {
     /// A KubeSchedulerConfiguration file: profiles, plugins and extenders. The same on all servers.
     #[arg(long, env = "CARAVEL_SCHEDULER_CONFIG", value_name = "FILE")]
     pub scheduler_config: Option<PathBuf>,
+    /// Succeeded and Failed pods that the cluster keeps; more are deleted. 0 keeps all.
+    #[arg(
+        long,
+        env = "CARAVEL_TERMINATED_POD_GC_THRESHOLD",
+        value_name = "PODS",
+        default_value_t = 12_500
+    )]
+    pub terminated_pod_gc_threshold: usize,
     #[command(flatten)]
     pub audit: crate::audit::AuditArgs,
     #[command(flatten)]

@@ -58,6 +58,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         audit_log: args.audit.into_log(),
         metrics: args.metrics.into_config(),
         autoscaler: args.autoscaler.into_tuning(),
+        terminated_pod_threshold: args.terminated_pod_gc_threshold,
         ..ServerConfig::default()
     };
     config.check()?;
