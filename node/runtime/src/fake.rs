@@ -150,6 +150,7 @@ impl Runtime for Fake {
         state.containers.insert(
             id,
             Container {
+                earlier_boot: false,
                 spec,
                 state: ContainerState::Running(started),
             },

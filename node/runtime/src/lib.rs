@@ -37,6 +37,7 @@ mod oom_score;
 mod paths;
 mod process;
 mod protocol;
+mod record;
 mod sandbox;
 mod seccomp;
 pub mod shim;

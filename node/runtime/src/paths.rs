@@ -1,5 +1,5 @@
 //! Where the runtime keeps things. `run` (`/run/caravel`) forgets at reboot, together with the
-//! processes it describes; `data` (`/var/lib/caravel/node`) holds writable layers.
+//! processes it describes; `data` (`/var/lib/caravel/node`) holds writable layers and run records.
 
 use std::path::{Path, PathBuf};
 
@@ -45,7 +45,7 @@ impl Paths {
     pub fn layers(&self) -> PathBuf {
         self.data.join("containers")
     }
-    /// Holds `upper` and `work` of the container's overlay.
+    /// Holds `upper` and `work` of the container's overlay, and its run record.
     pub fn layer(&self, id: &str) -> PathBuf {
         self.layers().join(id)
     }

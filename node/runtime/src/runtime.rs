@@ -96,6 +96,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// Kills what runs, unmounts, deletes the writable layer. Logs stay. Ok when there is none.
     async fn remove(&self, id: &str) -> Result<(), RuntimeError>;
 
+    /// Deletes the writable layers of all exited containers. Their state stays known.
+    async fn prune(&self) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
     async fn exec(&self, id: &str, spec: ExecSpec) -> Result<Session, RuntimeError>;
     /// Streams of the container's first process from now on.
     async fn attach(&self, id: &str, stdin: bool) -> Result<Session, RuntimeError>;

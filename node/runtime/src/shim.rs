@@ -104,6 +104,13 @@ fn send(report: &mut File, message: &Report) {
     }
 }
 
+/// Makes the exit status survive a reboot. If this fails, the daemon tries again.
+fn record_exit(dir: &Path, exit: &crate::state::Exit) {
+    if let Ok(Some(order)) = read_json::<Order>(&dir.join(paths::SANDBOX)) {
+        let _ = crate::record::save_exit(&order.layer, exit);
+    }
+}
+
 fn run(dir: &Path) -> i32 {
     let Ok(mut report) = take_report(dir) else {
         return 1;

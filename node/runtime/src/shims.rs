@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
@@ -17,6 +18,7 @@ use tokio::sync::broadcast;
 
 use crate::cgroup::{Hierarchy, stats};
 use crate::paths::{self, Paths, read_json, safe_name, write_atomic};
+use crate::record::{self, Record};
 use crate::runtime::{Runtime, RuntimeError, Session};
 use crate::sandbox;
 use crate::shim::{Order, Report};
@@ -27,7 +29,9 @@ use crate::state::{
 
 mod attach;
 mod classes;
+mod cleaner;
 mod exec;
+mod recovery;
 mod tasks;
 mod terminal;
 
@@ -54,6 +58,8 @@ pub struct Shims {
     config: ShimsConfig,
     paths: Paths,
     hierarchy: Hierarchy,
+    boot_id: String,
+    opened_at: Timestamp,
     exits: broadcast::Sender<ContainerExit>,
     /// Containers whose end somebody is already waiting for.
     watched: Mutex<BTreeSet<String>>,
@@ -72,7 +78,17 @@ impl Shims {
             std::fs::create_dir_all(&dir)
                 .map_err(RuntimeError::io(format!("creating {}", dir.display())))?;
         }
+        let (boot_id, opened_at) = (record::boot_id(), Timestamp::now());
+        let of_thread = (paths.clone(), boot_id.clone());
+        tasks::on_own_thread(move || {
+            recovery::recover(&of_thread.0, &of_thread.1, opened_at);
+            Ok(())
+        })
+        .await
+        .map_err(RuntimeError::io("recovering the run records"))?;
         let shims = Arc::new(Shims {
+            boot_id,
+            opened_at,
             hierarchy: Hierarchy::detect(),
             paths,
             config,
@@ -94,23 +110,15 @@ impl Shims {
         for container in shims.list().await? {
             shims.follow(&container.spec);
         }
-        shims.remove_orphaned_layers();
         shims.weigh_classes().await;
         Ok(shims)
     }
 
-    /// Writable layers whose container is gone (a reboot forgets `/run`).
-    fn remove_orphaned_layers(&self) {
-        for entry in std::fs::read_dir(self.paths.layers())
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            let name = entry.file_name();
-            if !self.paths.containers().join(&name).exists() {
-                let _ = caravel_tree::remove(&entry.path());
-            }
-        }
+    /// A container that ran before the last reboot.
+    fn of_earlier_boot(&self, id: &str) -> Option<Container> {
+        let layer = self.paths.layer(id);
+        let record = Record::load(&layer).filter(|_| !self.paths.container(id).exists())?;
+        Some(record.into_container(&layer, self.opened_at))
     }
 
     fn directory(&self, id: &str) -> Result<PathBuf, RuntimeError> {
@@ -160,7 +168,8 @@ impl Shims {
             return Ok(ContainerState::Exited(exit));
         }
         if !dir.join(paths::SPEC).exists() {
-            return Err(RuntimeError::NoContainer(id.to_owned()));
+            let earlier = self.of_earlier_boot(id).map(|container| container.state);
+            return earlier.ok_or_else(|| RuntimeError::NoContainer(id.to_owned()));
         }
         let started: Option<Started> =
             read_json(&dir.join(paths::STARTED)).map_err(read(paths::STARTED))?;
@@ -236,7 +245,8 @@ impl Shims {
             return Ok(());
         }
         let dir = self.sandbox_directory(pod_uid)?;
-        unmount_all(&dir.join("pid")).map_err(RuntimeError::io("replacing the pause process"))?;
+        cleaner::unmount_all(&dir.join("pid"))
+            .map_err(RuntimeError::io("replacing the pause process"))?;
         self.pause(&dir, &mut sandbox).await?;
         sandbox::save(&dir, &sandbox).map_err(RuntimeError::io(format!(
             "writing sandbox of pod {pod_uid}"
@@ -277,8 +287,9 @@ impl Shims {
                 pod_uid: spec.pod_uid.clone(),
             };
             let (exit, order) = (dir.join(paths::EXIT), dir.join(paths::SANDBOX));
-            let hierarchy = self.hierarchy.clone();
+            let (hierarchy, layer) = (self.hierarchy.clone(), self.paths.layer(&spec.id));
             let check = move || {
+                let _ = recovery::copy_exit(&dir, &layer);
                 // A shim that was killed leaves its container behind: it must not run beside its successor.
                 if !exit.exists()
                     && let Ok(Some(order)) = read_json::<Order>(&order)
@@ -287,51 +298,6 @@ impl Shims {
                 }
             };
             tasks::hint_at_end(shim, check, hint, self.exits.clone());
-        }
-    }
-}
-
-/// What a removal needs on a thread of its own.
-struct Cleaner {
-    paths: Paths,
-    hierarchy: Hierarchy,
-}
-
-impl Cleaner {
-    /// Everything that a container left: processes, mounts, control group, files. Blocks.
-    fn clear(&self, id: &str) -> io::Result<()> {
-        let dir = self.paths.container(id);
-        let order: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
-        let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);
-        if let Some(shim) = shim {
-            shim.signal(libc::SIGKILL)?;
-        }
-        if let Some(order) = order {
-            self.hierarchy.remove(&order.group)?;
-        }
-        unmount_all(&dir.join(paths::ROOTFS))?;
-        for path in [self.paths.layer(id), dir] {
-            match caravel_tree::remove(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(io::Error::new(
-                        error.kind(),
-                        format!("{}: {error}", path.display()),
-                    ));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
-    }
-}
-
-fn unmount_all(path: &Path) -> io::Result<()> {
-    use nix::errno::Errno;
-    loop {
-        match nix::mount::umount2(path, nix::mount::MntFlags::MNT_DETACH) {
-            Ok(()) => {}
-            Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
-            Err(errno) => return Err(errno.into()),
         }
     }
 }
@@ -445,7 +411,15 @@ impl Runtime for Shims {
             id: id.clone(),
             message,
         };
-        let result = match self.shim("run", &dir).await {
+        let (record, layer) = (
+            Record::new(&spec, &self.boot_id, Timestamp::now()),
+            self.paths.layer(&id),
+        );
+        let report = match tasks::on_own_thread(move || record.save(&layer)).await {
+            Ok(()) => self.shim("run", &dir).await,
+            Err(error) => Err(RuntimeError::io("writing the run record")(error)),
+        };
+        let result = match report {
             Ok(Report::Started(started)) => {
                 self.follow(&spec);
                 return Ok(started);
@@ -469,12 +443,18 @@ impl Runtime for Shims {
             let spec: Option<ContainerSpec> = read_json(&path)
                 .map_err(RuntimeError::io(format!("reading {}", path.display())))?;
             match (spec, self.read_state(&id)) {
-                (Some(spec), Ok(state)) => list.push(Container { spec, state }),
+                (Some(spec), Ok(state)) => list.push(Container {
+                    spec,
+                    state,
+                    earlier_boot: false,
+                }),
                 // Removed while we looked, or its making was interrupted before anything ran.
                 (None, _) | (_, Err(RuntimeError::NoContainer(_))) => {}
                 (_, Err(error)) => return Err(error),
             }
         }
+        let recorded = names(&self.paths.layers())?;
+        list.extend(recorded.iter().filter_map(|id| self.of_earlier_boot(id)));
         Ok(list)
     }
 
@@ -491,7 +471,7 @@ impl Runtime for Shims {
                     .map_err(RuntimeError::io(format!("signalling container {id}")))
             }
             ContainerState::Creating => Err(RuntimeError::NotRunning(id.to_owned())),
-            ContainerState::Exited(_) => Ok(()),
+            ContainerState::Exited(_) | ContainerState::Interrupted(_) => Ok(()),
             ContainerState::Lost => {
                 if let Ok(Some(order)) =
                     read_json::<Order>(&self.paths.container(id).join(paths::SANDBOX))
@@ -505,7 +485,7 @@ impl Runtime for Shims {
 
     async fn remove(&self, id: &str) -> Result<(), RuntimeError> {
         let dir = self.directory(id)?;
-        if !dir.exists() {
+        if !dir.exists() && !self.paths.layer(id).exists() {
             return Ok(());
         }
         // Killed first, and its shim left to write the last of the log.
@@ -516,14 +496,22 @@ impl Runtime for Shims {
                 let _ = tokio::time::timeout(REMOVE, tasks::end_of(shim)).await;
             }
         }
-        let cleaner = Cleaner {
-            paths: self.paths.clone(),
-            hierarchy: self.hierarchy.clone(),
-        };
-        let name = id.to_owned();
-        let result = tasks::on_own_thread(move || cleaner.clear(&name)).await;
+        let (paths, hierarchy, name) = (self.paths.clone(), self.hierarchy.clone(), id.to_owned());
+        let result = tasks::on_own_thread(move || cleaner::clear(&paths, &hierarchy, &name)).await;
         self.watched.lock().remove(id);
         result.map_err(RuntimeError::io(format!("removing container {id}")))
+    }
+
+    async fn prune(&self) -> Result<(), RuntimeError> {
+        for container in self.list().await? {
+            if matches!(container.state, ContainerState::Exited(_)) {
+                let layer = self.paths.layer(container.id());
+                tasks::on_own_thread(move || recovery::remove_writable_layer(&layer))
+                    .await
+                    .map_err(RuntimeError::io("removing a writable layer"))?;
+            }
+        }
+        Ok(())
     }
 
     async fn exec(&self, id: &str, spec: ExecSpec) -> Result<Session, RuntimeError> {

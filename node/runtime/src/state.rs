@@ -60,6 +60,8 @@ pub enum ContainerState {
     Exited(Exit),
     /// The shim died without writing a status (kill -9 of the shim); the container was killed with it.
     Lost,
+    /// It was running when the machine went down. The exit is a placeholder: code 255, at the time this was noticed.
+    Interrupted(Exit),
 }
 
 impl ContainerState {
@@ -73,6 +75,8 @@ impl ContainerState {
 pub struct Container {
     pub spec: ContainerSpec,
     pub state: ContainerState,
+    /// It ran before the last reboot. Of its `spec`, only the ID, the pod and the labels are known.
+    pub earlier_boot: bool,
 }
 
 impl Container {

@@ -113,7 +113,7 @@ impl Attempt {
     /// How it ended. A lost container counts as killed.
     pub fn exit(&self) -> Option<Exit> {
         match &self.state {
-            ContainerState::Exited(exit) => Some(exit.clone()),
+            ContainerState::Exited(exit) | ContainerState::Interrupted(exit) => Some(exit.clone()),
             ContainerState::Lost => Some(Exit {
                 code: 137,
                 signal: Some(9),

@@ -149,6 +149,7 @@ impl Relay {
         unmount_root(&self.dir);
         let _ = self.hierarchy.remove(&self.group);
         let _ = std::fs::remove_file(self.dir.join(paths::SOCKET));
+        super::record_exit(&self.dir, &exit);
         let _ = write_atomic(&self.dir.join(paths::EXIT), &text);
         for client in self
             .clients

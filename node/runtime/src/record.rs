@@ -1,0 +1,109 @@
+//! The durable record of one container run, stored beside its writable layer: that it started, in which boot, and how it exited.
+//!
+//! The record is on disk before the container starts, so a run is never forgotten. Format: `docs/adr/013-*`.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::paths::{EXIT, read_json};
+use crate::spec::ContainerSpec;
+use crate::state::{Container, ContainerState, Exit};
+
+const FILE: &str = "run.json";
+/// The exit code that containerd reports for a container whose exit was not observed.
+const UNKNOWN_EXIT: i32 = 255;
+
+/// Fields are only ever added, with a default. It holds no environment or arguments: those may be secrets.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub id: String,
+    pub pod_uid: String,
+    pub labels: BTreeMap<String, String>,
+    pub boot_id: String,
+    pub started_at: Timestamp,
+    /// When the daemon found that a reboot had interrupted the run.
+    #[serde(default)]
+    pub interrupted_at: Option<Timestamp>,
+}
+
+impl Record {
+    pub fn new(spec: &ContainerSpec, boot_id: &str, started_at: Timestamp) -> Self {
+        Self {
+            id: spec.id.clone(),
+            pod_uid: spec.pod_uid.clone(),
+            labels: spec.labels.clone(),
+            boot_id: boot_id.to_owned(),
+            started_at,
+            interrupted_at: None,
+        }
+    }
+
+    /// `None` if there is no readable record: the pod's status in the API is then the only witness.
+    pub fn load(layer: &Path) -> Option<Self> {
+        read_json(&layer.join(FILE)).ok().flatten()
+    }
+
+    /// Blocks until the record is on disk.
+    pub fn save(&self, layer: &Path) -> io::Result<()> {
+        fs::create_dir_all(layer)?;
+        write_durably(layer, FILE, &serde_json::to_vec(self)?)?;
+        layer.parent().map_or(Ok(()), sync)
+    }
+
+    /// The container as it is known after a reboot. `found_at` stands in for an interruption time that could not be saved.
+    pub fn into_container(self, layer: &Path, found_at: Timestamp) -> Container {
+        let state = match load_exit(layer) {
+            Some(exit) => ContainerState::Exited(exit),
+            None => ContainerState::Interrupted(Exit {
+                code: UNKNOWN_EXIT,
+                signal: None,
+                oom: false,
+                started_at: self.started_at,
+                finished_at: self.interrupted_at.unwrap_or(found_at),
+            }),
+        };
+        Container {
+            spec: ContainerSpec {
+                id: self.id,
+                pod_uid: self.pod_uid,
+                labels: self.labels,
+                ..ContainerSpec::default()
+            },
+            state,
+            earlier_boot: true,
+        }
+    }
+}
+
+pub(crate) fn load_exit(layer: &Path) -> Option<Exit> {
+    read_json(&layer.join(EXIT)).ok().flatten()
+}
+
+/// Blocks until the exit status is on disk.
+pub(crate) fn save_exit(layer: &Path, exit: &Exit) -> io::Result<()> {
+    write_durably(layer, EXIT, &serde_json::to_vec(exit)?)
+}
+
+/// The kernel's random identifier of this boot; empty if it cannot be read.
+pub(crate) fn boot_id() -> String {
+    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    text.unwrap_or_default().trim().to_owned()
+}
+
+fn write_durably(directory: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    let temporary = directory.join(format!("{name}.tmp"));
+    let mut file = File::create(&temporary)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(&temporary, directory.join(name))?;
+    sync(directory)
+}
+
+fn sync(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}

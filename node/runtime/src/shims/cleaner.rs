@@ -1,0 +1,48 @@
+//! Removes everything that a container left: processes, mounts, cgroup and files.
+
+use std::io;
+use std::path::Path;
+
+use crate::cgroup::Hierarchy;
+use crate::paths::{self, Paths, read_json};
+use crate::shim::Order;
+use crate::state::Process;
+
+/// Blocks.
+pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Result<()> {
+    let dir = paths.container(id);
+    let order: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
+    let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);
+    if let Some(shim) = shim {
+        shim.signal(libc::SIGKILL)?;
+    }
+    if let Some(order) = order {
+        hierarchy.remove(&order.group)?;
+    }
+    unmount_all(&dir.join(paths::ROOTFS))?;
+    // The record first: a record without its state directory means a reboot.
+    remove(&paths.layer(id))?;
+    remove(&dir)
+}
+
+/// A directory that does not exist is no error.
+pub(super) fn remove(directory: &Path) -> io::Result<()> {
+    match caravel_tree::remove(directory) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io::Error::new(
+            error.kind(),
+            format!("{}: {error}", directory.display()),
+        )),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn unmount_all(path: &Path) -> io::Result<()> {
+    use nix::errno::Errno;
+    loop {
+        match nix::mount::umount2(path, nix::mount::MntFlags::MNT_DETACH) {
+            Ok(()) => {}
+            Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+}

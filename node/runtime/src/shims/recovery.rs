@@ -1,0 +1,147 @@
+//! Reconciles the durable run records with `/run` when the daemon starts, and frees the disk space of exited containers.
+
+use std::io;
+use std::path::Path;
+
+use jiff::Timestamp;
+
+use super::cleaner::{remove, unmount_all};
+use super::names;
+use crate::paths::{self, Paths, read_json};
+use crate::record::{self, Record};
+use crate::spec::ContainerSpec;
+use crate::state::{Exit, Started};
+
+/// Blocks. Errors are logged: a node with a full disk must still start.
+pub(super) fn recover(paths: &Paths, boot_id: &str, now: Timestamp) {
+    for id in names(&paths.layers()).unwrap_or_default() {
+        if let Err(error) = recover_one(paths, &id, boot_id, now) {
+            tracing::warn!(container = id, %error, "run record not recovered");
+        }
+    }
+}
+
+fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Result<()> {
+    let (state, layer) = (paths.container(id), paths.layer(id));
+    let mut record = match Record::load(&layer) {
+        Some(record) if state.exists() && record.boot_id == boot_id => {
+            return copy_exit(&state, &layer);
+        }
+        Some(record) => record,
+        None if state.exists() => return adopt(&state, &layer, boot_id, now),
+        None => return remove(&layer),
+    };
+    if state.exists() {
+        // The state directory survived the reboot. Its process IDs now belong to other processes.
+        unmount_all(&state.join(paths::ROOTFS))?;
+        remove(&state)?;
+        remove(&paths.sandbox(&record.pod_uid))?;
+    }
+    remove_writable_layer(&layer)?;
+    if record.interrupted_at.is_none() && record::load_exit(&layer).is_none() {
+        record.interrupted_at = Some(now);
+        record.save(&layer)?;
+    }
+    Ok(())
+}
+
+/// Writes the record of a container that a release without records started.
+fn adopt(state: &Path, layer: &Path, boot_id: &str, now: Timestamp) -> io::Result<()> {
+    let Some(spec) = read_json::<ContainerSpec>(&state.join(paths::SPEC))? else {
+        return Ok(());
+    };
+    let started = read_json::<Started>(&state.join(paths::STARTED))?;
+    Record::new(&spec, boot_id, started.map_or(now, |it| it.started_at)).save(layer)?;
+    copy_exit(state, layer)
+}
+
+/// Makes an exit status durable if its shim did not: the shim is of an earlier release, or the disk was full.
+pub(super) fn copy_exit(state: &Path, layer: &Path) -> io::Result<()> {
+    match read_json::<Exit>(&state.join(paths::EXIT))? {
+        Some(exit) if record::load_exit(layer).is_none() => record::save_exit(layer, &exit),
+        _ => Ok(()),
+    }
+}
+
+/// Deletes what the container wrote, and keeps its record.
+pub(super) fn remove_writable_layer(layer: &Path) -> io::Result<()> {
+    remove(&layer.join("upper"))?;
+    remove(&layer.join("work"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::ContainerState;
+
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp::from_second(1_800_000_000 + seconds).unwrap()
+    }
+
+    fn write(path: &Path, value: &impl serde::Serialize) {
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, serde_json::to_vec(value).unwrap()).unwrap();
+    }
+
+    fn exit() -> Exit {
+        Exit {
+            code: 7,
+            signal: None,
+            oom: false,
+            started_at: at(0),
+            finished_at: at(5),
+        }
+    }
+
+    #[test]
+    fn a_run_is_remembered_across_reboots() {
+        // Started by a release without records; exited before the reboot; /run survived the reboot.
+        for case in 0..8 {
+            let (old_release, exited, run_survives) = (case & 1 > 0, case & 2 > 0, case & 4 > 0);
+            let top = tempfile::tempdir().unwrap();
+            let paths = Paths::new(top.path().join("run"), top.path().join("data"));
+            let (state, layer) = (paths.container("c"), paths.layer("c"));
+            let spec = ContainerSpec {
+                id: "c".into(),
+                pod_uid: "p".into(),
+                ..ContainerSpec::default()
+            };
+            write(&state.join(paths::SPEC), &spec);
+            write(&layer.join("upper/file"), &"data");
+            if !old_release {
+                Record::new(&spec, "first", at(0)).save(&layer).unwrap();
+            }
+            if exited {
+                write(&state.join(paths::EXIT), &exit());
+            }
+            recover(&paths, "first", at(0));
+            assert!(state.exists() && layer.join("upper/file").exists());
+
+            if !run_survives {
+                remove(&state).unwrap();
+            }
+            recover(&paths, "second", at(60));
+            recover(&paths, "third", at(120));
+            assert!(!state.exists() && !layer.join("upper").exists(), "{case}");
+            let found = Record::load(&layer).unwrap();
+            let expected = match exited {
+                true => ContainerState::Exited(exit()),
+                false => ContainerState::Interrupted(Exit {
+                    code: 255,
+                    finished_at: at(60),
+                    ..exit()
+                }),
+            };
+            assert_eq!(found.into_container(&layer, at(999)).state, expected);
+        }
+    }
+
+    #[test]
+    fn the_first_record_format_still_opens() {
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/run-record");
+        let found = Record::load(&fixture).unwrap();
+        let container = found.into_container(&fixture, at(0));
+        assert_eq!(container.labels()["io.kubernetes.container.name"], "main");
+        assert!(matches!(container.state, ContainerState::Exited(exit) if exit.code == 3));
+    }
+}
