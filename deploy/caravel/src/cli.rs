@@ -400,9 +400,14 @@ pub struct NodeSettings {
         hide_env_values = true
     )]
     pub manifest_url: Option<url::Url>,
-    /// Pods are evicted while less memory is available than this amount, or this share in per cent.
-    #[arg(long, env = "CARAVEL_EVICTION_HARD", value_name = "THRESHOLD", default_value = "memory.available<100Mi", value_parser = caravel_agent::Threshold::of_memory)]
-    pub eviction_hard: caravel_agent::Threshold,
+    #[command(flatten)]
+    pub eviction: crate::eviction::EvictionArgs,
+    /// Time that all pods have together to stop when the machine shuts down. 0s leaves them to the init system.
+    #[arg(long, env = "CARAVEL_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", default_value = "1m30s", value_parser = crate::autoscaler::duration)]
+    pub shutdown_grace_period: std::time::Duration,
+    /// Maximum number of processes and threads in one pod. -1: no limit.
+    #[arg(long, env = "CARAVEL_POD_MAX_PIDS", default_value_t = -1, allow_negative_numbers = true)]
+    pub pod_max_pids: i64,
     /// Pods that may run here at once.
     #[arg(long, env = "CARAVEL_MAX_PODS", default_value_t = 110)]
     pub max_pods: u32,

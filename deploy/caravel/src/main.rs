@@ -2,6 +2,7 @@
 //!
 //! Commands read flags, files and the environment, and hand plain configurations to the crates that do the work.
 
+mod address;
 mod admission;
 mod audit;
 mod autoscaler;
@@ -11,6 +12,7 @@ mod check;
 mod cli;
 mod dns;
 mod doctor;
+mod eviction;
 mod explain_pending;
 mod file;
 mod image;
@@ -24,9 +26,11 @@ mod metrics;
 mod node;
 mod plain;
 mod progress;
+mod renewal;
 mod resident;
 mod server;
 mod servers;
+mod shutdown;
 mod snapshot;
 mod tasks;
 mod token;
@@ -100,9 +104,7 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
         Command::Server(args) => server::run(*args, tasks::terminated())
             .await
             .map(|()| ExitCode::SUCCESS),
-        Command::Node(args) => Box::pin(node::run(*args, tasks::terminated()))
-            .await
-            .map(|()| ExitCode::SUCCESS),
+        Command::Node(args) => Box::pin(node::run(*args)).await.map(|()| ExitCode::SUCCESS),
         Command::Up(args) => Box::pin(up::run(*args)).await.map(|()| ExitCode::SUCCESS),
         Command::Lab(command) => lab::run(command).await,
         Command::Dns(args) => dns::run(args).await.map(|()| ExitCode::SUCCESS),

@@ -2,13 +2,14 @@
 
 use crate::balancer::DRAIN;
 use crate::cli::{NodeArgs, NodeSettings};
-use crate::joining::{Identity, Joining, fresh, identity, renewed};
+use crate::joining::{Identity, Joining, identity};
+use crate::renewal::Renewal;
 use crate::resident::Resident;
 use crate::server::{host_name, own_address};
 use crate::servers::Servers;
 use crate::tasks;
 use anyhow::Context as _;
-use caravel_agent::{ImageThresholds, NodeConfig, Sysctls};
+use caravel_agent::{Drain, ImageThresholds, NodeConfig, Sysctls};
 use caravel_auth::join::JoinToken;
 use caravel_client::{Config, Credential};
 use k8s_openapi::api::core::v1::Taint;
@@ -20,10 +21,7 @@ use tokio_util::sync::CancellationToken;
 /// How long the way to the servers may take to be open before the daemon tries all the same.
 const WAY_WITHIN: Duration = Duration::from_secs(5);
 
-pub async fn run(
-    args: NodeArgs,
-    end: impl Future<Output = ()> + Send + 'static,
-) -> anyhow::Result<()> {
+pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let token = match (&args.token, &args.token_file) {
         (Some(token), _) => Some(token.clone()),
         (None, Some(file)) => Some(
@@ -34,9 +32,10 @@ pub async fn run(
     };
     let token = token.map(|t| t.parse::<JoinToken>()).transpose()?;
     let shutdown = CancellationToken::new();
-    tasks::cancel_after(end, shutdown.clone());
+    let drain = Drain::new(args.settings.shutdown_grace_period);
+    tasks::cancel_after(crate::shutdown::requested(drain.clone()), shutdown.clone());
     tokio::select! {
-        result = join_and_run(args.settings, &args.server, token, shutdown.clone()) => result,
+        result = join_and_run(args.settings, &args.server, token, drain, shutdown.clone()) => result,
         // Only while joining; the daemon itself ends in order.
         () = ended_while_joining(shutdown) => Ok(()),
     }
@@ -53,13 +52,14 @@ pub async fn join_and_run(
     settings: NodeSettings,
     servers: &[String],
     token: Option<JoinToken>,
+    drain: Drain,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     let name = settings.node_name.clone().map_or_else(host_name, Ok)?;
-    let address = match settings.node_ip {
+    let towards = || servers.first().and_then(|s| socket_of(s));
+    let mut address = match settings.node_ip {
         Some(address) => address,
-        None => own_address(servers.first().and_then(|s| socket_of(s)))
-            .context("--node-ip is not given, and")?,
+        None => own_address(towards()).context("--node-ip is not given, and")?,
     };
     let joining = Joining {
         node: &name,
@@ -67,31 +67,54 @@ pub async fn join_and_run(
         servers,
         token,
     };
-    let addresses = joining.addresses.clone();
     let tls = crate::joining::directory(&settings.node_data_dir);
     let mut identity = tokio::select! {
         identity = identity(&tls, joining) => identity?,
         () = shutdown.cancelled() => return Ok(()),
     };
-    identity = tokio::select! {
-        identity = fresh(&tls, identity, &addresses) => identity,
-        () = shutdown.cancelled() => return Ok(()),
-    };
-    // With new certificates the daemon begins anew in this process: its containers do not notice.
+    // With new certificates or a new address the daemon begins anew in this process: its containers do not notice.
     loop {
+        let renewal = Renewal {
+            dir: &tls,
+            address,
+            servers,
+        };
+        identity = tokio::select! {
+            identity = renewal.at_start(identity) => identity,
+            () = shutdown.cancelled() => return Ok(()),
+        };
         let again = shutdown.child_token();
-        let running = run_as(&settings, &name, address, &identity, servers, again.clone());
+        let running = run_as(
+            &settings,
+            &name,
+            address,
+            &identity,
+            servers,
+            &drain,
+            again.clone(),
+        );
         let mut running = Box::pin(running);
-        let new = tokio::select! {
+        let next = async {
+            let next = tokio::select! {
+                new = renewal.when_due(&identity) => (new, address),
+                new = crate::address::moved(address, towards), if settings.node_ip.is_none() => (identity.clone(), new),
+            };
+            // A daemon that is stopping its pods is not interrupted.
+            match drain.is_requested() {
+                true => std::future::pending().await,
+                false => next,
+            }
+        };
+        let next = tokio::select! {
             result = &mut running => return result,
-            new = renewed(&tls, &identity, &addresses) => new,
+            next = Box::pin(next) => next,
         };
         again.cancel();
         if let Err(error) = (&mut running).await {
             tracing::warn!("the daemon under the old certificates: {error:#}");
         }
         drop(running);
-        identity = new;
+        (identity, address) = next;
     }
 }
 
@@ -102,12 +125,13 @@ async fn run_as(
     address: IpAddr,
     identity: &Identity,
     servers: &[String],
+    drain: &Drain,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     let tls = settings.node_data_dir.join("tls");
     let way = SocketAddr::from(([127, 0, 0, 1], settings.balancer_port));
     let (settings, name, identity) = (settings.clone(), name.to_owned(), identity.clone());
-    let mut config = config(settings, name, address, identity, servers)?;
+    let mut config = config(settings, name, address, identity, servers, drain.clone())?;
     caravel_agent::close_directories(&config)?;
     let servers = Servers::open(&tls, &config.client.servers);
     config.client.servers = vec![format!("https://{way}")];
@@ -129,12 +153,13 @@ async fn run_as(
 }
 
 fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident {
+    let arguments = vec![
+        format!("--listen={way},{}", config.api_for_pods),
+        format!("--servers={}", servers.file().display()),
+    ];
     Resident {
         command: "balancer",
-        arguments: vec![
-            format!("--listen={way},{}", config.api_for_pods),
-            format!("--servers={}", servers.file().display()),
-        ],
+        arguments: Box::new(move || arguments.clone()),
         program: config.program.clone(),
         run_dir: config.run_dir.clone(),
         // It looks into nothing that passes, and lives on when this node gets new certificates.
@@ -147,15 +172,19 @@ fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident
 }
 
 fn dns(config: &NodeConfig) -> Resident {
-    let mut arguments = vec![
-        format!("--listen={}:53", config.cluster_dns),
-        format!("--domain={}", config.cluster_domain),
-    ];
-    let upstreams = upstreams(config).into_iter();
-    arguments.extend(upstreams.map(|upstream| format!("--upstream={upstream}")));
+    let own = config.clone();
+    let arguments = move || {
+        let mut arguments = vec![
+            format!("--listen={}:53", own.cluster_dns),
+            format!("--domain={}", own.cluster_domain),
+        ];
+        let upstreams = upstreams(&own).into_iter();
+        arguments.extend(upstreams.map(|upstream| format!("--upstream={upstream}")));
+        arguments
+    };
     Resident {
         command: "dns",
-        arguments,
+        arguments: Box::new(arguments),
         program: config.program.clone(),
         run_dir: config.run_dir.clone(),
         client: config.client.clone(),
@@ -195,6 +224,7 @@ fn config(
     address: IpAddr,
     identity: Identity,
     servers: &[String],
+    drain: Drain,
 ) -> anyhow::Result<NodeConfig> {
     // Given servers first: an administrator may have moved one.
     let mut all: Vec<String> = servers.to_vec();
@@ -259,7 +289,9 @@ fn config(
             url: settings.manifest_url,
             decode: crate::manifests::decode,
         },
-        least_memory: settings.eviction_hard,
+        eviction: settings.eviction.into_policy()?,
+        drain,
+        pod_max_pids: Some(settings.pod_max_pids).filter(|most| *most > 0),
         max_pods: settings.max_pods,
         sysctls: Sysctls::allowing(&settings.allowed_unsafe_sysctls)
             .context("--allowed-unsafe-sysctls")?,

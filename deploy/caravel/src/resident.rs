@@ -24,8 +24,8 @@ const OVERLAP: Duration = Duration::from_secs(2);
 pub struct Resident {
     /// Which command of the program it runs; its files in `run_dir` are named after it.
     pub command: &'static str,
-    /// Beside `--kubeconfig`, which leads to `client`.
-    pub arguments: Vec<String>,
+    /// Beside `--kubeconfig`, which leads to `client`. Evaluated at every check: if they change, the process is replaced.
+    pub arguments: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub program: PathBuf,
     /// `/run/caravel`.
     pub run_dir: PathBuf,
@@ -138,7 +138,7 @@ impl Resident {
     fn arguments(&self) -> Vec<String> {
         let kubeconfig = format!("--kubeconfig={}", self.file("kubeconfig").display());
         let mut arguments = vec![self.command.to_owned(), kubeconfig];
-        arguments.extend_from_slice(&self.arguments);
+        arguments.extend((self.arguments)());
         arguments
     }
 
@@ -226,7 +226,7 @@ mod tests {
     fn resident(run_dir: &Path, command: &'static str) -> Resident {
         Resident {
             command,
-            arguments: Vec::new(),
+            arguments: Box::new(Vec::new),
             program: "/bin/sh".into(),
             run_dir: run_dir.to_owned(),
             client: Config {

@@ -11,10 +11,18 @@ pub async fn run(
     args: ServerArgs,
     end: impl Future<Output = ()> + Send + 'static,
 ) -> anyhow::Result<()> {
+    let detects = detects_address(&args);
     let config = config(args)?;
+    let detected = detects.then_some(config.advertise);
     let shutdown = CancellationToken::new();
     tasks::cancel_after(end, shutdown.clone());
-    caravel_server::run(config, shutdown).await
+    let server = caravel_server::run(config, shutdown.clone());
+    crate::address::restart_on_move(detected, shutdown, server).await
+}
+
+/// Whether no flag gives the server's address.
+pub fn detects_address(args: &ServerArgs) -> bool {
+    args.advertise_address.is_none() && args.bind_address.is_unspecified()
 }
 
 pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {

@@ -31,6 +31,11 @@ pub fn read(file: &Path) -> anyhow::Result<Vec<String>> {
     serde_json::from_slice(&text).with_context(|| format!("{}", file.display()))
 }
 
+/// The servers as last learnt from the cluster, then the `known` ones.
+pub fn current(dir: &Path, known: &[String]) -> Vec<String> {
+    merged(read(&dir.join(FILE)).unwrap_or_default(), known)
+}
+
 impl Servers {
     /// Those that are given now, and those of the last run.
     pub fn open(dir: &Path, given: &[String]) -> Self {

@@ -3,6 +3,7 @@
 use crate::cli::UpArgs;
 use crate::{node, server, tasks};
 use anyhow::Context as _;
+use caravel_agent::Drain;
 use caravel_auth::join::JoinToken;
 use caravel_client::{Kubeconfig, connect};
 use std::path::Path;
@@ -12,7 +13,9 @@ use tokio_util::sync::CancellationToken;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub async fn run(args: UpArgs) -> anyhow::Result<()> {
+    let detects = server::detects_address(&args.server);
     let mut config = server::config(args.server)?;
+    let detected = detects.then_some(config.advertise);
     config.node_beside = true;
     let (kubeconfig, url, token_file) = (
         config.kubeconfig_path(),
@@ -20,7 +23,9 @@ pub async fn run(args: UpArgs) -> anyhow::Result<()> {
         config.node_token_path(),
     );
     let shutdown = CancellationToken::new();
-    tasks::cancel_after(tasks::terminated(), shutdown.clone());
+    // The server stays up while the node stops its pods.
+    let drain = Drain::new(args.node.shutdown_grace_period);
+    tasks::cancel_after(crate::shutdown::requested(drain.clone()), shutdown.clone());
     let node = async {
         let token = tokio::select! {
             token = server_and_token(&kubeconfig, &token_file) => token?,
@@ -31,25 +36,29 @@ pub async fn run(args: UpArgs) -> anyhow::Result<()> {
             args.node,
             &[url],
             Some(token),
+            drain,
             shutdown.clone(),
         ))
         .await
     };
     // Either's failure ends both.
-    let (server, node) = tokio::join!(
-        async {
-            let result = caravel_server::run(config, shutdown.clone()).await;
-            shutdown.cancel();
-            result
-        },
-        async {
-            let result = Box::pin(node).await;
-            shutdown.cancel();
-            result
-        }
-    );
-    server.context("the server")?;
-    node.context("the node")
+    let both = async {
+        let (server, node) = tokio::join!(
+            async {
+                let result = caravel_server::run(config, shutdown.clone()).await;
+                shutdown.cancel();
+                result
+            },
+            async {
+                let result = Box::pin(node).await;
+                shutdown.cancel();
+                result
+            }
+        );
+        server.context("the server")?;
+        node.context("the node")
+    };
+    crate::address::restart_on_move(detected, shutdown.clone(), both).await
 }
 
 /// Waits for the server, and reads the join token that it keeps for its machine.

@@ -187,6 +187,9 @@ impl Bound {
         {
             return None;
         }
+        if self.world.health.borrow().is_shutting_down() {
+            return crate::shutdown::refusal(pod);
+        }
         let others: Vec<Arc<Pod>> = self
             .actors
             .iter()

@@ -4,7 +4,8 @@ use caravel_api::time;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 
-use crate::pod::status::Phase;
+use crate::pod::phase::Phase;
+use crate::termination::DISRUPTION_REASON;
 
 pub(crate) struct Facts {
     pub phase: Phase,
@@ -12,6 +13,8 @@ pub(crate) struct Facts {
     /// Init containers that have not done their part.
     pub incomplete: Vec<String>,
     pub unready: Vec<String>,
+    /// Why the node stops the pod, if the pod is not at fault.
+    pub disruption: Option<String>,
 }
 
 /// The types that the node writes; every other condition belongs to somebody else.
@@ -88,8 +91,15 @@ pub(crate) fn conditions(
         containers,
         YES,
     ];
+    // Controllers set this type too, so it is written only while the node has a reason of its own.
+    let disruption = facts.disruption.clone().map(|message| Verdict {
+        status: true,
+        reason: Some(DISRUPTION_REASON),
+        message: Some(message),
+    });
     OWN.into_iter()
         .zip(verdicts)
+        .chain(disruption.map(|verdict| ("DisruptionTarget", verdict)))
         .map(|(kind, verdict)| condition(pod, kind, verdict, previous, now))
         .collect()
 }

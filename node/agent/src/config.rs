@@ -59,9 +59,11 @@ pub struct NodeConfig {
     pub client_ca: String,
 
     pub manifests: Manifests,
-    /// With less available than this the machine is under memory pressure, and pods are evicted.
-    pub least_memory: crate::Threshold,
+    pub eviction: crate::EvictionPolicy,
+    pub drain: crate::Drain,
     pub max_pods: u32,
+    /// The most processes and threads that one pod may have.
+    pub pod_max_pids: Option<i64>,
     /// Kernel settings that pods may have beside the safe ones.
     pub sysctls: crate::Sysctls,
     /// Kept back from pods: milli-CPUs and bytes.

@@ -1,148 +1,163 @@
-//! Ends pods, one at a time, while the machine is short of memory, before the kernel chooses for itself.
+//! Node-pressure eviction: sets the pressure conditions, reclaims what no pod needs, then evicts pods one at a time.
 //!
-//! Follows `pkg/kubelet/eviction`: first those that use more than they requested, then by priority, then by how much more.
+//! Follows `pkg/kubelet/eviction`.
 
-use std::cmp::Reverse;
+mod measure;
+pub(crate) mod policy;
+mod pressure;
+mod rank;
+
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use caravel_api::Quantity;
-use caravel_pod::spec::{CRITICAL, priority};
-use caravel_pod::{resources, status};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
+use tokio::time::Instant;
 
 use crate::events::Kind;
-use crate::machine;
-use crate::static_pods::is_static;
+use crate::image_collection::Collector;
+use crate::pod::logs;
+use crate::tasks::blocking;
+use crate::termination::{Cause, Demand, IMMEDIATE, Termination};
 use crate::world::World;
+use policy::Signal;
+use pressure::{History, Shortage};
 
-const EVERY: Duration = Duration::from_secs(10);
+const PERIOD: Duration = Duration::from_secs(10);
+/// How long an evicted pod may take to release its resources before the next one is evicted.
+const CLEANUP: Duration = Duration::from_secs(30);
 
-struct Candidate {
-    uid: String,
-    priority: i32,
-    /// Bytes.
-    used: i64,
-    requested: i64,
+struct Manager {
+    world: Arc<World>,
+    images: Arc<Collector>,
+    node: Node,
+    history: History,
+    /// The UID of the pod that was evicted last, when, and whether by a soft threshold.
+    last: Option<(String, Instant, bool)>,
 }
 
-/// Until the daemon ends.
-pub(crate) async fn keep(world: Arc<World>, node: Node) {
-    let least = world.config.least_memory.of(world.machine.memory);
-    loop {
-        tokio::select! {
-            () = world.shutdown.cancelled() => return,
-            () = tokio::time::sleep(EVERY) => {}
+/// Until the daemon stops.
+pub(crate) async fn keep(world: Arc<World>, images: Arc<Collector>, node: Node) {
+    let shutdown = world.shutdown.clone();
+    let mut manager = Manager {
+        world,
+        images,
+        node,
+        history: History::default(),
+        last: None,
+    };
+    let work = async {
+        loop {
+            manager.synchronize().await;
+            tokio::time::sleep(PERIOD).await;
         }
-        let Some(available) = machine::meminfo("MemAvailable:").filter(|free| *free < least) else {
-            continue;
-        };
-        world.events.node(
-            &node,
-            Kind::Warning,
-            "EvictionThresholdMet",
-            "Attempting to reclaim memory",
-        );
-        if let Some(victim) = first(candidates(&world).await) {
-            let kib = |bytes: i64| format!("{}Ki", bytes / 1024);
-            let message = format!(
-                "The node was low on resource: memory. Threshold quantity: {}, available: {}. The pod was using {}, request is {}.",
-                kib(least),
-                kib(available),
-                kib(victim.used),
-                kib(victim.requested)
-            );
-            world.evicted.send_replace(Some((victim.uid, message)));
+    };
+    shutdown.run_until_cancelled(Box::pin(work)).await;
+}
+
+impl Manager {
+    async fn synchronize(&mut self) {
+        let mut due = self.observe();
+        if !self.world.pods_known.load(Ordering::Acquire) {
+            return;
+        }
+        let mut resources: Vec<_> = due.iter().map(|it| it.signal.resource()).collect();
+        resources.sort_unstable();
+        resources.dedup();
+        for resource in resources {
+            let message = format!("Attempting to reclaim {resource}");
+            (self.world.events).node(&self.node, Kind::Warning, "EvictionThresholdMet", message);
+        }
+        if due.iter().any(|shortage| shortage.signal.is_disk()) {
+            self.reclaim_disk(&due).await;
+            due = self.observe();
+        }
+        for shortage in due {
+            if self.is_waiting(shortage) || self.evict_one(shortage).await {
+                return;
+            }
         }
     }
-}
 
-/// Returns why, once this pod has to go.
-pub(crate) async fn until_chosen(world: &World, pod: &Pod) -> String {
-    let mut chosen = world.evicted.subscribe();
-    loop {
-        if let Some((uid, why)) = &*chosen.borrow_and_update()
-            && pod.metadata.uid.as_ref() == Some(uid)
-        {
-            return why.clone();
-        }
-        // The world holds the sender.
-        let _ = chosen.changed().await;
+    fn observe(&mut self) -> Vec<Shortage> {
+        let (config, now) = (&self.world.config, Instant::now());
+        let levels = measure::levels(&config.kubelet_dir, &config.data_dir);
+        let due = self.history.observe(&config.eviction, &levels, now);
+        let pressures = self.history.pressures(config.eviction.transition, now);
+        (self.world.health)
+            .send_if_modified(|it| std::mem::replace(&mut it.pressures, pressures) != pressures);
+        due
     }
-}
 
-async fn candidates(world: &World) -> Vec<Candidate> {
-    let mut all = Vec::new();
-    for view in world.pods.list() {
-        let Some(spec) = view
-            .pod
-            .spec
-            .as_ref()
-            .filter(|_| status::is_active(&view.pod))
-        else {
-            continue;
+    /// Deletes the logs of evicted pods, the writable layers of exited containers, and unused images.
+    async fn reclaim_disk(&self, due: &[Shortage]) {
+        let world = &self.world;
+        let frees = |path| (due.iter()).any(|it| measure::is_measured_by(world, it.signal, path));
+        if frees(&world.config.pod_logs) {
+            for view in world.pods.list() {
+                let reason = view.pod.status.as_ref().and_then(|it| it.reason.as_deref());
+                if view.cleaned && reason == Some("Evicted") {
+                    let world = world.clone();
+                    blocking(move || logs::remove_all(&world, &view.pod)).await;
+                }
+            }
+        }
+        if frees(&world.config.data_dir) {
+            if let Err(error) = world.runtime.prune().await {
+                tracing::warn!(%error, "exited containers not collected");
+            }
+            self.images.delete_unused(world).await;
+        }
+    }
+
+    /// Whether the last eviction has yet to take effect. A hard threshold does not wait for a soft eviction.
+    fn is_waiting(&self, shortage: Shortage) -> bool {
+        self.last.as_ref().is_some_and(|(uid, at, soft)| {
+            let view = self.world.pods.by_uid(uid).filter(|view| !view.cleaned);
+            view.is_some_and(|view| match soft {
+                true => shortage.soft && (view.runs || at.elapsed() < CLEANUP),
+                false => at.elapsed() < CLEANUP,
+            })
+        })
+    }
+
+    async fn evict_one(&mut self, shortage: Shortage) -> bool {
+        let Shortage { signal, soft, .. } = shortage;
+        let grace = match self.world.config.eviction.max_pod_grace {
+            _ if !soft => IMMEDIATE,
+            ..0 => i64::MAX,
+            limit => limit.max(IMMEDIATE),
         };
-        let stats = world.runtime.pod_stats(&view.uid).await.unwrap_or_default();
-        all.push(Candidate {
-            uid: view.uid.clone(),
-            priority: priority(spec),
-            used: i64::try_from(stats.memory_working_set).unwrap_or(i64::MAX),
-            requested: resources::requests(spec)
-                .get("memory")
-                .map_or(0, Quantity::value),
+        let mut candidates = measure::candidates(&self.world, signal).await;
+        // A pod that cannot be stopped must not be selected for ever.
+        candidates.retain(|one| {
+            let demands = self.world.demands.borrow();
+            demands.get(&one.uid).is_none_or(|it| it.grace() > grace)
         });
-    }
-    all
-}
-
-/// Critical and static pods stay, and so do those that would free nothing.
-fn first(all: Vec<Candidate>) -> Option<Candidate> {
-    let may_go = all
-        .into_iter()
-        .filter(|one| one.priority < CRITICAL && !is_static(&one.uid) && one.used > 0);
-    may_go.min_by_key(|one| {
-        (
-            one.used <= one.requested,
-            one.priority,
-            Reverse(one.used - one.requested),
-        )
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn who_goes_first() {
-        let of_manifest = "0123456789abcdef0123456789abcdef";
-        for (pods, expected) in [
-            (
-                vec![("within", 0, 90, 100), ("above", 5, 2, 1)],
-                Some("above"),
-            ),
-            (vec![("high", 5, 900, 0), ("low", 0, 1, 0)], Some("low")),
-            (
-                vec![("little", 0, 110, 100), ("much", 0, 50, 0)],
-                Some("much"),
-            ),
-            (
-                vec![
-                    ("critical", CRITICAL, 9, 0),
-                    (of_manifest, 0, 9, 0),
-                    ("idle", 0, 0, 0),
-                ],
-                None,
-            ),
-        ] {
-            let candidate = |(uid, priority, used, requested): (&str, i32, i64, i64)| Candidate {
-                uid: uid.to_owned(),
-                priority,
-                used,
-                requested,
-            };
-            let chosen = first(pods.into_iter().map(candidate).collect());
-            assert_eq!(chosen.map(|one| one.uid).as_deref(), expected);
-        }
+        let Some(victim) = rank::first(candidates) else {
+            return false;
+        };
+        let show = |amount: i64| match signal {
+            Signal::Memory | Signal::NodeFs | Signal::ImageFs => format!("{}Ki", amount / 1024),
+            _ => amount.to_string(),
+        };
+        let message = format!(
+            "The node was low on resource: {}. Threshold quantity: {}, available: {}. The pod was using {}, request is {}.",
+            signal.resource(),
+            show(shortage.threshold),
+            show(shortage.available),
+            show(victim.used),
+            show(victim.requested)
+        );
+        tracing::warn!(uid = victim.uid, signal = signal.name(), "evicting a pod");
+        let termination = Termination {
+            cause: Cause::NodePressure,
+            message,
+            grace,
+        };
+        self.world
+            .demand(&victim.uid, Demand::Terminate(termination));
+        self.last = Some((victim.uid, Instant::now(), soft));
+        true
     }
 }

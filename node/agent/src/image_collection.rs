@@ -131,9 +131,22 @@ impl Records {
     }
 }
 
+/// Shared by the periodic collection and the eviction manager.
+#[derive(Default)]
+pub(crate) struct Collector(tokio::sync::Mutex<Records>);
+
+impl Collector {
+    /// Deletes every image that may be collected, however full the disk is.
+    pub async fn delete_unused(&self, world: &World) {
+        let everything = ImageThresholds { high: 0, low: 0 };
+        if let Err(message) = once(world, &mut *self.0.lock().await, everything).await {
+            tracing::warn!(message, "images not collected");
+        }
+    }
+}
+
 /// Until the daemon ends.
-pub(crate) async fn keep(world: Arc<World>) {
-    let mut records = Records::default();
+pub(crate) async fn keep(world: Arc<World>, collector: Arc<Collector>) {
     // Not at once: the pods of this node are not known yet.
     let mut tick = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
     loop {
@@ -141,14 +154,24 @@ pub(crate) async fn keep(world: Arc<World>) {
             () = world.shutdown.cancelled() => return,
             _ = tick.tick() => {}
         }
-        if let Err(message) = once(&world, &mut records).await {
-            tracing::warn!(message, "images not collected");
-            tell(&world, "ImageGCFailed", message);
+        let limits = world.config.image_thresholds;
+        match once(&world, &mut *collector.0.lock().await, limits).await {
+            Ok(None) => {}
+            Ok(Some(shortfall)) => tell(&world, "FreeDiskSpaceFailed", shortfall),
+            Err(message) => {
+                tracing::warn!(message, "images not collected");
+                tell(&world, "ImageGCFailed", message);
+            }
         }
     }
 }
 
-async fn once(world: &World, records: &mut Records) -> Result<(), String> {
+/// Returns a message if less was freed than `limits` ask for.
+async fn once(
+    world: &World,
+    records: &mut Records,
+    limits: ImageThresholds,
+) -> Result<Option<String>, String> {
     let containers = world.runtime.list().await.map_err(|e| e.to_string())?;
     let layers: BTreeSet<PathBuf> = containers
         .iter()
@@ -176,13 +199,8 @@ async fn once(world: &World, records: &mut Records) -> Result<(), String> {
     let seen = records.look(&found, &used, &pinned, caravel_api::time::now());
     let disk =
         machine::disk(&world.config.data_dir).ok_or("the image file system cannot be read")?;
-    let Some(plan) = plan(
-        disk,
-        world.config.image_thresholds,
-        seen,
-        caravel_api::time::now(),
-    ) else {
-        return Ok(());
+    let Some(plan) = plan(disk, limits, seen, caravel_api::time::now()) else {
+        return Ok(None);
     };
     let references: Vec<String> = found
         .into_iter()
@@ -199,14 +217,10 @@ async fn once(world: &World, records: &mut Records) -> Result<(), String> {
     })
     .await?;
     tracing::info!(freed, "images taken away");
-    if freed < plan.wanted {
-        let message = format!(
-            "Failed to garbage collect required amount of images. Attempted to free {} bytes, but only found {} bytes eligible to free.",
-            plan.wanted, plan.eligible
-        );
-        tell(world, "FreeDiskSpaceFailed", message);
-    }
-    Ok(())
+    Ok((freed < plan.wanted).then(|| format!(
+        "Failed to garbage collect required amount of images. Attempted to free {} bytes, but only found {} bytes eligible to free.",
+        plan.wanted, plan.eligible
+    )))
 }
 
 /// What the pod's containers are or will be started from. An ended pod needs no image.

@@ -1,6 +1,6 @@
-//! What this machine is: size, kernel, system, identity. Read once at the start.
+//! What this machine is: size, kernel, system, identity.
 //!
-//! Nothing here changes while the daemon runs; an unreadable fact is empty, as the kubelet reports it.
+//! CPUs, memory and disks can be resized while the daemon runs, so whoever reports them reads them again. An unreadable fact is empty, as the kubelet reports it.
 
 use std::fs;
 
@@ -9,7 +9,6 @@ pub(crate) struct Machine {
     pub cpu_milli: i64,
     /// Bytes.
     pub memory: i64,
-    pub hostname: String,
     pub machine_id: String,
     pub system_uuid: String,
     pub boot_id: String,
@@ -21,6 +20,11 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
+    /// Changes when the machine is resized. Some file systems report a slightly different size all the time.
+    pub fn size(&self) -> (i64, i64, i64) {
+        (self.cpu_milli, self.memory, self.storage >> 30)
+    }
+
     /// Bytes that pods may use: a tenth is kept free.
     pub fn allocatable_storage(&self) -> i64 {
         self.storage / 10 * 9
@@ -42,7 +46,6 @@ impl Machine {
                 .map_or(1, |n| i64::try_from(n.get()).unwrap_or(1))
                 * 1000,
             memory: meminfo("MemTotal:").unwrap_or_default(),
-            hostname: of(uname.as_ref().map(|u| u.nodename())),
             has_selinux: !text("/sys/fs/selinux/enforce").is_empty(),
             machine_id: text("/etc/machine-id"),
             system_uuid: text("/sys/class/dmi/id/product_uuid"),

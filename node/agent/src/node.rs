@@ -15,8 +15,9 @@ use tokio::time::Instant;
 
 use crate::api::code;
 use crate::events::Kind;
-use crate::node_status::{self, Health};
-use crate::pressure::{self, Lately};
+use crate::health::Health;
+use crate::machine::Machine;
+use crate::node_status;
 use crate::tasks::blocking;
 use crate::world::World;
 
@@ -50,7 +51,7 @@ async fn register_once(world: &World) -> kube::Result<Node> {
         Ok(node) => node,
         Err(error) if code(&error) == Some(404) => {
             let taints = Some(world.config.taints.clone()).filter(|t| !t.is_empty());
-            let health = health(world, &mut Lately::default());
+            let health = world.health.borrow().clone();
             let mut node = Node {
                 metadata: ObjectMeta {
                     name: Some(name.clone()),
@@ -67,7 +68,7 @@ async fn register_once(world: &World) -> kube::Result<Node> {
                 &world.config,
                 &world.machine,
                 &[],
-                health,
+                &health,
                 &node,
                 caravel_api::time::now(),
             ));
@@ -100,21 +101,27 @@ async fn register_once(world: &World) -> kube::Result<Node> {
 
 /// Keeps the status true until the daemon ends. `nodes` tells what others made of it: a node that was cut off is called unknown.
 pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>) {
-    let mut network = world.network.clone();
-    let mut last: Option<(Health, Vec<Image>)> = None;
+    let mut changes = world.health.subscribe();
+    if node_status::is_ready(&node) {
+        // A restart of the daemon must not make the node NotReady for a moment: its pods would leave their Services.
+        let ready = tokio::time::timeout(LOOK, changes.wait_for(Health::is_ready));
+        world.shutdown.run_until_cancelled(ready).await;
+    }
+    announce_reboot(&world, &node);
+    let mut last: Option<(Health, Vec<Image>, _)> = None;
     let mut due = Instant::now();
-    let mut lately = Lately::default();
     let mut listed = false;
     world
         .events
         .node(&node, Kind::Normal, "Starting", "Starting kubelet.");
     loop {
-        let health = health(&world, &mut lately);
+        let health = changes.borrow_and_update().clone();
+        let machine = Machine::read(&world.config.kubelet_dir);
         let store = world.images.clone();
         let images = blocking(move || store.list()).await.unwrap_or_default();
         let changed = last
             .as_ref()
-            .is_none_or(|(h, i)| *h != health || *i != images);
+            .is_none_or(|(h, i, size)| *h != health || *i != images || *size != machine.size());
         let own = nodes.get(&ObjectRef::new(&world.config.name));
         // Somebody deleted it: a write finds that out, and registers this machine anew.
         let gone = std::mem::replace(&mut listed, own.is_some()) && !listed;
@@ -123,14 +130,14 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
         {
             node = (*newer).clone();
         }
-        let denied = gone || !node_status::says(&node, health);
+        let denied = gone || !node_status::says(&node, &health);
         if changed || denied || Instant::now() >= due {
-            let became_ready = health.network && !node_status::is_ready(&node);
+            let became_ready = health.is_ready() && !node_status::is_ready(&node);
             let status = node_status::status(
                 &world.config,
-                &world.machine,
+                &machine,
                 &images,
-                health,
+                &health,
                 &node,
                 caravel_api::time::now(),
             );
@@ -148,7 +155,7 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
                 Ok(written) => {
                     node = written;
                     due = Instant::now() + world.config.status_report;
-                    last = Some((health, images));
+                    last = Some((health, images, machine.size()));
                     if became_ready {
                         world.events.node(
                             &node,
@@ -176,10 +183,20 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
         }
         tokio::select! {
             () = world.shutdown.cancelled() => return,
-            _ = network.changed() => {}
+            _ = changes.changed() => {}
             () = called_unready(&world, &nodes, &node) => {}
             () = tokio::time::sleep(LOOK) => {}
         }
+    }
+}
+
+fn announce_reboot(world: &World, node: &Node) {
+    let info = node.status.as_ref().and_then(|it| it.node_info.as_ref());
+    let boot_id = &world.machine.boot_id;
+    if info.is_some_and(|info| !info.boot_id.is_empty() && info.boot_id != *boot_id) {
+        let name = &world.config.name;
+        let message = format!("Node {name} has been rebooted, boot id: {boot_id}");
+        world.events.node(node, Kind::Warning, "Rebooted", message);
     }
 }
 
@@ -197,16 +214,4 @@ async fn called_unready(world: &World, nodes: &Store<Node>, known: &Node) {
 
 fn revision(node: &Node) -> Option<u64> {
     node.metadata.resource_version.as_ref()?.parse().ok()
-}
-
-fn health(world: &World, lately: &mut Lately) -> Health {
-    let signals = pressure::signals(
-        &world.config.kubelet_dir,
-        &world.config.data_dir,
-        world.config.least_memory.of(world.machine.memory),
-    );
-    Health {
-        network: world.network.borrow().is_some(),
-        pressures: lately.see(signals, Instant::now()),
-    }
 }

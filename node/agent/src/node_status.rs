@@ -14,20 +14,13 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
 use crate::NodeConfig;
+use crate::health::Health;
 use crate::machine::Machine;
-use crate::pressure::Pressures;
 
 pub(crate) const KUBELET: &str = concat!("v1.37.0+caravel-", env!("CARGO_PKG_VERSION"));
 const RUNTIME: &str = concat!("caravel://", env!("CARGO_PKG_VERSION"));
 /// Images told of, largest first, as upstream.
 const MAX_IMAGES: usize = 50;
-
-/// What is looked at for the conditions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Health {
-    pub network: bool,
-    pub pressures: Pressures,
-}
 
 /// Labels that every node carries.
 pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
@@ -53,7 +46,7 @@ pub(crate) fn status(
     config: &NodeConfig,
     machine: &Machine,
     images: &[Image],
-    health: Health,
+    health: &Health,
     known: &Node,
     now: Timestamp,
 ) -> NodeStatus {
@@ -129,7 +122,7 @@ pub(crate) fn is_ready(node: &Node) -> bool {
 }
 
 /// Does `node` have the conditions that `health` makes? Somebody else may have changed them, or have removed some.
-pub(crate) fn says(node: &Node, health: Health) -> bool {
+pub(crate) fn says(node: &Node, health: &Health) -> bool {
     let told = node.status.as_ref().and_then(|s| s.conditions.as_ref());
     conditions(health, node, Timestamp::UNIX_EPOCH)
         .iter()
@@ -140,11 +133,12 @@ pub(crate) fn says(node: &Node, health: Health) -> bool {
         })
 }
 
-fn conditions(health: Health, known: &Node, now: Timestamp) -> Vec<NodeCondition> {
+fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeCondition> {
     let pressure =
         |kind: &'static str, bad: bool, good: [&'static str; 2], ill: [&'static str; 2]| {
             (kind, bad, if bad { ill } else { good })
         };
+    let problems = health.message();
     let verdicts = [
         pressure(
             "MemoryPressure",
@@ -176,21 +170,14 @@ fn conditions(health: Health, known: &Node, now: Timestamp) -> Vec<NodeCondition
                 "kubelet has insufficient PID available",
             ],
         ),
-        if health.network {
+        if health.is_ready() {
             (
                 "Ready",
                 true,
                 ["KubeletReady", "kubelet is posting ready status"],
             )
         } else {
-            (
-                "Ready",
-                false,
-                [
-                    "KubeletNotReady",
-                    "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:the node has no pod range yet",
-                ],
-            )
+            ("Ready", false, ["KubeletNotReady", &problems])
         },
     ];
     let before = known.status.as_ref().and_then(|s| s.conditions.as_ref());
@@ -218,10 +205,7 @@ mod tests {
 
     #[test]
     fn what_others_made_of_the_conditions_is_noticed() {
-        let health = Health {
-            network: true,
-            pressures: Pressures::default(),
-        };
+        let health = &Health::default();
         type Change = fn(&mut Vec<NodeCondition>);
         let stories: [(&str, Change, bool); 5] = [
             ("as told", |_| {}, true),

@@ -1,16 +1,18 @@
 //! One pod on this machine, from its binding to its end.
 //!
 //! `observed` is what was seen, `plan` and `status` decide (pure), `actor` is the shell around them, `steps` does.
-//! Nothing here survives the daemon: a new one builds `Observed` again from the runtime.
+//! Nothing here survives the daemon: a new one builds `Observed` again in `recovery`.
 
 pub(crate) mod actor;
 pub(crate) mod backoff;
-mod logs;
+pub(crate) mod logs;
 pub(crate) mod observed;
 pub(crate) mod order;
 mod patch;
+pub(crate) mod phase;
 pub(crate) mod plan;
 mod probe;
+mod recovery;
 mod start;
 pub(crate) mod status;
 pub(crate) mod steps;

@@ -22,6 +22,12 @@ pub struct PodView {
     pub containers: BTreeMap<String, ContainerView>,
     /// Where its volumes lie, by their names.
     pub volumes: BTreeMap<String, PathBuf>,
+    /// A container is running or starting.
+    pub runs: bool,
+    /// The API has the status that `pod` shows.
+    pub reported: bool,
+    /// Its containers, address and volumes are released.
+    pub cleaned: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

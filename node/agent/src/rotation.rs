@@ -3,6 +3,7 @@
 //! Between seven and nine tenths of its life, as pkg/kubelet/certificate does; where in between is the certificate's
 //! own chance, so that nodes that joined together do not come back together, and a restart changes nothing.
 
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::CertificateDer;
@@ -30,6 +31,16 @@ pub fn due(pem: &str) -> Result<SystemTime, Unreadable> {
     Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(from + share(life, chance)))
 }
 
+/// Whether the first certificate in `pem` is valid for the address. No certificate names a loopback address, and none needs to.
+pub fn covers(pem: &str, address: IpAddr) -> bool {
+    let is_valid = || {
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+        let certificate = rustls::server::ParsedCertificate::try_from(&der).ok()?;
+        rustls::client::verify_server_name(&certificate, &address.to_canonical().into()).ok()
+    };
+    address.is_loopback() || is_valid().is_some()
+}
+
 /// Seven tenths of a life, and up to two more.
 fn share(life: u64, chance: u8) -> u64 {
     life / 10 * 7 + life / 10 * 2 * u64::from(chance) / 255
@@ -53,5 +64,24 @@ mod tests {
         assert!(day * 254 < wait && wait < day * 330, "{wait:?} of a year");
         assert_eq!(due(&issued.cert_pem).unwrap(), at, "the same at each start");
         assert!(due("nonsense").is_err());
+    }
+
+    #[test]
+    fn a_certificate_covers_only_its_own_address() {
+        let authority = Authority::create("https://x").unwrap();
+        let (_, request) = caravel_auth::certificate::signing_request("a").unwrap();
+        let own = "192.0.2.1".parse().unwrap();
+        let pem = authority.sign_node_server("a", &request, &[own]).unwrap();
+        for (address, expected) in [
+            ("192.0.2.1", true),
+            ("192.0.2.2", false),
+            ("127.0.0.1", true),
+        ] {
+            assert_eq!(
+                covers(&pem, address.parse().unwrap()),
+                expected,
+                "{address}"
+            );
+        }
     }
 }

@@ -14,14 +14,17 @@ use tokio_util::sync::CancellationToken;
 use crate::api::Api;
 use crate::bound::Bound;
 use crate::events::{Events, Recorder};
+use crate::health::{self, Health, Part};
 use crate::machine::Machine;
-use crate::network::{self, Cluster};
+use crate::network::{self, rules::Cluster};
 use crate::objects::ObjectCache;
 use crate::scraping::{self, Scraped};
 use crate::server::{self, Certificates};
 use crate::tasks::{Tasks, blocking};
 use crate::world::World;
-use crate::{NodeConfig, Pods, eviction, image_collection, lease, node, static_pods};
+use crate::{
+    NodeConfig, Pods, eviction, image_collection, lease, node, reload, rotation, static_pods,
+};
 
 /// Runs a node until `shutdown`. Its containers go on after that.
 ///
@@ -37,16 +40,34 @@ pub async fn run(config: NodeConfig, shutdown: CancellationToken) -> anyhow::Res
     })
     .await
     .context("open the container runtime")?;
-    let machine = Machine::read(&config.kubelet_dir);
-    let allocatable = crate::qos::node(
-        machine.cpu_milli - config.reserved_cpu_milli,
-        machine.memory - config.reserved_memory,
-    );
-    // Pods that already use more must not keep the node from starting.
-    if let Err(error) = runtime.limit_all_pods(&allocatable) {
-        tracing::warn!(%error, "pods are not limited to the node's allocatable resources");
+    let limits = limit_all_pods(runtime.clone(), config.clone());
+    tokio::select! {
+        biased;
+        never = limits => match never {},
+        result = run_with(config, runtime, shutdown) => result,
     }
-    run_with(config, runtime, shutdown).await
+}
+
+/// Keeps the cgroup of all pods at the node's allocatable resources, also when the machine is resized.
+async fn limit_all_pods(runtime: Arc<Shims>, config: NodeConfig) -> std::convert::Infallible {
+    let mut applied = None;
+    loop {
+        let machine = Machine::read(&config.kubelet_dir);
+        let allocatable = crate::qos::node(
+            machine.cpu_milli - config.reserved_cpu_milli,
+            machine.memory - config.reserved_memory,
+        );
+        if applied.as_ref() != Some(&allocatable) {
+            // Pods that already use more must not keep the node from starting.
+            match runtime.limit_all_pods(&allocatable) {
+                Ok(()) => applied = Some(allocatable),
+                Err(error) => {
+                    tracing::warn!(%error, "pods are not limited to the node's allocatable resources");
+                }
+            }
+        }
+        tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+    }
 }
 
 /// As `run`, with a given runtime.
@@ -59,14 +80,14 @@ pub async fn run_with(
 
     // 1. What is on this machine.
     let images = open_images(&config).await?;
-    let imported = import_images(&mut tasks, &config, &images);
+    let imported = import_images(&mut tasks, &config, &images, shutdown.clone());
 
     // 2. The cluster.
     let api = tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
         api = Api::connect(config.client.clone()) => api,
     };
-    let changed = Arc::new(Notify::new());
+    let (changed, nodes_changed) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let (services, services_writer) = network::store::<Service>();
     let (slices, slices_writer) = network::store::<EndpointSlice>();
     let (nodes, nodes_writer) = network::store::<Node>();
@@ -88,10 +109,19 @@ pub async fn run_with(
         services_known,
         pods_known: false.into(),
         rules_changed: changed.clone(),
-        evicted: watch::Sender::new(None),
+        demands: watch::Sender::default(),
+        health: watch::Sender::new(Health::starting()),
         shutdown: shutdown.clone(),
         config,
     });
+
+    let address = world.config.node_ip;
+    if !rotation::covers(&world.config.serving_cert, address) {
+        let problem = format!(
+            "the serving certificate is not valid for {address}, and no server has issued a new one yet"
+        );
+        health::report(&world.health, Part::Certificate, Some(problem));
+    }
 
     // 3. Node first: whatever follows is allowed to a node that is known.
     let Some(registered) = node::register(&world).await else {
@@ -103,21 +133,21 @@ pub async fn run_with(
     tasks.start(network::follow(
         api.clone(),
         services_writer,
-        changed.clone(),
+        vec![changed.clone()],
         Some(known_sender),
         shutdown.clone(),
     ));
     tasks.start(network::follow(
         api.clone(),
         slices_writer,
-        changed.clone(),
+        vec![changed.clone()],
         None,
         shutdown.clone(),
     ));
     tasks.start(network::follow(
         api.clone(),
         nodes_writer,
-        changed.clone(),
+        vec![changed.clone(), nodes_changed.clone()],
         None,
         shutdown.clone(),
     ));
@@ -125,7 +155,7 @@ pub async fn run_with(
     tasks.start(network::follow(
         api.clone(),
         ranges_writer,
-        changed.clone(),
+        vec![changed.clone()],
         None,
         shutdown.clone(),
     ));
@@ -150,13 +180,20 @@ pub async fn run_with(
         nodes: nodes.clone(),
         changed,
     };
-    tasks.start(network::keep(world.clone(), cluster, opened));
+    tasks.start(network::rules::keep(world.clone(), cluster));
+    tasks.start(network::links::keep(
+        world.clone(),
+        nodes.clone(),
+        nodes_changed,
+        opened,
+    ));
     tasks.start(node::report(
         world.clone(),
         registered.clone(),
         nodes.clone(),
     ));
-    tasks.start(image_collection::keep(world.clone()));
+    let collector = Arc::new(image_collection::Collector::default());
+    tasks.start(image_collection::keep(world.clone(), collector.clone()));
     let scraped = Arc::new(Scraped::new(&world.config.name));
     tasks.start(scraping::keep(world.clone(), scraped.clone()));
 
@@ -174,7 +211,8 @@ pub async fn run_with(
         statics.clone(),
         mirrors,
     ));
-    tasks.start(eviction::keep(world.clone(), registered.clone()));
+    tasks.start(eviction::keep(world.clone(), collector, registered.clone()));
+    tasks.start(crate::shutdown::drain_on_request(world.clone()));
     let bound = Bound::open(world.clone(), nodes, registered, statics, listed)
         .await
         .context("read what the container runtime has")?;
@@ -219,21 +257,14 @@ fn import_images(
     tasks: &mut Tasks,
     config: &NodeConfig,
     images: &ImageStore,
+    shutdown: CancellationToken,
 ) -> watch::Receiver<bool> {
     let (done, imported) = watch::channel(false);
     let mut directories = config.image_dirs.clone();
     directories.insert(0, config.data_dir.join("images"));
-    let images = images.clone();
+    let follow = reload::follow(images.clone(), config.registries.clone(), directories, done);
     tasks.start(async move {
-        for directory in directories {
-            for result in images.import_directory(&directory).await {
-                match result {
-                    Ok(images) => tracing::info!(images = ?images.iter().flat_map(|i| &i.references).collect::<Vec<_>>(), "imported"),
-                    Err(error) => tracing::error!(%error, "archive not imported"),
-                }
-            }
-        }
-        done.send_replace(true);
+        shutdown.run_until_cancelled(follow).await;
     });
     imported
 }

@@ -2,6 +2,7 @@
 //!
 //! Holds no pod's state.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -16,9 +17,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::Api;
 use crate::events::Events;
+use crate::health::Health;
 use crate::hosts::Surroundings;
 use crate::machine::Machine;
 use crate::objects::ObjectCache;
+use crate::termination::Demand;
 use crate::{NodeConfig, Pods};
 
 pub(crate) struct World {
@@ -41,20 +44,27 @@ pub(crate) struct World {
     pub pods_known: std::sync::atomic::AtomicBool,
     /// Host ports and the like are compiled from the pods: this asks for it.
     pub rules_changed: Arc<tokio::sync::Notify>,
-    /// The UID of the pod that has to make room, and why.
-    pub evicted: tokio::sync::watch::Sender<Option<(String, String)>>,
+    /// The pods that the node wants stopped, by UID. A pod's actor removes its entry when it exits.
+    pub demands: watch::Sender<BTreeMap<String, Demand>>,
+    pub health: watch::Sender<Health>,
     pub shutdown: CancellationToken,
 }
 
 impl World {
+    pub fn demand(&self, uid: &str, demand: Demand) {
+        self.demands
+            .send_modify(|all| drop(all.insert(uid.to_owned(), demand)));
+    }
+
     pub fn facts(&self, ip: Option<IpAddr>) -> Facts {
+        let machine = Machine::read(&self.config.kubelet_dir);
         Facts {
             node: self.config.name.clone(),
             host_ips: vec![self.config.node_ip.to_string()],
             pod_ips: ip.into_iter().map(|ip| ip.to_string()).collect(),
-            allocatable_cpu_milli: self.machine.cpu_milli - self.config.reserved_cpu_milli,
-            allocatable_memory: self.machine.memory - self.config.reserved_memory,
-            allocatable_storage: self.machine.allocatable_storage(),
+            allocatable_cpu_milli: machine.cpu_milli - self.config.reserved_cpu_milli,
+            allocatable_memory: machine.memory - self.config.reserved_memory,
+            allocatable_storage: machine.allocatable_storage(),
         }
     }
 
@@ -69,6 +79,7 @@ impl World {
         }
         MachineFiles {
             resolv,
+            hostname: read(std::path::Path::new("/proc/sys/kernel/hostname")),
             hosts: read(std::path::Path::new("/etc/hosts")),
         }
     }
@@ -79,12 +90,13 @@ impl World {
             cluster_dns: IpAddr::V4(self.config.cluster_dns),
             host_resolv: &files.resolv,
             host_hosts: &files.hosts,
-            host_name: &self.machine.hostname,
+            host_name: files.hostname.trim(),
         }
     }
 }
 
 pub(crate) struct MachineFiles {
     resolv: String,
+    hostname: String,
     hosts: String,
 }

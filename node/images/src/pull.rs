@@ -108,7 +108,8 @@ impl ImageStore {
 
     async fn pull_once(&self, name: &Reference, logins: &[Credential]) -> Result<Image, PullError> {
         let mut failures = Vec::new();
-        for endpoint in self.inner.registries.endpoints(&name.registry) {
+        let registries = crate::store::lock(&self.inner.registries).clone();
+        for endpoint in registries.endpoints(&name.registry) {
             // Without a secret anonymously, or with the machine's own login; a secret is tried first.
             let mut auths: Vec<Option<Login>> = logins
                 .iter()

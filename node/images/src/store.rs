@@ -61,7 +61,7 @@ pub struct ImageStore {
 pub(crate) struct Inner {
     root: PathBuf,
     pub(crate) blobs: Blobs,
-    pub(crate) registries: Registries,
+    pub(crate) registries: Mutex<Arc<Registries>>,
     pub(crate) flights: Flights,
     pub(crate) cache: Mutex<Cache>,
     /// One unpack at a time and process: two would only fight for the disk, and may want the same layer.
@@ -87,6 +87,11 @@ impl ImageStore {
         Self::open(&data_dir.join("image-store"), registries)
     }
 
+    /// Replaces the mirrors and credentials, for the pulls that start from now on.
+    pub fn set_registries(&self, registries: Registries) {
+        *lock(&self.inner.registries) = Arc::new(registries);
+    }
+
     /// Opens, or creates, the store in `root`. Reads disks: not for async threads.
     pub fn open(root: &Path, registries: Registries) -> Result<Self, StoreError> {
         let blobs = Blobs::open(root)?;
@@ -99,7 +104,7 @@ impl ImageStore {
         let inner = Inner {
             root: root.to_owned(),
             blobs,
-            registries,
+            registries: Mutex::new(Arc::new(registries)),
             flights: Flights::default(),
             cache: Mutex::default(),
             unpacking: Mutex::default(),

@@ -10,6 +10,7 @@ pub mod forward;
 pub mod ipam;
 mod leave;
 pub mod links;
+mod monitor;
 pub mod netns;
 pub mod pods;
 pub mod routes;
@@ -18,5 +19,6 @@ pub mod sysctl;
 mod tasks;
 
 pub use leave::leave;
+pub use monitor::Monitor;
 pub use pods::{Attached, NetworkConfig, NetworkError, PodNetwork};
 pub use services::{Firewall, FirewallError, RuleDiff, RuleSet, ServiceProxy, ServiceSet};

@@ -2,6 +2,8 @@
 //!
 //! Every function is idempotent: what is already as asked is left alone.
 
+mod drift;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;

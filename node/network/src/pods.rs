@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use ipnet::Ipv4Net;
 use tokio::sync::Mutex;
@@ -21,6 +22,8 @@ pub struct NetworkConfig {
     pub bridge: String,
     /// This node's pod range, from `node.spec.podCIDR`.
     pub pod_cidr: Ipv4Net,
+    /// The range of all pods.
+    pub cluster_cidr: Ipv4Net,
     /// Bytes; 1500 unless the uplink says less.
     pub mtu: u32,
     /// Where the address book is kept.
@@ -59,33 +62,15 @@ pub enum NetworkError {
 pub struct PodNetwork {
     config: NetworkConfig,
     links: Links,
-    bridge: u32,
+    bridge: AtomicU32,
     ipam: Mutex<Ipam>,
 }
 
 impl PodNetwork {
     /// Prepares the machine: forwarding, the bridge, the DNS address. Idempotent; existing pods stay connected.
     pub async fn open(config: NetworkConfig) -> Result<Self, NetworkError> {
-        let set = |name: &str, value: &str| {
-            sysctl::set(name, value).map_err(|source| NetworkError::Io {
-                doing: format!("set {name}={value}"),
-                source,
-            })
-        };
-        set("net.ipv4.ip_forward", "1")?;
         let links = Links::open()?;
-        let address = Ipv4Net::new(gateway(config.pod_cidr), config.pod_cidr.prefix_len())
-            .unwrap_or(config.pod_cidr);
-        let bridge = links
-            .ensure_bridge(&config.bridge, address, config.mtu)
-            .await?;
-        // Pods of one machine reach each other by way of the bridge's address; it must not tell them of a shorter way.
-        set(
-            &format!("net.ipv4.conf.{}.send_redirects", config.bridge),
-            "0",
-        )?;
-        set("net.ipv4.conf.all.send_redirects", "0")?;
-        links.add_local_address(config.dns_ip).await?;
+        let bridge = AtomicU32::new(prepare(&links, &config).await?);
         let ipam = Mutex::new(Ipam::open(&config.state_dir, config.pod_cidr)?);
         Ok(Self {
             config,
@@ -95,11 +80,46 @@ impl PodNetwork {
         })
     }
 
+    /// This node's pod range.
+    pub fn range(&self) -> Ipv4Net {
+        self.config.pod_cidr
+    }
+
+    /// Restores what `open` and `attach` configured. `pods` are UIDs with their network namespaces.
+    pub async fn repair(&self, pods: &[(String, PathBuf)]) -> Result<(), NetworkError> {
+        // Held throughout, so that a pod that is being detached is not connected again.
+        let ipam = self.ipam.lock().await;
+        let bridge = prepare(&self.links, &self.config).await?;
+        self.bridge.store(bridge, Ordering::Relaxed);
+        let ports = self.links.ports().await?;
+        for (uid, netns) in pods {
+            if let Some(ip) = ipam.get(uid)
+                && ports.get(&veth_name(uid)) != Some(&bridge)
+            {
+                match self.connect(netns, uid, ip).await {
+                    Ok(()) => tracing::info!(uid, "reconnected a pod to the bridge"),
+                    Err(error) => tracing::warn!(uid, %error, "pod not reconnected"),
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Connects the pod's namespace and returns its address; doing it again changes nothing.
     pub async fn attach(&self, netns: &Path, uid: &str) -> Result<Attached, NetworkError> {
+        if self.address(uid).await.is_none() {
+            // It may still have an address of the node's former range.
+            self.links.remove(&veth_name(uid)).await?;
+        }
         let ip = self.ipam.lock().await.allocate(uid)?;
+        self.connect(netns, uid, ip).await?;
+        Ok(Attached { ip })
+    }
+
+    async fn connect(&self, netns: &Path, uid: &str, ip: Ipv4Addr) -> Result<(), NetworkError> {
+        let bridge = self.bridge.load(Ordering::Relaxed);
         self.links
-            .ensure_veth(&veth_name(uid), self.bridge, netns, self.config.mtu)
+            .ensure_veth(&veth_name(uid), bridge, netns, self.config.mtu)
             .await?;
         let gateway = gateway(self.config.pod_cidr);
         netns::within(netns, move || async move {
@@ -110,14 +130,14 @@ impl PodNetwork {
             doing: format!("enter namespace {}", netns.display()),
             source,
         })??;
-        Ok(Attached { ip })
+        Ok(())
     }
 
     /// Disconnects the pod and frees its address. Unknown pods are no error.
     pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
-        self.links.remove(&veth_name(uid)).await?;
+        // First, so that `repair` leaves the pod alone from here on.
         self.ipam.lock().await.release(uid)?;
-        Ok(())
+        Ok(self.links.remove(&veth_name(uid)).await?)
     }
 
     /// The address the pod was given, also by an earlier daemon.
@@ -141,20 +161,52 @@ impl PodNetwork {
         Ok(())
     }
 
-    /// Makes the routes to other nodes' pods exactly these.
-    pub async fn set_peers(&self, peers: &[PeerNode]) -> Result<(), NetworkError> {
+    /// Makes the routes to other nodes' pods exactly these. Returns the errors of those that the kernel refused.
+    pub async fn set_peers(&self, peers: &[PeerNode]) -> Result<Vec<LinkError>, NetworkError> {
         let present = self.links.peer_routes().await?;
         let plan = routes::plan(&present, peers);
+        let mut refused = Vec::new();
         for cidr in plan.remove {
             if let Some(via) = present.get(&cidr) {
-                self.links.remove_route(cidr, *via).await?;
+                refused.extend(self.links.remove_route(cidr, *via).await.err());
             }
         }
         for peer in &plan.put {
-            self.links.put_route(peer).await?;
+            refused.extend(self.links.put_route(peer).await.err());
         }
-        Ok(())
+        Ok(refused)
     }
+}
+
+/// Sets up forwarding, the bridge and the DNS address, and returns the bridge's index. Changes only what differs.
+async fn prepare(links: &Links, config: &NetworkConfig) -> Result<u32, NetworkError> {
+    let set = |name: &str, value: &str| {
+        sysctl::set(name, value).map_err(|source| NetworkError::Io {
+            doing: format!("set {name}={value}"),
+            source,
+        })
+    };
+    set("net.ipv4.ip_forward", "1")?;
+    let range = config.pod_cidr;
+    let address = Ipv4Net::new(gateway(range), range.prefix_len()).unwrap_or(range);
+    let bridge = links
+        .ensure_bridge(&config.bridge, address, config.mtu)
+        .await?;
+    let of_former_range = |found: Ipv4Net| found != address && config.cluster_cidr.contains(&found);
+    links.remove_addresses(bridge, of_former_range).await?;
+    if !links.has_route(range, bridge).await? {
+        // The kernel adds the route together with the address.
+        links.remove_addresses(bridge, |it| it == address).await?;
+        links.add_address(bridge, address).await?;
+    }
+    // Pods of one machine reach each other by way of the bridge's address; it must not tell them of a shorter way.
+    set(
+        &format!("net.ipv4.conf.{}.send_redirects", config.bridge),
+        "0",
+    )?;
+    set("net.ipv4.conf.all.send_redirects", "0")?;
+    links.add_local_address(config.dns_ip).await?;
+    Ok(bridge)
 }
 
 /// At most 15 bytes, and different for different pods of one machine: 52 bits of the UID.
@@ -208,6 +260,7 @@ mod tests {
         let config = NetworkConfig {
             bridge: "caravel0".into(),
             pod_cidr: "10.42.7.0/24".parse().unwrap(),
+            cluster_cidr: "10.42.0.0/16".parse().unwrap(),
             mtu: 1500,
             state_dir: dir.path().to_owned(),
             dns_ip: "10.43.0.10".parse().unwrap(),
@@ -223,7 +276,7 @@ mod tests {
                 "attaching twice changes nothing"
             );
 
-            let reopened = PodNetwork::open(config).await.unwrap();
+            let reopened = PodNetwork::open(config.clone()).await.unwrap();
             assert_eq!(reopened.address(uid).await, Some(first.ip));
             let via = "10.42.7.77".parse().unwrap();
             let peer = PeerNode {
@@ -240,6 +293,26 @@ mod tests {
             );
             reopened.set_peers(&[]).await.unwrap();
             assert!(reopened.links.peer_routes().await.unwrap().is_empty());
+
+            let pods = [(uid.to_owned(), pod.clone())];
+            let monitor = crate::Monitor::links().unwrap();
+            for lost in ["caravel0", &veth_name(uid)] {
+                reopened.links.remove(lost).await.unwrap();
+                assert!(monitor.drain());
+                reopened.repair(&pods).await.unwrap();
+                let bridge = reopened.links.index("caravel0").await.unwrap();
+                let ports = reopened.links.ports().await.unwrap();
+                assert_eq!(ports.get(&veth_name(uid)), bridge.as_ref(), "{lost}");
+            }
+
+            let pod_cidr = "10.42.9.0/24".parse().unwrap();
+            let reopened = PodNetwork::open(NetworkConfig { pod_cidr, ..config })
+                .await
+                .unwrap();
+            let moved = reopened.attach(&pod, uid).await.unwrap();
+            assert_eq!(moved.ip.to_string(), "10.42.9.2");
+            let former_gateway = "10.42.7.1".parse().unwrap();
+            assert!(!reopened.links.is_local(former_gateway).await.unwrap());
 
             reopened.retain(|_| false).await.unwrap();
             assert!(reopened.links.names(VETH).await.unwrap().is_empty());

@@ -12,6 +12,7 @@ pub mod runtime;
 pub mod spec;
 pub mod state;
 
+pub use fds::watch as async_fd;
 pub use runtime::{ExecOutput, Runtime, RuntimeError, Session, Size};
 pub use shims::{Shims, ShimsConfig};
 pub use spec::{

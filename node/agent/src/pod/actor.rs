@@ -3,6 +3,7 @@
 //! One task per pod; every step is a task of its set and ends with it. Level, not edge: whatever wakes it, it looks at
 //! everything again. What came of its steps is in `outcomes`.
 
+mod demands;
 mod outcomes;
 mod view;
 
@@ -20,10 +21,11 @@ use tokio::time::Instant;
 
 use super::backoff;
 use super::logs;
-use super::observed::{ImageState, Observed, Probes, Stage, label};
+use super::observed::{ImageState, Observed, Stage, label};
 use super::order;
 use super::plan::{self, Step, plan};
 use super::probe::{Verdict, Which};
+use super::recovery;
 use super::start;
 use super::status::{self, SHOW_PULL_ERROR, status};
 use super::steps;
@@ -114,66 +116,20 @@ impl Actor {
             refused,
         } = taken;
         let pod = handed.pod.clone();
-        let mut seen = Observed {
-            host_ip: Some(world.config.node_ip),
+        let (node_ip, now) = (world.config.node_ip, caravel_api::time::now());
+        let seen = Observed {
             gone: handed.gone,
             refused,
-            ..Observed::default()
+            suspended: world.health.borrow().is_shutting_down().then_some(0),
+            ..recovery::recover(&pod, &found, sandbox.as_ref(), node_ip, now)
         };
-        let status = pod.status.as_ref();
-        if sandbox.is_some() && !found.is_empty() {
-            seen.sandbox = Stage::Ready(());
-            seen.ip = status
-                .and_then(|s| s.pod_ip.as_deref())
-                .and_then(|ip| ip.parse().ok());
-            if seen.ip.is_none() {
-                seen.sandbox = Stage::Absent;
-            }
-        }
-        let mut stop_signals = BTreeMap::new();
-        for container in found {
-            if let Some(signal) = container
-                .labels()
-                .get(label::STOP_SIGNAL)
-                .filter(|s| !s.is_empty())
-            {
-                stop_signals.insert(
-                    container
-                        .labels()
-                        .get(label::CONTAINER)
-                        .cloned()
-                        .unwrap_or_default(),
-                    signal.clone(),
-                );
-            }
-            let attempt = outcomes::adopt(&container);
-            if let Some(attempt) = attempt {
-                let name = container
-                    .labels()
-                    .get(label::CONTAINER)
-                    .cloned()
-                    .unwrap_or_default();
-                let known = status.into_iter().flat_map(|s| {
-                    s.container_statuses
-                        .iter()
-                        .flatten()
-                        .chain(s.init_container_statuses.iter().flatten())
-                });
-                let known = known.into_iter().find(|s| {
-                    s.container_id.as_deref() == Some(&format!("caravel://{}", attempt.id))
-                });
-                let probes = Probes {
-                    hooked: true,
-                    started: known.and_then(|k| k.started).unwrap_or(false),
-                    ready: known.is_some_and(|k| k.ready),
-                };
-                seen.probes.insert(attempt.id.clone(), probes);
-                seen.attempts.entry(name).or_default().push(attempt);
-            }
-        }
-        for attempts in seen.attempts.values_mut() {
-            attempts.sort_by_key(|a| a.restart);
-        }
+        let stop_signal = |container: &Found| {
+            let label = |name| container.labels().get(name).filter(|it| !it.is_empty());
+            label(label::CONTAINER)
+                .cloned()
+                .zip(label(label::STOP_SIGNAL).cloned())
+        };
+        let stop_signals = found.iter().filter_map(stop_signal).collect();
         let now = Instant::now();
         Self {
             written: pod.status.clone(),
@@ -207,17 +163,25 @@ impl Actor {
         let shutdown = self.world.shutdown.clone();
         let uid = self.uid().to_owned();
         let outdated = self.world.objects.waker(&uid);
+        let mut demands = self.world.demands.subscribe();
+        let mut health = self.world.health.subscribe();
+        let mut network = self.world.network.clone();
         self.adopt_probes();
         self.watch_limits();
         loop {
             self.look().await;
             let now = caravel_api::time::now_micro();
+            let demand = demands.borrow_and_update().get(&uid).cloned();
+            if let Some(demand) = demand {
+                self.follow(demand, now);
+            }
+            self.follow_pod_range(now);
             let mut again = self.tell(now);
             self.publish();
             if self.seen.gone && self.seen.cleaned {
                 break;
             }
-            if plan::is_ending(&self.pod, &self.seen, now) {
+            if plan::is_ending(&self.pod, &self.seen, now) || self.seen.suspended.is_some() {
                 self.seen.ending.get_or_insert(now);
             }
             for step in plan(&self.pod, &self.seen, now) {
@@ -246,6 +210,9 @@ impl Actor {
                 Some(verdict) = self.verdicts.1.recv() => self.judged(&verdict),
                 () = own_exit(&mut exits, &uid) => {}
                 () = outdated.notified() => {}
+                Ok(()) = demands.changed() => {}
+                Ok(()) = health.changed() => {}
+                Ok(()) = network.changed() => {}
                 () = tokio::time::sleep_until(wake) => {}
             }
         }
@@ -253,6 +220,11 @@ impl Actor {
         let (world, pod) = (self.world.clone(), self.pod.clone());
         tasks::blocking(move || logs::remove_all(&world, &pod)).await;
         self.world.pods.remove(self.uid());
+        // Nobody needs to be woken for this.
+        self.world.demands.send_if_modified(|all| {
+            all.remove(&uid);
+            false
+        });
     }
 
     fn uid(&self) -> &str {
@@ -350,7 +322,9 @@ impl Actor {
             self.tokens = self.tokens.saturating_add(earned).min(BURST);
             self.token_at = Instant::now();
         }
-        if !self.writing && std::mem::take(&mut self.misrepresented) {
+        // While the node is NotReady, the node controller is right to mark its pods as not ready.
+        let may_object = !self.writing && self.world.health.borrow().is_ready();
+        if may_object && std::mem::take(&mut self.misrepresented) {
             self.written = None;
         }
         self.seen.written = self
@@ -439,11 +413,7 @@ impl Actor {
         self.pod = new.pod;
         // A harsher delete brings the deadlines nearer.
         if self.pod.metadata.deletion_timestamp.is_some() {
-            let nearer =
-                Instant::now() + Duration::from_secs(plan::grace(&self.pod).unsigned_abs());
-            for deadline in self.deadlines.values() {
-                deadline.send_if_modified(|at| std::mem::replace(at, nearer.min(*at)) > nearer);
-            }
+            self.stop_within(plan::grace(&self.pod));
         }
     }
 

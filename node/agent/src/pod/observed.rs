@@ -9,6 +9,7 @@ use caravel_runtime::{ContainerState, Exit};
 use jiff::Timestamp;
 
 use crate::admission::Refusal;
+use crate::termination::Termination;
 
 /// Labels on the runtime's containers, by which a new daemon knows them again.
 pub(crate) mod label {
@@ -27,8 +28,12 @@ pub(crate) mod label {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observed {
-    /// This node does not take the pod, or has evicted it.
+    /// This node does not take the pod.
     pub refused: Option<Refusal>,
+    /// This node evicts the pod, or shuts down.
+    pub termination: Option<Termination>,
+    /// No container may run for now; those that do have at most so many seconds to stop.
+    pub suspended: Option<i64>,
     pub sandbox: Stage<()>,
     /// The pod's address: its own, or the machine's on the host network.
     pub ip: Option<IpAddr>,
@@ -57,6 +62,17 @@ pub(crate) struct Observed {
     pub written: bool,
     /// The object is gone from the API server (or never was: an orphan).
     pub gone: bool,
+}
+
+impl Observed {
+    /// Whether any container may be running.
+    pub fn runs(&self) -> bool {
+        !self.starting.is_empty() || self.attempts.values().flatten().any(Attempt::running)
+    }
+
+    pub fn last(&self, container: &str) -> Option<&Attempt> {
+        self.attempts.get(container)?.last()
+    }
 }
 
 /// Something that must be made once.
@@ -96,6 +112,8 @@ pub(crate) struct Attempt {
     pub seen: Timestamp,
     /// It was created and could not run; its message says why.
     pub start_failed: bool,
+    /// It ran in a sandbox that no longer exists: before a reboot, or with an address that the node has lost.
+    pub stale: bool,
 }
 
 /// Why a container must not go on, and how long it may take to end.
@@ -106,6 +124,11 @@ pub(crate) struct Condemned {
 }
 
 impl Attempt {
+    /// The next attempt then starts without a back-off.
+    pub fn mark_stale(&mut self) {
+        (self.stale, self.streak) = (true, 0);
+    }
+
     pub fn running(&self) -> bool {
         self.state.is_running()
     }

@@ -5,7 +5,7 @@
 pub(crate) use caravel_pod::spec::is_sidecar;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
-use super::observed::Observed;
+use super::observed::{Attempt, Observed};
 
 /// What a container is to its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,21 +64,26 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
     if spec
         .containers
         .iter()
-        .any(|c| seen.attempts.get(&c.name).is_some_and(|a| !a.is_empty()))
+        .any(|c| seen.last(&c.name).is_some_and(|a| counts(spec, a)))
     {
         return Vec::new();
     }
     spec.init_containers
         .iter()
         .flatten()
-        .filter(|c| !done(c, seen))
+        .filter(|c| !done(spec, c, seen))
         .map(|c| c.name.clone())
         .collect()
 }
 
+/// Whether an attempt counts towards initialization. A new sandbox is initialized again, except under `restartPolicy: Never`.
+pub(crate) fn counts(spec: &PodSpec, attempt: &Attempt) -> bool {
+    !attempt.stale || spec.restart_policy.as_deref() == Some("Never")
+}
+
 /// Whether this init container has done its part.
-pub(crate) fn done(container: &Container, seen: &Observed) -> bool {
-    let Some(last) = seen.attempts.get(&container.name).and_then(|a| a.last()) else {
+pub(crate) fn done(spec: &PodSpec, container: &Container, seen: &Observed) -> bool {
+    let Some(last) = seen.last(&container.name).filter(|a| counts(spec, a)) else {
         return false;
     };
     if is_sidecar(container) {

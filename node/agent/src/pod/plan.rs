@@ -3,13 +3,15 @@
 //! Follows computePodActions and syncPod of pkg/kubelet. A step that is under way shows in `Observed` and is not
 //! planned again; calling this at any moment is right.
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 use super::backoff;
 use super::observed::{Attempt, ImageState, Observed, Stage};
 use super::order::{self, Role};
-use super::status::{self, Phase};
+use super::phase::{self, restarts};
+use super::status;
+use crate::termination::Cause;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
@@ -65,11 +67,14 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     if is_ending(pod, seen, now) {
         return end(pod, spec, seen, now);
     }
+    if seen.suspended.is_some() {
+        return stop_all(pod, spec, seen, now);
+    }
 
     let mut steps = Vec::new();
     retry(&seen.sandbox, now, Step::CreateSandbox, &mut steps);
     retry(&seen.volumes, now, Step::SetUpVolumes, &mut steps);
-    if let Some(deadline) = status::deadline(pod) {
+    if let Some(deadline) = phase::deadline(pod) {
         steps.push(Step::Again(deadline));
     }
 
@@ -82,13 +87,13 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
         };
         if !waits_for_earlier {
             // An init container that is past (its record may be gone) is not run again.
-            let past = role == Role::Init && (initialized || order::done(container, seen));
+            let past = role == Role::Init && (initialized || order::done(spec, container, seen));
             if !past {
                 one(pod, spec, container, role, seen, now, &mut steps);
             }
         }
         if role != Role::Main {
-            earlier_done = earlier_done && (initialized || order::done(container, seen));
+            earlier_done = earlier_done && (initialized || order::done(spec, container, seen));
         }
         for old in seen
             .attempts
@@ -123,7 +128,7 @@ fn is_deleted(pod: &Pod, seen: &Observed) -> bool {
 }
 
 pub(crate) fn is_ending(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
-    is_deleted(pod, seen) || seen.refused.is_some() || status::phase(pod, seen, now).over()
+    is_deleted(pod, seen) || seen.termination.is_some() || phase::outcome(pod, seen, now).over()
 }
 
 /// A sidecar is stopped only after every container that started later has ended.
@@ -180,7 +185,8 @@ fn one(
     let (restart, streak) = match last {
         None => (known_restarts(pod, name), 0),
         Some(last) => {
-            if !restarts(spec, container, role, last) {
+            let initializes_again = role == Role::Init && !order::counts(spec, last);
+            if !initializes_again && !restarts(spec, container, role, last) {
                 return;
             }
             let next = last
@@ -227,48 +233,54 @@ fn one(
     }
 }
 
-/// The pod's way out: stop what runs, give everything back, and, if it is being deleted, take the object away.
-fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
+/// The most seconds that the node allows the pod's containers to take to stop.
+pub(crate) fn grace_limit(seen: &Observed) -> i64 {
+    let of_termination = seen.termination.as_ref().map(|it| it.grace);
+    let limits = of_termination.into_iter().chain(seen.suspended);
+    limits.min().unwrap_or(i64::MAX)
+}
+
+/// Stops every container, sidecars last, within one grace period.
+fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let used = seen
         .ending
         .map_or(0, |since| now.duration_since(since).as_secs().max(0));
     // Who had to wait gets two seconds at least, as upstream.
     let least = grace(pod).min(2);
-    // What an evicted pod holds is needed now.
-    let grace = match seen.refused {
-        Some(_) => least,
-        None => (grace(pod) - used).max(least),
-    };
+    let grace = (grace(pod).min(grace_limit(seen)) - used).max(least);
     let mut steps = Vec::new();
-    let mut running = false;
     for (container, attempt) in seen
         .attempts
         .iter()
         .flat_map(|(name, list)| list.iter().map(move |a| (name, a)))
     {
-        if attempt.running() {
-            running = true;
-            if !seen.stopping.contains_key(&attempt.id) && !is_still_needed(spec, seen, container) {
-                steps.push(Step::Stop {
-                    container: container.clone(),
-                    id: attempt.id.clone(),
-                    grace,
-                    message: format!("Stopping container {container}"),
-                });
-            }
+        if attempt.running()
+            && !seen.stopping.contains_key(&attempt.id)
+            && !is_still_needed(spec, seen, container)
+        {
+            steps.push(Step::Stop {
+                container: container.clone(),
+                id: attempt.id.clone(),
+                grace,
+                message: format!("Stopping container {container}"),
+            });
         }
     }
-    if running
-        || !seen.starting.is_empty()
-        || seen.sandbox == Stage::Making
-        || seen.volumes == Stage::Making
-    {
+    steps
+}
+
+/// The pod's way out: stop what runs, give everything back, and, if it is being deleted, take the object away.
+fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
+    let mut steps = stop_all(pod, spec, seen, now);
+    if seen.runs() || seen.sandbox == Stage::Making || seen.volumes == Stage::Making {
         return steps;
     }
 
     if !seen.cleaned {
         // The last word on the containers goes out while they are still known.
-        if !seen.cleaning && (seen.written || seen.gone) {
+        // An eviction does not wait for that: a server on the same full disk accepts no writes.
+        let evicted = (seen.termination.as_ref()).is_some_and(|it| it.cause != Cause::Shutdown);
+        if !seen.cleaning && (seen.written || seen.gone || evicted) {
             steps.push(Step::CleanUp);
         }
         return steps;
@@ -308,37 +320,6 @@ fn pull_policy(container: &Container) -> PullPolicy {
     }
 }
 
-/// Whether an attempt that has ended is followed by another.
-pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: &Attempt) -> bool {
-    let code = last.exit().map_or(0, |exit| exit.code);
-    let failed = code != 0;
-    let mut rules = container
-        .restart_policy_rules
-        .iter()
-        .flatten()
-        .filter_map(|rule| rule.exit_codes.as_ref());
-    if rules.any(|codes| {
-        codes.values.iter().flatten().any(|value| *value == code) == (codes.operator == "In")
-    }) {
-        return true;
-    }
-    let policy = container
-        .restart_policy
-        .as_deref()
-        .or(spec.restart_policy.as_deref())
-        .unwrap_or("Always");
-    match role {
-        Role::Sidecar => true,
-        Role::Ephemeral => false,
-        Role::Init => failed && policy != "Never",
-        Role::Main => match policy {
-            "Never" => false,
-            "OnFailure" => failed,
-            _ => true,
-        },
-    }
-}
-
 /// Seconds between SIGTERM and SIGKILL.
 pub(crate) fn grace(pod: &Pod) -> i64 {
     let spec = pod
@@ -366,17 +347,4 @@ fn known_restarts(pod: &Pod, container: &str) -> u32 {
         s.name == container && s.container_id.as_deref().is_some_and(|id| !id.is_empty())
     });
     known.map_or(0, |s| u32::try_from(s.restart_count).unwrap_or(0) + 1)
-}
-
-/// When a pod with this start time is over its `activeDeadlineSeconds`.
-pub(crate) fn deadline_of(start: Timestamp, seconds: i64) -> Timestamp {
-    start
-        .saturating_add(SignedDuration::from_secs(seconds))
-        .unwrap_or(Timestamp::MAX)
-}
-
-impl Phase {
-    pub(crate) fn over(self) -> bool {
-        matches!(self, Self::Succeeded | Self::Failed)
-    }
 }

@@ -15,27 +15,9 @@ use k8s_openapi::api::core::v1::{
 use super::backoff;
 use super::observed::{Attempt, ImageState, Observed, Stage};
 use super::order::{self, Role};
-use super::plan::{self, image};
+use super::phase::{self, Phase};
+use super::plan::image;
 use crate::conditions::{self, Facts};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
-    Pending,
-    Running,
-    Succeeded,
-    Failed,
-}
-
-impl Phase {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Pending => "Pending",
-            Self::Running => "Running",
-            Self::Succeeded => "Succeeded",
-            Self::Failed => "Failed",
-        }
-    }
-}
 
 /// How long a failed pull is shown as such before it is shown as waiting for the next.
 pub(crate) const SHOW_PULL_ERROR: SignedDuration = SignedDuration::from_secs(3);
@@ -52,82 +34,6 @@ pub(crate) fn pod_format(pod: &Pod) -> String {
     )
 }
 
-/// When the pod is over its `activeDeadlineSeconds`, if it has started.
-pub(crate) fn deadline(pod: &Pod) -> Option<Timestamp> {
-    let seconds = pod.spec.as_ref()?.active_deadline_seconds?;
-    let start = pod.status.as_ref()?.start_time.as_ref()?.0;
-    Some(plan::deadline_of(start, seconds))
-}
-
-pub(crate) fn phase(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
-    match pod.status.as_ref().and_then(|s| s.phase.as_deref()) {
-        // What has ended stays ended.
-        Some("Succeeded") => return Phase::Succeeded,
-        Some("Failed") => return Phase::Failed,
-        _ => {}
-    }
-    // An evicted pod has failed only once nothing of it runs: a StatefulSet replaces it at that word.
-    let runs = !seen.starting.is_empty() || seen.attempts.values().flatten().any(Attempt::running);
-    if seen.refused.is_some() && !runs || deadline(pod).is_some_and(|deadline| deadline <= now) {
-        return Phase::Failed;
-    }
-    let Some(spec) = &pod.spec else {
-        return Phase::Pending;
-    };
-
-    let deleted = pod.metadata.deletion_timestamp.is_some();
-    // What has not started by now never will, and a Job may be waiting for the pod's end.
-    let unstarted = if deleted && !runs {
-        Phase::Failed
-    } else {
-        Phase::Pending
-    };
-    if !order::initialized(pod, seen) {
-        let failed = spec
-            .init_containers
-            .iter()
-            .flatten()
-            .filter(|c| !order::is_sidecar(c))
-            .any(|c| {
-                let last = seen.attempts.get(&c.name).and_then(|a| a.last());
-                last.is_some_and(|last| {
-                    last.exit().is_some_and(|e| e.code != 0)
-                        && !plan::restarts(spec, c, Role::Init, last)
-                })
-            });
-        return if failed { Phase::Failed } else { unstarted };
-    }
-    let (mut waiting, mut running, mut stopped, mut succeeded) = (0, 0, 0, 0);
-    let mut restarts = false;
-    for container in &spec.containers {
-        match seen.attempts.get(&container.name).and_then(|a| a.last()) {
-            None => waiting += 1,
-            Some(last) => match last.exit() {
-                None => running += 1,
-                Some(exit) => {
-                    stopped += 1;
-                    restarts |= plan::restarts(spec, container, Role::Main, last);
-                    succeeded += usize::from(exit.code == 0);
-                }
-            },
-        }
-    }
-    if waiting > 0 {
-        return unstarted;
-    }
-    if running > 0 {
-        return Phase::Running;
-    }
-    // A pod that is being deleted does not start its containers again.
-    if restarts && !deleted {
-        Phase::Running
-    } else if stopped == succeeded {
-        Phase::Succeeded
-    } else {
-        Phase::Failed
-    }
-}
-
 /// The whole status. `previous` is what was said last, for the times of transitions.
 pub(crate) fn status(
     pod: &Pod,
@@ -139,22 +45,21 @@ pub(crate) fn status(
     let Some(spec) = &pod.spec else {
         return PodStatus::default();
     };
-    let phase = phase(pod, seen, now);
-    let deadline_exceeded = phase == Phase::Failed && deadline(pod).is_some_and(|d| d <= now);
-    let (reason, message) = match &seen.refused {
-        Some(eviction) if eviction.reason == "Evicted" => (
-            Some(eviction.reason.clone()),
-            Some(eviction.message.clone()),
-        ),
-        Some(refusal) => (
+    let phase = phase::outcome(pod, seen, now);
+    let (reason, message) = match (&seen.refused, &seen.termination) {
+        (Some(refusal), _) => (
             Some(refusal.reason.clone()),
             Some(format!("Pod was rejected: {}", refusal.message)),
         ),
-        None if deadline_exceeded => (
+        (None, Some(termination)) => (
+            Some(termination.cause.reason().into()),
+            Some(termination.message.clone()),
+        ),
+        (None, None) if phase::is_past_deadline(pod, seen, now) => (
             Some("DeadlineExceeded".into()),
             Some("Pod was active on the node longer than the specified deadline".into()),
         ),
-        None => (None, None),
+        (None, None) => (None, None),
     };
     // A pod that was refused never had containers to tell of.
     let never = phase.over()
@@ -205,6 +110,9 @@ pub(crate) fn status(
         phase,
         sandbox: seen.sandbox.is_ready() && !seen.cleaned,
         incomplete: order::incomplete(pod, seen),
+        disruption: (seen.termination.as_ref())
+            .filter(|it| it.cause.is_disruption())
+            .map(|it| it.message.clone()),
         unready: unready
             .filter(|s| !s.ready)
             .map(|s| s.name.clone())
@@ -219,7 +127,7 @@ pub(crate) fn status(
         .map(|ip| ip.to_string())
         .or_else(|| previous.and_then(|p| p.host_ip.clone()));
     PodStatus {
-        phase: Some(phase.as_str().into()),
+        phase: Some(phase::phase(pod, seen, phase).as_str().into()),
         conditions: Some(conditions::conditions(pod, &facts, previous, now)),
         message: message.or_else(|| previous.and_then(|p| p.message.clone())),
         reason: reason.or_else(|| previous.and_then(|p| p.reason.clone())),
@@ -293,7 +201,7 @@ fn container(
             .spec
             .as_ref()
             .zip(last)
-            .is_some_and(|(s, last)| plan::restarts(s, spec, role, last));
+            .is_some_and(|(s, last)| phase::restarts(s, spec, role, last));
     let (state, last_state) = match last {
         None => (waiting(pod, spec, seen, None, now), previous),
         Some(attempt) => match &attempt.state {
@@ -319,6 +227,11 @@ fn container(
             _ => (terminated(attempt).unwrap_or_default(), previous),
         },
     };
+    if let Some(completed) =
+        completed_for_good(pod, spec, role).filter(|_| state.terminated.is_none())
+    {
+        return completed.clone();
+    }
     let probes = last
         .filter(|_| running)
         .and_then(|a| seen.probes.get(&a.id));
@@ -353,6 +266,24 @@ fn container(
         volume_mounts: mounts(spec),
         ..ContainerStatus::default()
     }
+}
+
+/// Unless the pod's policy is Always, the API refuses to show a completed init container as running again after a reboot.
+fn completed_for_good<'a>(
+    pod: &'a Pod,
+    spec: &Container,
+    role: Role,
+) -> Option<&'a ContainerStatus> {
+    let policy = pod.spec.as_ref()?.restart_policy.as_deref()?;
+    let mut all = pod
+        .status
+        .as_ref()?
+        .init_container_statuses
+        .iter()
+        .flatten();
+    let known = all.find(|status| status.name == spec.name)?;
+    let code = known.state.as_ref()?.terminated.as_ref()?.exit_code;
+    (role == Role::Init && policy != "Always" && code == 0).then_some(known)
 }
 
 /// A container that is not started again, and that the runtime knows no more.
@@ -487,6 +418,13 @@ fn terminated(attempt: &Attempt) -> Option<ApiState> {
     let exit = attempt.exit()?;
     let reason = match exit.code {
         _ if attempt.start_failed => "StartError",
+        _ if matches!(
+            attempt.state,
+            caravel_runtime::ContainerState::Interrupted(_)
+        ) =>
+        {
+            "Unknown"
+        }
         _ if exit.oom => "OOMKilled",
         0 => "Completed",
         _ => "Error",
@@ -579,7 +517,7 @@ mod tests {
         );
         assert_eq!(told(&first), expected);
         assert_eq!(
-            plan::plan(&pod, &seen, at(0)),
+            crate::pod::plan::plan(&pod, &seen, at(0)),
             [],
             "its failure is told first, and nothing is made for it"
         );

@@ -44,7 +44,8 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
         let files = world.machine_files();
         hosts::hostname(pod, &world.surroundings(&files))
     };
-    let spec = spec::sandbox(pod, hostname);
+    let mut spec = spec::sandbox(pod, hostname);
+    spec.resources.pids = world.config.pod_max_pids;
     let (uid, host_network) = (spec.pod_uid.clone(), spec.host_network);
     let sandbox = world
         .runtime

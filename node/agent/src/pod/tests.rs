@@ -1,6 +1,7 @@
 //! Stories of pods: what was seen, and what is planned and said. Times are seconds after the first.
 
 mod ending;
+mod reboot;
 
 use caravel_runtime::{ContainerState, Exit, Started};
 use jiff::Timestamp;
@@ -44,6 +45,7 @@ fn attempt(restart: u32, streak: u32, state: ContainerState) -> Attempt {
         message: None,
         seen: at(0),
         start_failed: false,
+        stale: false,
     }
 }
 

@@ -44,11 +44,17 @@ impl<F: Firewall> ServiceProxy<F> {
         Ok(!change.is_empty())
     }
 
-    /// Looks whether our table is still there; if not, the next `sync` makes it anew.
-    pub fn check(&mut self) -> Result<(), FirewallError> {
-        if !self.firewall.present()? {
-            self.applied = None;
+    /// Returns whether our table is still there; if not, the next `sync` makes it anew.
+    pub fn check(&mut self) -> Result<bool, FirewallError> {
+        let present = self.firewall.present()?;
+        if !present {
+            self.invalidate();
         }
-        Ok(())
+        Ok(present)
+    }
+
+    /// Another process changed the table: the next `sync` replaces it whole.
+    pub fn invalidate(&mut self) {
+        self.applied = None;
     }
 }

@@ -5,20 +5,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_runtime::{Container as Found, ContainerState, Exit};
+use caravel_runtime::{ContainerState, Exit};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Actor, Done, REFRESH};
-use crate::admission::Refusal;
 use crate::api::code;
 use crate::events::Kind;
-use crate::eviction;
 use crate::handler;
 use crate::pod::backoff;
-use crate::pod::observed::{Attempt, Condemned, ImageState, Probes, Stage, StartFailure, label};
+use crate::pod::observed::{Attempt, Condemned, ImageState, Probes, Stage, StartFailure};
 use crate::pod::order;
 use crate::pod::patch::patch;
 use crate::pod::probe::{self, Verdict, Watched, Which};
@@ -29,6 +27,7 @@ use crate::pod::stop::{self, signal_number};
 use crate::pod::storage;
 use crate::static_pods::{is_static, mirror};
 use crate::tasks;
+use crate::termination::{Cause, Demand, IMMEDIATE, Termination};
 use crate::world::World;
 
 /// Seconds before a sandbox or a volume is tried again: doubled from the first to the last.
@@ -108,10 +107,8 @@ impl Actor {
     pub(super) fn watch_limits(&mut self) {
         let (world, pod) = (self.world.clone(), self.pod.clone());
         tasks::step(&mut self.jobs, async move {
-            tokio::select! {
-                Some(why) = storage::watch(&world, &pod) => Done::OverLimit(why),
-                why = eviction::until_chosen(&world, &pod) => Done::OverLimit(why),
-            }
+            let exceeded = storage::watch(&world, &pod).await;
+            exceeded.map_or(Done::Probed, Done::OverLimit)
         });
     }
 
@@ -223,13 +220,12 @@ impl Actor {
                 }
             }
             Done::OverLimit(message) => {
-                self.world
-                    .events
-                    .pod(&self.pod, Kind::Warning, "Evicted", &message);
-                self.seen.refused = Some(Refusal {
-                    reason: "Evicted".into(),
+                let termination = Termination {
+                    cause: Cause::StorageLimit,
                     message,
-                });
+                    grace: IMMEDIATE,
+                };
+                self.follow(Demand::Terminate(termination), now);
             }
             Done::Probed | Done::Removed => {}
         }
@@ -255,6 +251,7 @@ impl Actor {
             message: None,
             seen: now,
             start_failed: false,
+            stale: false,
         };
         match result {
             Ok(running) => {
@@ -501,29 +498,6 @@ impl Actor {
             Done::Refreshed(steps::refresh(&world, &pod, ip).await)
         });
     }
-}
-
-/// A container of the runtime as an attempt; `None` if it is none of ours.
-pub(super) fn adopt(found: &Found) -> Option<Attempt> {
-    let text = |name: &str| found.labels().get(name).cloned().unwrap_or_default();
-    found.labels().get(label::CONTAINER)?;
-    Some(Attempt {
-        id: found.id().to_owned(),
-        restart: text(label::RESTART).parse().unwrap_or(0),
-        streak: text(label::STREAK).parse().unwrap_or(0),
-        image: text(label::IMAGE),
-        image_id: text(label::IMAGE_ID),
-        asked: text(label::ASKED),
-        // Looked at anew at once, so that an end in the daemon's absence is handled as any other.
-        state: if found.state.is_running() {
-            found.state.clone()
-        } else {
-            ContainerState::Creating
-        },
-        message: None,
-        seen: caravel_api::time::now(),
-        start_failed: false,
-    })
 }
 
 pub(super) async fn write(world: &Arc<World>, pod: &Pod, status: &PodStatus) -> kube::Result<()> {

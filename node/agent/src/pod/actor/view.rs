@@ -63,6 +63,9 @@ impl Actor {
             ip: self.seen.ip,
             containers,
             volumes: self.volumes.clone(),
+            runs: self.seen.runs(),
+            reported: self.seen.written || self.seen.gone,
+            cleaned: self.seen.cleaned,
         });
     }
 }

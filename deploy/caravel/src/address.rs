@@ -1,0 +1,63 @@
+//! Notices when the machine loses an address that was detected rather than configured, as after a new DHCP lease.
+
+use crate::server::own_address;
+use anyhow::Context as _;
+use caravel_network::Monitor;
+use caravel_network::links::Links;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::process::CommandExt as _;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+const PERIOD: Duration = Duration::from_secs(30);
+/// A network service that restarts removes the address and adds it again.
+const SETTLE: Duration = Duration::from_secs(2);
+
+/// Waits until `current` is gone and another address leads `towards` the cluster. A new default route alone changes nothing.
+pub async fn moved(current: IpAddr, towards: impl Fn() -> Option<SocketAddr>) -> IpAddr {
+    let monitor = Monitor::links().ok();
+    loop {
+        if is_gone(current).await
+            && let Ok(new) = own_address(towards())
+            && new != current
+        {
+            tracing::warn!(%current, %new, "the machine's address has changed");
+            return new;
+        }
+        match &monitor {
+            Some(monitor) => drop(tokio::time::timeout(PERIOD, monitor.changed()).await),
+            None => tokio::time::sleep(PERIOD).await,
+        }
+        tokio::time::sleep(SETTLE).await;
+    }
+}
+
+async fn is_gone(address: IpAddr) -> bool {
+    match Links::open() {
+        Ok(links) => matches!(links.is_local(address).await, Ok(false)),
+        Err(_) => false,
+    }
+}
+
+/// Runs a server, which stops on `shutdown`. If its `detected` address changes, it is stopped and the program starts over:
+/// certificates, the kubeconfig and the Raft membership all follow from a start.
+pub async fn restart_on_move(
+    detected: Option<IpAddr>,
+    shutdown: CancellationToken,
+    server: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    let mut server = Box::pin(server);
+    let Some(current) = detected else {
+        return server.await;
+    };
+    tokio::select! {
+        result = &mut server => return result,
+        () = shutdown.cancelled() => return server.await,
+        _ = moved(current, || None) => shutdown.cancel(),
+    }
+    server.await?;
+    let error = std::process::Command::new(caravel_lab::daemon::program()?)
+        .args(std::env::args_os().skip(1))
+        .exec();
+    Err(error).context("restart with the new address")
+}

@@ -1,0 +1,71 @@
+//! Stops a pod's containers when the node demands it: for an eviction, a shutdown, or a new pod range.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tokio::time::Instant;
+
+use super::Actor;
+use crate::events::Kind;
+use crate::pod::observed::{Attempt, Stage};
+use crate::pod::{phase, plan};
+use crate::termination::{Cause, Demand};
+
+impl Actor {
+    /// Following the same demand again changes nothing.
+    pub(super) fn follow(&mut self, demand: Demand, now: Timestamp) {
+        let grace = demand.grace();
+        let before = plan::grace_limit(&self.seen);
+        let decided = phase::outcome(&self.pod, &self.seen, now).over();
+        match (demand, &mut self.seen.termination) {
+            (Demand::Terminate(_), Some(known)) => known.grace = known.grace.min(grace),
+            (Demand::Terminate(termination), unset) if !decided => {
+                if termination.cause != Cause::Shutdown {
+                    let message = termination.message.clone();
+                    (self.world.events).pod(&self.pod, Kind::Warning, "Evicted", message);
+                }
+                *unset = Some(termination);
+            }
+            _ => self.seen.suspended = Some(self.seen.suspended.unwrap_or(grace).min(grace)),
+        }
+        if grace < before {
+            self.stop_within(grace);
+        }
+    }
+
+    /// Shortens the time of the containers that are already stopping.
+    pub(super) fn stop_within(&self, seconds: i64) {
+        let Some(nearer) = Instant::now().checked_add(Duration::from_secs(seconds.unsigned_abs()))
+        else {
+            return;
+        };
+        for deadline in self.deadlines.values() {
+            deadline.send_if_modified(|at| std::mem::replace(at, nearer.min(*at)) > nearer);
+        }
+    }
+
+    /// A pod whose address is outside the node's range cannot be reached, and another node may give that address out again.
+    /// Its containers stop, and it starts over with a new address.
+    pub(super) fn follow_pod_range(&mut self, now: Timestamp) {
+        let range = self.world.network.borrow().as_ref().map(|it| it.range());
+        let (Some(range), Some(IpAddr::V4(ip)), Some(_)) = (range, self.seen.ip, &self.netns)
+        else {
+            return;
+        };
+        if range.contains(&ip) || plan::is_ending(&self.pod, &self.seen, now) {
+            return;
+        }
+        if self.seen.suspended.is_none() {
+            let message = "Pod sandbox changed, it will be killed and re-created.";
+            (self.world.events).pod(&self.pod, Kind::Normal, "SandboxChanged", message);
+            self.seen.suspended = Some(i64::MAX);
+        }
+        if !self.seen.runs() && !self.world.health.borrow().is_shutting_down() {
+            let attempts = self.seen.attempts.values_mut().flatten();
+            attempts.for_each(Attempt::mark_stale);
+            (self.seen.sandbox, self.seen.ip) = (Stage::Absent, None);
+            (self.seen.suspended, self.seen.ending) = (None, None);
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! The phase of a pod. Pure; follows `getPhase` and `mergePodStatus` of `pkg/kubelet`.
+//!
+//! A pod's outcome can be decided while containers still run. Its phase becomes final only after the last one has exited,
+//! because controllers replace a pod as soon as they see that phase.
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+
+use super::observed::{Attempt, Observed};
+use super::order::{self, Role};
+use crate::termination::Cause;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Pending,
+    Running,
+    Succeeded,
+    Failed,
+}
+
+impl Phase {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Pending => "Pending",
+            Self::Running => "Running",
+            Self::Succeeded => "Succeeded",
+            Self::Failed => "Failed",
+        }
+    }
+
+    pub fn over(self) -> bool {
+        matches!(self, Self::Succeeded | Self::Failed)
+    }
+}
+
+/// The phase to report for an outcome.
+pub(crate) fn phase(pod: &Pod, seen: &Observed, outcome: Phase) -> Phase {
+    if !outcome.over() || !seen.runs() || caravel_pod::status::is_terminal(pod) {
+        return outcome;
+    }
+    let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    match containers.all(|container| seen.last(&container.name).is_some()) {
+        true => Phase::Running,
+        false => Phase::Pending,
+    }
+}
+
+/// The phase, or the final phase that the pod will have once its containers have stopped.
+pub(crate) fn outcome(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
+    match caravel_pod::status::phase(pod) {
+        "Succeeded" => return Phase::Succeeded,
+        "Failed" => return Phase::Failed,
+        _ => {}
+    }
+    let evicted = (seen.termination.as_ref()).is_some_and(|it| it.cause != Cause::Shutdown);
+    if seen.refused.is_some() || evicted || is_past_deadline(pod, seen, now) {
+        return Phase::Failed;
+    }
+    of_containers(pod, seen)
+}
+
+/// When the pod is over its `activeDeadlineSeconds`, if it has started.
+pub(crate) fn deadline(pod: &Pod) -> Option<Timestamp> {
+    let seconds = SignedDuration::from_secs(pod.spec.as_ref()?.active_deadline_seconds?);
+    let start = pod.status.as_ref()?.start_time.as_ref()?.0;
+    Some(start.saturating_add(seconds).unwrap_or(Timestamp::MAX))
+}
+
+/// A pod that finished in time is not past its deadline, however late that is noticed.
+pub(crate) fn is_past_deadline(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
+    let Some(deadline) = deadline(pod).filter(|deadline| *deadline <= now) else {
+        return false;
+    };
+    let mut ran = (pod.spec.iter().flat_map(order::containers))
+        .filter(|(_, role)| *role != Role::Sidecar)
+        .filter_map(|(container, _)| seen.last(&container.name));
+    let in_time = ran.all(|last| last.exit().is_some_and(|it| it.finished_at < deadline));
+    !(caravel_pod::status::is_terminal(pod) || in_time && of_containers(pod, seen).over())
+}
+
+fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
+    let Some(spec) = &pod.spec else {
+        return Phase::Pending;
+    };
+    // No container is started any more, and a Job may be waiting for the pod's end.
+    let closed = pod.metadata.deletion_timestamp.is_some()
+        || seen.termination.is_some()
+        || is_abandoned(spec, seen);
+    let has_failed = |(container, role): (&Container, Role)| {
+        let last = seen.last(&container.name).filter(|_| role == Role::Init);
+        last.is_some_and(|last| {
+            last.exit().is_some_and(|it| it.code != 0)
+                && order::counts(spec, last)
+                && !restarts(spec, container, role, last)
+        })
+    };
+    if !order::initialized(pod, seen) && order::containers(spec).any(has_failed) {
+        return Phase::Failed;
+    }
+    let (mut running, mut again, mut failed) = (false, false, false);
+    for container in &spec.containers {
+        let Some(last) = seen.last(&container.name) else {
+            return match closed && !seen.runs() {
+                true => Phase::Failed,
+                false => Phase::Pending,
+            };
+        };
+        match last.exit() {
+            None => running = true,
+            Some(exit) => {
+                again |= restarts(spec, container, Role::Main, last);
+                failed |= exit.code != 0;
+            }
+        }
+    }
+    match (running || again && !closed, failed) {
+        (true, _) => Phase::Running,
+        (false, true) => Phase::Failed,
+        (false, false) => Phase::Succeeded,
+    }
+}
+
+/// A pod with `restartPolicy: Never` that lost its sandbox after it began gets no new one, unless a container's own rules restart it.
+fn is_abandoned(spec: &PodSpec, seen: &Observed) -> bool {
+    let ran = || {
+        let all = order::containers(spec).filter(|(_, role)| *role != Role::Sidecar);
+        all.filter_map(|(container, role)| Some((container, role, seen.last(&container.name)?)))
+    };
+    spec.restart_policy.as_deref() == Some("Never")
+        && ran().next().is_some()
+        && ran().all(|(container, role, last)| last.stale && !restarts(spec, container, role, last))
+}
+
+/// Whether an attempt that has ended is followed by another.
+pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: &Attempt) -> bool {
+    let code = last.exit().map_or(0, |exit| exit.code);
+    let failed = code != 0;
+    let mut rules = container
+        .restart_policy_rules
+        .iter()
+        .flatten()
+        .filter_map(|rule| rule.exit_codes.as_ref());
+    if rules.any(|codes| {
+        codes.values.iter().flatten().any(|value| *value == code) == (codes.operator == "In")
+    }) {
+        return true;
+    }
+    let policy = container
+        .restart_policy
+        .as_deref()
+        .or(spec.restart_policy.as_deref())
+        .unwrap_or("Always");
+    match role {
+        Role::Sidecar => true,
+        Role::Ephemeral => false,
+        Role::Init => failed && policy != "Never",
+        Role::Main => match policy {
+            "Never" => false,
+            "OnFailure" => failed,
+            _ => true,
+        },
+    }
+}

@@ -1,0 +1,167 @@
+//! Rebuilds what a new daemon knows about a pod. Pure.
+//!
+//! The runtime's records are the first witness of what ran. The pod's status in the API is the second: it covers runs whose record
+//! is lost, runs that failed to start, and runs from before a release that kept records.
+
+use std::net::IpAddr;
+
+use caravel_runtime::{Container as Found, ContainerState, Exit, Sandbox};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
+
+use super::observed::{Attempt, Observed, Probes, Stage, label};
+use crate::termination::Termination;
+
+const SCHEME: &str = "caravel://";
+
+pub(super) fn recover(
+    pod: &Pod,
+    found: &[Found],
+    sandbox: Option<&Sandbox>,
+    node_ip: IpAddr,
+    now: Timestamp,
+) -> Observed {
+    let mut seen = Observed {
+        host_ip: Some(node_ip),
+        termination: Termination::in_status(pod),
+        ..Observed::default()
+    };
+    if let Some(sandbox) = sandbox.filter(|_| found.iter().any(|it| !it.earlier_boot)) {
+        let reported = pod.status.as_ref().and_then(|it| it.pod_ip.as_ref());
+        seen.ip = match sandbox.spec.host_network {
+            true => Some(node_ip),
+            false => reported.and_then(|ip| ip.parse().ok()),
+        };
+        seen.sandbox = seen.ip.map_or(Stage::Absent, |_| Stage::Ready(()));
+    }
+    for container in found {
+        let Some(name) = container.labels().get(label::CONTAINER) else {
+            continue;
+        };
+        let attempt = recorded(container, now);
+        let status = statuses(pod).find(|it| id_of(&it.container_id) == Some(&attempt.id));
+        let probes = Probes {
+            hooked: true,
+            started: status.and_then(|it| it.started).unwrap_or(false),
+            ready: status.is_some_and(|it| it.ready),
+        };
+        seen.probes.insert(attempt.id.clone(), probes);
+        seen.attempts.entry(name.clone()).or_default().push(attempt);
+    }
+    // A pod in a final phase never runs again, and its status stays as it is.
+    for status in statuses(pod).filter(|_| !caravel_pod::status::is_terminal(pod)) {
+        for attempt in reported(status, sandbox.map(|it| it.created_at), now) {
+            let known = seen.attempts.entry(status.name.clone()).or_default();
+            if !known
+                .iter()
+                .any(|it| it.id == attempt.id || it.restart == attempt.restart)
+            {
+                known.push(attempt);
+            }
+        }
+    }
+    for attempts in seen.attempts.values_mut() {
+        attempts.sort_by_key(|attempt| attempt.restart);
+    }
+    seen
+}
+
+fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    let lists = pod.status.iter().flat_map(|status| {
+        [
+            &status.init_container_statuses,
+            &status.container_statuses,
+            &status.ephemeral_container_statuses,
+        ]
+    });
+    lists.flatten().flatten()
+}
+
+/// The runtime's ID, if the text is one that a node of Caravel wrote.
+fn id_of(container_id: &Option<String>) -> Option<&str> {
+    let id = container_id.as_deref()?.strip_prefix(SCHEME)?;
+    ((1..=48).contains(&id.len()) && id.bytes().all(|it| it.is_ascii_alphanumeric())).then_some(id)
+}
+
+fn recorded(found: &Found, now: Timestamp) -> Attempt {
+    let text = |name: &str| found.labels().get(name).cloned().unwrap_or_default();
+    let mut attempt = Attempt {
+        id: found.id().to_owned(),
+        restart: text(label::RESTART).parse().unwrap_or(0),
+        streak: text(label::STREAK).parse().unwrap_or(0),
+        image: text(label::IMAGE),
+        image_id: text(label::IMAGE_ID),
+        asked: text(label::ASKED),
+        // The actor reads the state again at once, and so handles an exit during the daemon's absence like any other.
+        state: match found.state.is_running() {
+            true => found.state.clone(),
+            false => ContainerState::Creating,
+        },
+        message: None,
+        seen: now,
+        start_failed: false,
+        stale: false,
+    };
+    if found.earlier_boot {
+        attempt.mark_stale();
+    }
+    attempt
+}
+
+/// The last two runs of a container, according to its status. One that was running has been interrupted.
+fn reported(
+    status: &ContainerStatus,
+    sandbox_since: Option<Timestamp>,
+    now: Timestamp,
+) -> Vec<Attempt> {
+    let Some(id) = id_of(&status.container_id) else {
+        return Vec::new();
+    };
+    let state = status.state.as_ref();
+    let started = state.and_then(|it| it.running.as_ref()?.started_at.as_ref());
+    let run = |id: &str, restart: u32, ended: Option<&ContainerStateTerminated>| {
+        let reason = ended.and_then(|it| it.reason.as_deref());
+        let finished_at = ended
+            .and_then(|it| it.finished_at.as_ref())
+            .map_or(now, |it| it.0);
+        let started_at = ended.map_or(started, |it| it.started_at.as_ref());
+        let exit = Exit {
+            code: ended.map_or(255, |it| it.exit_code),
+            signal: None,
+            oom: reason == Some("OOMKilled"),
+            started_at: started_at.map_or(finished_at, |it| it.0),
+            finished_at,
+        };
+        Attempt {
+            id: id.to_owned(),
+            restart,
+            streak: 0,
+            image: status.image.clone(),
+            image_id: status.image_id.clone(),
+            asked: status.image.clone(),
+            message: ended.and_then(|it| it.message.clone()),
+            seen: now,
+            start_failed: reason == Some("StartError"),
+            stale: sandbox_since
+                .is_none_or(|since| exit.started_at.as_second() < since.as_second()),
+            state: match (ended, reason) {
+                (None, _) | (_, Some("Unknown")) => ContainerState::Interrupted(exit),
+                _ => ContainerState::Exited(exit),
+            },
+        }
+    };
+    let restart = u32::try_from(status.restart_count).unwrap_or(0);
+    let last = status
+        .last_state
+        .as_ref()
+        .and_then(|it| it.terminated.as_ref());
+    let last_id = last.and_then(|it| id_of(&it.container_id));
+    if last_id == Some(id) {
+        // It waits for its restart.
+        return vec![run(id, restart, last)];
+    }
+    let current = run(id, restart, state.and_then(|it| it.terminated.as_ref()));
+    let previous = last_id.zip(restart.checked_sub(1));
+    let previous = previous.map(|(id, restart)| run(id, restart, last));
+    previous.into_iter().chain([current]).collect()
+}

@@ -1,0 +1,200 @@
+//! What a pod does after a reboot, and when its phase becomes final.
+
+use caravel_runtime::{Container as Found, ContainerSpec};
+
+use super::*;
+use crate::pod::observed::label;
+use crate::pod::recovery::recover;
+use crate::termination::{Cause, Termination};
+
+fn with_init(policy: &str) -> Pod {
+    let container = |name: &str| json!([{"name": name, "image": "a:1"}]);
+    pod(
+        json!({"restartPolicy": policy, "initContainers": container("init"), "containers": container("main")}),
+    )
+}
+
+/// The pod after a power cut, as a daemon with or without the run records sees it once a new sandbox is ready.
+fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observed) {
+    pod.status = Some(status(&pod, before, None, at(5)));
+    let record = |(name, attempt): (&String, &Attempt)| Found {
+        spec: ContainerSpec {
+            id: attempt.id.clone(),
+            labels: [
+                (label::CONTAINER.into(), name.clone()),
+                (label::RESTART.into(), attempt.restart.to_string()),
+                (label::STREAK.into(), attempt.streak.to_string()),
+            ]
+            .into(),
+            ..ContainerSpec::default()
+        },
+        state: match attempt.exit() {
+            Some(exit) => ContainerState::Exited(exit),
+            None => ContainerState::Interrupted(ended(0, 0, 255, 0, 9).exit().unwrap()),
+        },
+        earlier_boot: true,
+    };
+    let attempts = before.attempts.iter().filter(|_| has_records);
+    let attempts = attempts.flat_map(|(name, all)| all.iter().map(move |one| (name, one)));
+    let found: Vec<Found> = attempts.map(record).collect();
+    let mut seen = recover(&pod, &found, None, [192, 0, 2, 1].into(), at(9));
+    for attempt in seen.attempts.values_mut().flatten() {
+        if let Some(found) = found.iter().find(|it| it.id() == attempt.id) {
+            attempt.state = found.state.clone();
+        }
+    }
+    let attempts = seen.attempts;
+    (
+        pod,
+        Observed {
+            attempts,
+            ..ready()
+        },
+    )
+}
+
+#[test]
+fn after_a_reboot_the_restart_policy_decides() {
+    let main = |attempts| with(ready(), "main", attempts);
+    let initialized = |seen| with(seen, "init", vec![ended(0, 0, 0, 0, 1)]);
+    for (pod, before, phase, steps) in [
+        (one("Never"), main(vec![running(0)]), "Failed", "clean up"),
+        (one("Never"), ready(), "Pending", "start main 0/0"),
+        (
+            one("OnFailure"),
+            main(vec![running(0)]),
+            "Running",
+            "start main 1/1",
+        ),
+        (
+            one("Always"),
+            main(vec![ended(6, 6, 1, 0, 1), ended(7, 7, 1, 2, 3)]),
+            "Running",
+            "start main 8/1",
+        ),
+        (
+            with_init("Always"),
+            initialized(main(vec![running(3)])),
+            "Running",
+            "start init 1/1",
+        ),
+        (
+            with_init("Never"),
+            initialized(main(vec![running(3)])),
+            "Failed",
+            "clean up",
+        ),
+        (
+            with_init("Never"),
+            initialized(ready()),
+            "Failed",
+            "clean up",
+        ),
+        (
+            with_init("Never"),
+            with(ready(), "init", vec![running(0)]),
+            "Failed",
+            "clean up",
+        ),
+    ] {
+        for has_records in [true, false] {
+            let (pod, seen) = rebooted(pod.clone(), &before, has_records);
+            let reported = status(&pod, &seen, None, at(10)).phase.unwrap();
+            let planned = shown(&plan(&pod, &seen, at(10)));
+            assert_eq!(
+                (reported.as_str(), planned.as_str()),
+                (phase, steps),
+                "{has_records} {:?}",
+                pod.spec
+            );
+        }
+    }
+}
+
+#[test]
+fn a_container_that_succeeded_before_the_reboot_does_not_run_again() {
+    let pod = pod(
+        json!({"restartPolicy": "OnFailure", "containers": [{"name": "side"}, {"name": "main"}]}),
+    );
+    let before = with(
+        with(ready(), "side", vec![ended(0, 0, 0, 0, 1)]),
+        "main",
+        vec![running(2)],
+    );
+    for has_records in [true, false] {
+        let (pod, mut seen) = rebooted(pod.clone(), &before, has_records);
+        assert_eq!(shown(&plan(&pod, &seen, at(10))), "start main 3/1");
+        seen.attempts.get_mut("main").unwrap().push(running(3));
+        let main = status(&pod, &seen, None, at(11))
+            .container_statuses
+            .unwrap()
+            .remove(1);
+        let last = main.last_state.unwrap().terminated.unwrap();
+        assert_eq!(
+            (main.restart_count, last.exit_code, last.reason.as_deref()),
+            (3, 255, Some("Unknown"))
+        );
+    }
+}
+
+#[test]
+fn no_phase_is_final_while_a_container_runs() {
+    let side = json!({"name": "side", "restartPolicy": "Always"});
+    let spec = json!({"restartPolicy": "Never", "activeDeadlineSeconds": 60, "initContainers": [side], "containers": [{"name": "main"}]});
+    let mut pod = pod(spec);
+    pod.status = Some(status(&pod, &ready(), None, at(0)));
+    let (pressure, limit, shutdown) = (
+        Some(Cause::NodePressure),
+        Some(Cause::StorageLimit),
+        Some(Cause::Shutdown),
+    );
+    for (cause, code, exited, phase, reason, disrupted) in [
+        (None, 0, 10, "Succeeded", None, false),
+        (None, 1, 10, "Failed", None, false),
+        (None, 0, 70, "Failed", Some("DeadlineExceeded"), false),
+        (pressure, 0, 10, "Failed", Some("Evicted"), true),
+        (limit, 0, 10, "Failed", Some("Evicted"), false),
+        (shutdown, 143, 10, "Failed", Some("Terminated"), true),
+    ] {
+        let mut seen = with(ready(), "main", vec![ended(0, 0, code, 0, exited)]);
+        seen.termination = cause.map(|cause| Termination {
+            cause,
+            message: "why".into(),
+            grace: 2,
+        });
+        let seen = with(seen, "side", vec![running(1)]);
+        let mut reported = pod.clone();
+        reported.status = Some(status(&pod, &seen, None, at(80)));
+        assert_eq!(caravel_pod::status::phase(&reported), "Running");
+        assert_eq!(Termination::in_status(&reported), seen.termination);
+        assert!(shown(&plan(&pod, &seen, at(80))).starts_with("stop id1"));
+
+        let seen = with(seen, "side", vec![ended(1, 0, 0, 0, 80)]);
+        let last = status(&pod, &seen, None, at(81));
+        let is_target = last
+            .conditions
+            .iter()
+            .flatten()
+            .any(|it| it.type_ == "DisruptionTarget");
+        assert_eq!(
+            (last.phase.as_deref(), last.reason.as_deref(), is_target),
+            (Some(phase), reason, disrupted)
+        );
+    }
+}
+
+#[test]
+fn a_suspended_pod_stops_and_starts_nothing() {
+    for (attempt, steps) in [
+        (running(0), "stop id0 7s (Stopping container main)"),
+        (ended(0, 0, 143, 0, 1), ""),
+    ] {
+        let mut seen = with(ready(), "main", vec![attempt]);
+        seen.suspended = Some(7);
+        assert_eq!(shown(&plan(&one("Always"), &seen, at(2))), steps);
+        assert_eq!(
+            status(&one("Always"), &seen, None, at(2)).phase.unwrap(),
+            "Running"
+        );
+    }
+}

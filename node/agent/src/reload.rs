@@ -1,0 +1,93 @@
+//! Follows the files that configure images: `registries.yaml` and the directories of archives. A change needs no restart.
+
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use caravel_images::{ImageStore, Registries};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
+
+/// Covers what inotify misses: a directory that appears later, or the target of a symlink.
+const PERIOD: Duration = Duration::from_secs(30);
+/// Editors save in several steps.
+const SETTLE: Duration = Duration::from_millis(300);
+
+/// Never returns. `imported` turns true after the archives that were there at the start.
+pub(crate) async fn follow(
+    images: ImageStore,
+    registries: PathBuf,
+    directories: Vec<PathBuf>,
+    imported: watch::Sender<bool>,
+) {
+    let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
+    let events = events.and_then(|descriptor| caravel_runtime::async_fd(descriptor).ok());
+    let (mut loaded, mut archives) = (None, None);
+    loop {
+        let watched = directories.iter().map(PathBuf::as_path);
+        for (events, directory) in events
+            .iter()
+            .cycle()
+            .zip(watched.chain(registries.parent()))
+        {
+            let flags = WatchFlags::CLOSE_WRITE | WatchFlags::MOVE | WatchFlags::DELETE;
+            let _ = inotify::add_watch(events.get_ref(), directory, flags);
+        }
+        let now = Some(version(&registries));
+        if loaded != now {
+            loaded = now;
+            match Registries::load(&registries) {
+                Ok(registries) => images.set_registries(registries),
+                Err(error) => tracing::error!(%error, "the previous registries stay in use"),
+            }
+        }
+        let now = Some(listing(&directories));
+        if archives != now {
+            archives = now;
+            import(&images, &directories).await;
+            imported.send_replace(true);
+        }
+        let _ = tokio::time::timeout(PERIOD, next_event(events.as_ref())).await;
+        tokio::time::sleep(SETTLE).await;
+    }
+}
+
+async fn import(images: &ImageStore, directories: &[PathBuf]) {
+    for directory in directories {
+        for result in images.import_directory(directory).await {
+            match result {
+                Ok(images) => {
+                    tracing::info!(images = ?images.iter().flat_map(|i| &i.references).collect::<Vec<_>>(), "imported")
+                }
+                Err(error) => tracing::error!(%error, "archive not imported"),
+            }
+        }
+    }
+}
+
+async fn next_event(events: Option<&AsyncFd<OwnedFd>>) {
+    if let Some(events) = events
+        && let Ok(mut ready) = events.readable().await
+    {
+        ready.clear_ready();
+        while rustix::io::read(events.get_ref(), &mut [0; 4096]).is_ok_and(|read| read > 0) {}
+        return;
+    }
+    std::future::pending().await
+}
+
+type Version = Option<(u64, SystemTime)>;
+
+fn version(file: &Path) -> Version {
+    let metadata = file.metadata().ok()?;
+    Some((metadata.len(), metadata.modified().ok()?))
+}
+
+fn listing(directories: &[PathBuf]) -> Vec<(Version, PathBuf)> {
+    let entries = directories.iter().flat_map(std::fs::read_dir).flatten();
+    let paths = entries.flatten().map(|entry| entry.path());
+    let mut all: Vec<_> = paths.map(|path| (version(&path), path)).collect();
+    all.sort();
+    all
+}

@@ -1,0 +1,76 @@
+//! The reasons for which the node itself stops a pod that nobody deleted. Reasons and messages are the kubelet's.
+
+use k8s_openapi::api::core::v1::Pod;
+
+/// Seconds that a pod gets when the resource that it holds is needed now.
+pub(crate) const IMMEDIATE: i64 = 2;
+pub(crate) const DISRUPTION_REASON: &str = "TerminationByKubelet";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The pod exceeded its own `ephemeral-storage` limit or an emptyDir's `sizeLimit`.
+    StorageLimit,
+    NodePressure,
+    Shutdown,
+}
+
+impl Cause {
+    /// The pod's `status.reason`.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::StorageLimit | Self::NodePressure => "Evicted",
+            Self::Shutdown => "Terminated",
+        }
+    }
+
+    /// Whether the pod gets the condition `DisruptionTarget`: it is not at fault.
+    pub fn is_disruption(self) -> bool {
+        self != Self::StorageLimit
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Termination {
+    pub cause: Cause,
+    pub message: String,
+    /// An upper limit on the pod's own grace period, in seconds.
+    pub grace: i64,
+}
+
+impl Termination {
+    /// A termination that an earlier daemon began and reported, and did not complete.
+    pub fn in_status(pod: &Pod) -> Option<Self> {
+        let status = pod.status.as_ref()?;
+        let disrupted = caravel_pod::status::condition(pod, "DisruptionTarget")
+            .is_some_and(|it| it.reason.as_deref() == Some(DISRUPTION_REASON));
+        let cause = match (status.reason.as_deref()?, disrupted) {
+            ("Evicted", false) => Cause::StorageLimit,
+            ("Evicted", true) => Cause::NodePressure,
+            ("Terminated", true) => Cause::Shutdown,
+            _ => return None,
+        };
+        (!caravel_pod::status::is_terminal(pod)).then(|| Self {
+            cause,
+            message: status.message.clone().unwrap_or_default(),
+            grace: IMMEDIATE,
+        })
+    }
+}
+
+/// What the node demands of one pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Demand {
+    /// Stop, and reach a final phase.
+    Terminate(Termination),
+    /// Stop the containers within so many seconds. The restart policy applies after the next boot.
+    Suspend(i64),
+}
+
+impl Demand {
+    pub fn grace(&self) -> i64 {
+        match self {
+            Self::Terminate(termination) => termination.grace,
+            Self::Suspend(grace) => *grace,
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Netlink notifications that something on the machine changed. They only trigger a reconcile; their content is not trusted.
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use nix::errno::Errno;
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, socket,
+};
+use tokio::io::unix::AsyncFd;
+
+/// A subscription in the network namespace in which it was opened.
+pub struct Monitor {
+    socket: AsyncFd<OwnedFd>,
+    is_relevant: fn(&[u8]) -> bool,
+}
+
+impl Monitor {
+    /// Links, IPv4 addresses and routes, and the forwarding sysctls.
+    pub fn links() -> io::Result<Self> {
+        let groups = [
+            libc::RTNLGRP_LINK,
+            libc::RTNLGRP_IPV4_IFADDR,
+            libc::RTNLGRP_IPV4_ROUTE,
+            libc::RTNLGRP_IPV4_NETCONF,
+        ];
+        Self::open(SockProtocol::NetlinkRoute, &groups, |_| true)
+    }
+
+    /// Changes to Caravel's nftables table, by any process.
+    pub fn rules() -> io::Result<Self> {
+        let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
+        Self::open(SockProtocol::NetlinkNetFilter, &groups, names_our_table)
+    }
+
+    fn open(
+        protocol: SockProtocol,
+        groups: &[u32],
+        is_relevant: fn(&[u8]) -> bool,
+    ) -> io::Result<Self> {
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
+        let mask = groups.iter().fold(0, |mask, group| mask | 1 << (group - 1));
+        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, mask))?;
+        // SAFETY: an OwnedFd is the same open descriptor for as long as it lives.
+        #[allow(unsafe_code)]
+        let socket = unsafe { AsyncFd::register(socket) }?;
+        Ok(Self {
+            socket,
+            is_relevant,
+        })
+    }
+
+    /// Waits for a change. Cancel-safe.
+    pub async fn changed(&self) {
+        loop {
+            match self.socket.readable().await {
+                Ok(mut ready) => ready.clear_ready(),
+                // Only when the runtime shuts down.
+                Err(_) => return std::future::pending().await,
+            }
+            if self.drain() {
+                return;
+            }
+        }
+    }
+
+    /// Discards the queued notifications, and returns whether any of them was a change.
+    pub fn drain(&self) -> bool {
+        let mut buffer = [0; 16 * 1024];
+        let mut changed = false;
+        loop {
+            match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+                Ok(length) => changed |= (self.is_relevant)(&buffer[..length]),
+                // Notifications were dropped.
+                Err(Errno::ENOBUFS) => changed = true,
+                Err(Errno::EINTR) => {}
+                Err(_) => return changed,
+            }
+        }
+    }
+}
+
+/// Every nftables notification carries its table's name as attribute 1.
+fn names_our_table(datagram: &[u8]) -> bool {
+    let attribute = [&12u16.to_ne_bytes()[..], &1u16.to_ne_bytes(), b"caravel\0"].concat();
+    let mut windows = datagram.windows(attribute.len());
+    windows.any(|window| window == attribute)
+}
