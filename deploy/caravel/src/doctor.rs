@@ -6,6 +6,7 @@
 mod bundle;
 mod facts;
 mod findings;
+mod node_remedies;
 mod redact;
 mod unsupported;
 

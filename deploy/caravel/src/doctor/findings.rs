@@ -1,6 +1,7 @@
 //! What is wrong, from what was seen, and what to do about it. Pure.
 
 use super::facts::{Facts, NodeFacts, Server};
+use super::node_remedies;
 use crate::certificate::Span;
 use caravel_rpc::cluster::v1::Alarm;
 use caravel_rpc::cluster::v1::alarm::Kind;
@@ -388,17 +389,11 @@ fn nodes(facts: &Facts, found: &mut Found) {
                 "node-not-ready",
                 &node.name,
                 format!("node {} {word}: {reason} {message}", node.name),
-                "look at `systemctl status caravel-node` (caravel for `caravel up`) and `caravel check` there",
+                node_remedies::not_ready(&status, &message),
             );
         }
         for pressure in &node.pressures {
-            let remedy = match pressure.as_str() {
-                "DiskPressure" => {
-                    "make room on the node's disk: `caravel image list` shows what it holds"
-                }
-                "MemoryPressure" => "give pods limits, or the node fewer of them",
-                _ => "see `kubectl describe node`",
-            };
+            let remedy = node_remedies::pressure(pressure);
             found.problem(
                 "node-pressure",
                 &node.name,

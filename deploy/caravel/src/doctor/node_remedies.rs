@@ -1,0 +1,78 @@
+//! The advice for a node's conditions, selected by what the node itself reports.
+
+/// For a Ready condition whose status is not True.
+pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
+    const BY_MESSAGE: [(&str, &str); 5] = [
+        (
+            "node is shutting down",
+            "wait until the machine has rebooted, or start it",
+        ),
+        (
+            "is not on any network interface",
+            "give the machine that address again. Or, on the node, correct or remove node-ip in /etc/caravel/config.yaml and run `systemctl restart caravel-node`: the node gets a certificate for its new address",
+        ),
+        (
+            "serving certificate is not valid",
+            "the node retries every 5 s; `journalctl -u caravel-node` there shows why the servers refuse. If another node has this address, change one of them",
+        ),
+        (
+            "no pod range yet",
+            "if this lasts, every /24 of --cluster-cidr is in use: `kubectl delete node` those that no longer exist",
+        ),
+        (
+            "Service rules cannot be applied",
+            "run `caravel check` on the node: it needs the program nft and a kernel with nftables. The node retries by itself",
+        ),
+    ];
+    if status == "Unknown" {
+        return "check that the machine is on and reaches a server's port 6443, then `systemctl status caravel-node` there (caravel for `caravel up`). If it is gone for good: `kubectl delete node`";
+    }
+    let known = BY_MESSAGE.iter().find(|(text, _)| message.contains(text));
+    known.map_or(
+        "remove the cause on the node, which retries by itself; see `journalctl -u caravel-node` (caravel for `caravel up`) and `caravel check` there",
+        |(_, remedy)| remedy,
+    )
+}
+
+pub(super) fn pressure(condition: &str) -> &'static str {
+    match condition {
+        "DiskPressure" => {
+            "the node deletes unused images, then evicts the pods that use most; `kubectl get events -A --field-selector reason=Evicted` names them. Give those an ephemeral-storage limit. If none is named, persistent volumes or other files fill the disk: see `du -x` there"
+        }
+        "MemoryPressure" => "give pods limits, or the node fewer of them",
+        "PIDPressure" => {
+            "the node evicts the pods with the most processes; limit each pod with --pod-max-pids, or raise the sysctl kernel.pid_max"
+        }
+        _ => "see `kubectl describe node`",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_advice_follows_the_reported_cause() {
+        for (status, message, advice) in [
+            (
+                "Unknown",
+                "Kubelet stopped posting node status.",
+                "port 6443",
+            ),
+            (
+                "False",
+                "node IP 192.0.2.1 is not on any network interface of the machine",
+                "node-ip",
+            ),
+            (
+                "False",
+                "Service rules cannot be applied: run nft",
+                "caravel check",
+            ),
+            ("False", "something new", "journalctl"),
+        ] {
+            assert!(
+                super::not_ready(status, message).contains(advice),
+                "{message}"
+            );
+        }
+    }
+}
