@@ -1,0 +1,19 @@
+# shellcheck shell=bash
+# For tests that damage or reconfigure hosts. After `own_lab`, kubectl and `lab` address a new lab, which is removed at the end.
+own_lab() { # OPTIONS OF `caravel lab up`
+  kubectl delete namespace "$NS" --wait=false > /dev/null
+  work=$(mktemp -d)
+  export LAB=$work/lab
+  trap 'leave_own_lab $?' EXIT
+  lab up --isolated --images "$IMAGES/busybox.tar" "$@" 2> "$work/up.log" || die "$(< "$work/up.log")"
+  eval "$(lab env)"
+  eventually 30 kubectl get serviceaccount default
+}
+leave_own_lab() { # EXIT-STATUS
+  if (($1)); then
+    kubectl get nodes,pods --output wide --request-timeout=10s || true
+    tail -n 20 "$LAB"/logs/*.log || true
+  fi
+  lab down > /dev/null && rm -rf "$work"
+}
+node_condition() { kubectl get node "$1" --output "jsonpath={.status.conditions[?(@.type==\"$2\")].$3}"; } # NODE TYPE FIELD
