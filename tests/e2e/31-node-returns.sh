@@ -5,9 +5,9 @@ kubectl delete namespace "$NS" --wait=false > /dev/null
 work=$(mktemp -d)
 export LAB=$work/lab NS=default
 trap 'lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
-lab up --servers 1 --nodes 2 --images "$IMAGES" --server-config 'node-failure-profile: fast' --server-config 'legacy-token-secrets: true'
+lab up --isolated --servers 1 --nodes 2 --images "$IMAGES" --server-config 'node-failure-profile: fast' --server-config 'legacy-token-secrets: true'
 eval "$(lab env)"
-shows 'was made without `node-failure-profile: default`' lab up --servers 1 --nodes 2 --server-config 'node-failure-profile: default'
+shows 'was made without `node-failure-profile: default`' lab up --isolated --servers 1 --nodes 2 --server-config 'node-failure-profile: default'
 
 k create deployment web --image=pause:3.9
 k rollout status deployment web --timeout=90s

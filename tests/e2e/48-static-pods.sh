@@ -5,7 +5,7 @@ kubectl delete namespace "$NS" --wait=false > /dev/null
 work=$(mktemp -d)
 LAB=$work/lab NS=default
 trap 'kill "$(< "$work/pid")" || true; lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
-lab up --servers 1 --nodes 1 --images "$IMAGES" --node-config 'manifest-url: http://127.0.0.1:18048/pod.yaml'
+lab up --isolated --servers 1 --nodes 1 --images "$IMAGES" --node-config 'manifest-url: http://127.0.0.1:18048/pod.yaml'
 eval "$(lab env)"
 etc=$LAB/hosts/node-1/etc
 manifest() { # NAME WORD

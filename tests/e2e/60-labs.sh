@@ -11,7 +11,7 @@ traces() { # ID: what that lab has in this machine, a line each
 }
 nothing_left() { [[ -z $(traces "$1") ]] || { traces "$1"; return 1; }; }
 for way in down crash; do
-  "$CARAVEL" lab up --dir "$other" --servers 1 --nodes 1 --images "$IMAGES"
+  "$CARAVEL" lab up --isolated --dir "$other" --servers 1 --nodes 1 --images "$IMAGES"
   config=$(eval "$("$CARAVEL" lab env --dir "$other")"; echo "$KUBECONFIG")
   kubectl --kubeconfig "$config" run early --image=nginx:1.23 > /dev/null
   kubectl --kubeconfig "$config" wait --for=condition=Ready pod/early --timeout=60s > /dev/null
