@@ -45,6 +45,12 @@ impl Process {
         start_time(self.pid) == Some(self.start)
     }
 
+    /// The main thread is a zombie as soon as it has exited, while other threads may still hold the process's ports.
+    fn is_exiting(self) -> bool {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.pid)).map_or(0, Iterator::count);
+        threads > 1 && state(self.pid).is_some_and(|state| state == "Z")
+    }
+
     /// Whether it was told to do nothing (SIGSTOP).
     pub fn is_stopped(self) -> bool {
         self.runs() && state(self.pid).is_some_and(|state| state == "T")
@@ -62,7 +68,7 @@ impl Process {
         if self.runs() {
             let _ = kill(Pid::from_raw(self.pid), signal);
         }
-        while self.runs() {
+        while self.runs() || self.is_exiting() {
             anyhow::ensure!(
                 Instant::now() < end,
                 "process {} does not end within {} s of {signal}",
