@@ -44,6 +44,8 @@ pub(crate) struct Bound {
     /// What the runtime had when this daemon began, by pod UID, until an actor takes it.
     containers: BTreeMap<String, Vec<Container>>,
     sandboxes: BTreeMap<String, Sandbox>,
+    /// Pods that held an address then. After a reboot this is the only trace of one that never started a container.
+    addressed: BTreeSet<String>,
     statics: watch::Receiver<Wanted>,
     mirrors: watch::Sender<Mirrors>,
 }
@@ -70,7 +72,9 @@ impl Bound {
             .into_iter()
             .map(|s| (s.spec.pod_uid.clone(), s))
             .collect();
+        let addressed = caravel_network::ipam::holders(&world.config.address_dir());
         Ok(Self {
+            addressed,
             world,
             nodes,
             registered,
@@ -231,6 +235,7 @@ impl Bound {
         if refused.is_some() {
             self.refused.insert(uid.clone());
         }
+        self.addressed.remove(&uid);
         let taken = Taken {
             found: self.containers.remove(&uid).unwrap_or_default(),
             sandbox: self.sandboxes.remove(&uid),
@@ -277,6 +282,7 @@ impl Bound {
             .containers
             .keys()
             .chain(self.sandboxes.keys())
+            .chain(&self.addressed)
             .filter(|uid| of(uid))
             .cloned()
             .collect();

@@ -74,6 +74,13 @@ pub struct NodeConfig {
     pub status_report: Duration,
 }
 
+impl NodeConfig {
+    /// Holds a file for each pod that has an address.
+    pub(crate) fn address_dir(&self) -> PathBuf {
+        self.data_dir.join("network")
+    }
+}
+
 /// Where the manifests of static pods are.
 #[derive(Clone, Debug)]
 pub struct Manifests {

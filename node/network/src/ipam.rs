@@ -110,6 +110,17 @@ impl Ipam {
     }
 }
 
+/// The pods that have an entry in the book in `dir`, of whatever range.
+pub fn holders(dir: &Path) -> std::collections::BTreeSet<String> {
+    let holder = |entry: std::fs::DirEntry| {
+        let text = std::fs::read_to_string(entry.path()).ok()?;
+        text.trim().parse::<Ipv4Addr>().ok()?;
+        entry.file_name().into_string().ok()
+    };
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(holder).collect()
+}
+
 /// The bridge's own address: the first of the range.
 pub fn gateway(range: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(range.network()) + 1)
@@ -150,6 +161,7 @@ mod tests {
             "a freed address rests"
         );
 
+        assert_eq!(Vec::from_iter(holders(dir.path())), ["b", "c", "d"]);
         let mut book = Ipam::open(dir.path(), range).unwrap();
         assert_eq!(book.get("d").unwrap().to_string(), "10.42.1.5");
         assert_eq!(book.allocate("e").unwrap().to_string(), "10.42.1.6");

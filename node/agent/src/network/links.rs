@@ -113,7 +113,7 @@ impl Reconciler {
                     pod_cidr: wanted.range,
                     cluster_cidr: config.cluster_cidr,
                     mtu: config.mtu,
-                    state_dir: config.data_dir.join("network"),
+                    state_dir: config.address_dir(),
                     dns_ip: config.cluster_dns,
                 });
                 let network = Arc::new(network.await?);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_images::{Image, Reason, StoreError};
+use caravel_network::PodNetwork;
 use caravel_volumes::KernelMounter;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -61,15 +62,7 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
     let Some(netns) = sandbox.netns else {
         return Err("the sandbox has no network namespace".into());
     };
-    let mut network = world.network.clone();
-    let ready = async {
-        network
-            .wait_for(Option::is_some)
-            .await
-            .ok()
-            .and_then(|network| network.clone())
-    };
-    let network = tokio::time::timeout(NETWORK, ready).await.ok().flatten();
+    let network = open_network(world).await;
     let network =
         network.ok_or("network is not ready: the node has no pod range yet (spec.podCIDR)")?;
     let attached = network
@@ -80,6 +73,12 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
         netns: Some(netns),
         ip: Some(IpAddr::V4(attached.ip)),
     })
+}
+
+async fn open_network(world: &World) -> Option<Arc<PodNetwork>> {
+    let mut network = world.network.clone();
+    let opened = tokio::time::timeout(NETWORK, network.wait_for(Option::is_some)).await;
+    opened.ok()?.ok()?.clone()
 }
 
 /// A pod that asks for a sandbox such as Kata's must not run as an ordinary container.
@@ -311,7 +310,11 @@ async fn clean_up_once(world: &World, pod: &Pod, containers: &[String]) -> Resul
     for id in containers {
         world.runtime.remove(id).await.map_err(|e| e.to_string())?;
     }
-    let network = world.network.borrow().clone();
+    // Right after the daemon's start the network may not be open yet.
+    let network = match world.config.address_dir().join(&uid).exists() {
+        true => open_network(world).await,
+        false => world.network.borrow().clone(),
+    };
     if let Some(network) = network {
         network.detach(&uid).await.map_err(|e| e.to_string())?;
     }

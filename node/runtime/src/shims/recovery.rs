@@ -29,7 +29,11 @@ fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Re
         }
         Some(record) => record,
         None if state.exists() => return adopt(&state, &layer, boot_id, now),
-        None => return remove(&layer),
+        // The data directory may be a disk that holds other files too.
+        None if id.len() == 32 && id.bytes().all(|it| it.is_ascii_hexdigit()) => {
+            return remove(&layer);
+        }
+        None => return Ok(()),
     };
     if state.exists() {
         // The state directory survived the reboot. Its process IDs now belong to other processes.
@@ -133,6 +137,17 @@ mod tests {
                 }),
             };
             assert_eq!(found.into_container(&layer, at(999)).state, expected);
+        }
+    }
+
+    #[test]
+    fn only_layers_of_containers_are_removed_as_orphans() {
+        let top = tempfile::tempdir().unwrap();
+        let paths = Paths::new(top.path().join("run"), top.path().join("data"));
+        for (name, stays) in [("0f".repeat(16), false), ("nextcloud".into(), true)] {
+            write(&paths.layer(&name).join("file"), &"data");
+            recover(&paths, "boot", at(0));
+            assert_eq!(paths.layer(&name).exists(), stays, "{name}");
         }
     }
 
