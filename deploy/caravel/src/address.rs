@@ -13,13 +13,23 @@ const PERIOD: Duration = Duration::from_secs(30);
 /// A network service that restarts removes the address and adds it again.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// Waits until `current` is gone and another address leads `towards` the cluster. A new default route alone changes nothing.
-pub async fn moved(current: IpAddr, towards: impl Fn() -> Option<SocketAddr>) -> IpAddr {
+/// Carries `first` across the restart of a server.
+const FIRST_ADDRESS: &str = "CARAVEL_FIRST_ADDRESS";
+
+/// Waits until `current` is gone and another address leads `towards` the cluster. A new default route alone changes nothing, except
+/// that a machine that fell back to a second interface returns to the `first` address that it had.
+pub async fn moved(
+    current: IpAddr,
+    first: IpAddr,
+    towards: impl Fn() -> Option<SocketAddr>,
+) -> IpAddr {
     let monitor = Monitor::links().ok();
     loop {
-        if is_gone(current).await
+        let gone = is_gone(current).await;
+        if (gone || current != first)
             && let Ok(new) = own_address(towards())
             && new != current
+            && (gone || new == first)
         {
             tracing::warn!(%current, %new, "the machine's address has changed");
             return new;
@@ -50,14 +60,17 @@ pub async fn restart_on_move(
     let Some(current) = detected else {
         return server.await;
     };
+    let first = std::env::var(FIRST_ADDRESS).ok();
+    let first = first.and_then(|it| it.parse().ok()).unwrap_or(current);
     tokio::select! {
         result = &mut server => return result,
         () = shutdown.cancelled() => return server.await,
-        _ = moved(current, || None) => shutdown.cancel(),
+        _ = moved(current, first, || None) => shutdown.cancel(),
     }
     server.await?;
     let error = std::process::Command::new(caravel_lab::daemon::program()?)
         .args(std::env::args_os().skip(1))
+        .env(FIRST_ADDRESS, first.to_string())
         .exec();
     Err(error).context("restart with the new address")
 }

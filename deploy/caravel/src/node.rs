@@ -61,6 +61,7 @@ pub async fn join_and_run(
         Some(address) => address,
         None => own_address(towards()).context("--node-ip is not given, and")?,
     };
+    let first = address;
     let joining = Joining {
         node: &name,
         addresses: vec![address, IpAddr::from([127, 0, 0, 1])],
@@ -97,7 +98,7 @@ pub async fn join_and_run(
         let next = async {
             let next = tokio::select! {
                 new = renewal.when_due(&identity) => (new, address),
-                new = crate::address::moved(address, towards), if settings.node_ip.is_none() => (identity.clone(), new),
+                new = crate::address::moved(address, first, towards), if settings.node_ip.is_none() => (identity.clone(), new),
             };
             // A daemon that is stopping its pods is not interrupted.
             match drain.is_requested() {
