@@ -6,12 +6,13 @@
 mod statics;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use caravel_runtime::{Container, Sandbox};
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::reflector::{ObjectRef, Store};
@@ -22,6 +23,7 @@ use tokio::task::JoinSet;
 use crate::admission::{self, Refusal};
 use crate::events::Kind;
 use crate::pod::actor::{Actor, Handed, Taken};
+use crate::pod::marker;
 use crate::pod::observed::label;
 use crate::pod::status::pod_format;
 use crate::static_pods::mirror::{self, Mirrors};
@@ -31,6 +33,8 @@ use crate::world::World;
 
 /// Before a watch that failed is begun again.
 const AGAIN: Duration = Duration::from_millis(500);
+/// Before an actor that panicked is started again.
+const RESTART: Duration = Duration::from_secs(10);
 
 pub(crate) struct Bound {
     world: Arc<World>,
@@ -38,14 +42,15 @@ pub(crate) struct Bound {
     /// The Node as it was registered, until the watch knows it.
     registered: Node,
     actors: BTreeMap<String, watch::Sender<Handed>>,
-    running: JoinSet<String>,
+    /// Each yields its pod's UID, and whether its actor panicked.
+    running: JoinSet<(String, bool)>,
     /// Of the actors' pods, those that this node has refused: they take no room.
     refused: BTreeSet<String>,
     /// What the runtime had when this daemon began, by pod UID, until an actor takes it.
     containers: BTreeMap<String, Vec<Container>>,
     sandboxes: BTreeMap<String, Sandbox>,
-    /// Pods that held an address then. After a reboot this is the only trace of one that never started a container.
-    addressed: BTreeSet<String>,
+    /// Pods that left an address or directories. Of one that finished or never started, nothing else remains after a reboot.
+    leftovers: BTreeMap<String, Option<marker::Name>>,
     statics: watch::Receiver<Wanted>,
     mirrors: watch::Sender<Mirrors>,
 }
@@ -73,8 +78,12 @@ impl Bound {
             .map(|s| (s.spec.pod_uid.clone(), s))
             .collect();
         let addressed = caravel_network::ipam::holders(&world.config.address_dir());
+        let marked = marker::all(&world.config.data_dir).into_iter();
+        let leftovers = (addressed.into_iter().map(|uid| (uid, None)))
+            .chain(marked.map(|(uid, name)| (uid, Some(name))))
+            .collect();
         Ok(Self {
-            addressed,
+            leftovers,
             world,
             nodes,
             registered,
@@ -101,9 +110,13 @@ impl Bound {
                 tokio::select! {
                     () = shutdown.cancelled() => return self.end().await,
                     Some(ended) = self.running.join_next() => {
-                        if let Ok(uid) = ended {
-                            self.actors.remove(&uid);
+                        if let Ok((uid, panicked)) = ended {
+                            let actor = self.actors.remove(&uid);
                             self.refused.remove(&uid);
+                            if let Some(actor) = actor.filter(|_| panicked) {
+                                let handed = actor.borrow().clone();
+                                Box::pin(self.restart(uid, handed)).await;
+                            }
                         }
                         Box::pin(self.follow_statics()).await;
                     }
@@ -235,7 +248,7 @@ impl Bound {
         if refused.is_some() {
             self.refused.insert(uid.clone());
         }
-        self.addressed.remove(&uid);
+        self.leftovers.remove(&uid);
         let taken = Taken {
             found: self.containers.remove(&uid).unwrap_or_default(),
             sandbox: self.sandboxes.remove(&uid),
@@ -245,10 +258,36 @@ impl Bound {
         actor.show_if_running();
         let (sender, receiver) = watch::channel(handed);
         self.actors.insert(uid.clone(), sender);
+        let shutdown = self.world.shutdown.clone();
         tasks::step(&mut self.running, async move {
-            Box::pin(actor.run(receiver)).await;
-            uid
+            let run = AssertUnwindSafe(Box::pin(actor.run(receiver)));
+            let panicked = run.catch_unwind().await.is_err();
+            if panicked {
+                tracing::error!(uid, "a pod's actor panicked and will be restarted");
+                shutdown
+                    .run_until_cancelled(tokio::time::sleep(RESTART))
+                    .await;
+            }
+            (uid, panicked)
         });
+    }
+
+    /// Without an actor a pod would ignore deletion, eviction and shutdown.
+    async fn restart(&mut self, uid: String, handed: Handed) {
+        let runtime = &self.world.runtime;
+        let (Ok(mut containers), Ok(sandboxes)) = (runtime.list().await, runtime.sandboxes().await)
+        else {
+            return tracing::error!(uid, "the runtime cannot be read: restart the daemon");
+        };
+        containers.retain(|container| container.spec.pod_uid == uid);
+        if !containers.is_empty() {
+            self.containers.insert(uid.clone(), containers);
+        }
+        let own = sandboxes.into_iter().find(|it| it.spec.pod_uid == uid);
+        self.sandboxes
+            .extend(own.map(|sandbox| (uid.clone(), sandbox)));
+        let refused = self.refusal(&uid, &handed.pod).await;
+        self.begin(uid, handed, refused);
     }
 
     /// After a full list: whoever is not on it is gone, which makes room; then the others, the oldest first; and what the
@@ -282,7 +321,7 @@ impl Bound {
             .containers
             .keys()
             .chain(self.sandboxes.keys())
-            .chain(&self.addressed)
+            .chain(self.leftovers.keys())
             .filter(|uid| of(uid))
             .cloned()
             .collect();
@@ -298,9 +337,10 @@ impl Bound {
                         .map(Container::labels)
                 });
             let text = |name: &str| labels.and_then(|l| l.get(name)).cloned();
+            let (namespace, name) = self.leftovers.get(&uid).cloned().flatten().unzip();
             let metadata = ObjectMeta {
-                name: text(label::POD),
-                namespace: text(label::NAMESPACE),
+                name: text(label::POD).or(name),
+                namespace: text(label::NAMESPACE).or(namespace),
                 uid: Some(uid.clone()),
                 ..ObjectMeta::default()
             };

@@ -71,6 +71,8 @@ impl Manager {
         if due.iter().any(|shortage| shortage.signal.is_disk()) {
             self.reclaim_disk(&due).await;
             due = self.observe();
+            self.delete_logs(&due, |_| true).await;
+            due = self.observe();
         }
         for shortage in due {
             if self.is_waiting(shortage) || self.evict_one(shortage).await {
@@ -93,21 +95,38 @@ impl Manager {
     async fn reclaim_disk(&self, due: &[Shortage]) {
         let world = &self.world;
         let frees = |path| (due.iter()).any(|it| measure::is_measured_by(world, it.signal, path));
-        if frees(&world.config.pod_logs) {
-            for view in world.pods.list() {
-                let reason = view.pod.status.as_ref().and_then(|it| it.reason.as_deref());
-                if view.cleaned && reason == Some("Evicted") {
-                    let world = world.clone();
-                    blocking(move || logs::remove_all(&world, &view.pod)).await;
-                }
-            }
-        }
+        self.delete_logs(due, |reason| reason == Some("Evicted"))
+            .await;
         if frees(&world.config.data_dir) {
             if let Err(error) = world.runtime.prune().await {
                 tracing::warn!(%error, "exited containers not collected");
             }
             self.images.delete_unused(world).await;
         }
+    }
+
+    /// Deletes the logs of the terminated pods that `selects` accepts by their `status.reason`, if that helps.
+    async fn delete_logs(&self, due: &[Shortage], selects: fn(Option<&str>) -> bool) {
+        let logs = &self.world.config.pod_logs;
+        if !due
+            .iter()
+            .any(|it| measure::is_measured_by(&self.world, it.signal, logs))
+        {
+            return;
+        }
+        let world = self.world.clone();
+        blocking(move || {
+            for view in world.pods.list() {
+                let reason = view.pod.status.as_ref().and_then(|it| it.reason.as_deref());
+                if view.cleaned
+                    && selects(reason)
+                    && logs::log_directory(&world, &view.pod).exists()
+                {
+                    logs::remove_all(&world, &view.pod);
+                }
+            }
+        })
+        .await;
     }
 
     /// Whether the last eviction has yet to take effect. A hard threshold does not wait for a soft eviction.

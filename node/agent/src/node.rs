@@ -155,6 +155,7 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
                 Ok(written) => {
                     node = written;
                     due = Instant::now() + world.config.status_report;
+                    world.reported_health.send_replace(health.clone());
                     last = Some((health, images, machine.size()));
                     if became_ready {
                         world.events.node(

@@ -6,6 +6,7 @@
 pub(crate) mod actor;
 pub(crate) mod backoff;
 pub(crate) mod logs;
+pub(crate) mod marker;
 pub(crate) mod observed;
 pub(crate) mod order;
 mod patch;

@@ -111,6 +111,7 @@ pub async fn run_with(
         rules_changed: changed.clone(),
         demands: watch::Sender::default(),
         health: watch::Sender::new(Health::starting()),
+        reported_health: watch::Sender::default(),
         shutdown: shutdown.clone(),
         config,
     });

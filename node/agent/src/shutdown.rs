@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use crate::admission::Refusal;
-use crate::health::{self, Part};
+use crate::health::{self, Health, Part};
 use crate::pod::plan;
 use crate::pods::PodView;
 use crate::static_pods::is_static;
@@ -68,7 +68,10 @@ async fn stop_pods(world: &World, budget: Duration) {
         wait_for_all(world, until.min(deadline) + SLACK, has_stopped).await;
     }
     let is_reported = |view: &PodView| !view.runs && view.reported;
-    wait_for_all(world, Instant::now() + REPORT, is_reported).await;
+    let until = Instant::now() + REPORT;
+    wait_for_all(world, until, is_reported).await;
+    let mut node = world.reported_health.subscribe();
+    let _ = tokio::time::timeout_at(until, node.wait_for(Health::is_shutting_down)).await;
 }
 
 async fn wait_for_all(world: &World, until: Instant, holds: impl Fn(&PodView) -> bool) {

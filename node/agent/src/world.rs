@@ -47,6 +47,8 @@ pub(crate) struct World {
     /// The pods that the node wants stopped, by UID. A pod's actor removes its entry when it exits.
     pub demands: watch::Sender<BTreeMap<String, Demand>>,
     pub health: watch::Sender<Health>,
+    /// The health that was last written to the Node.
+    pub reported_health: watch::Sender<Health>,
     pub shutdown: CancellationToken,
 }
 

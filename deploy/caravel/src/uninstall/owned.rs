@@ -12,6 +12,7 @@ pub(super) const NODE: &[&str] = &[
     "image-store",
     "images/caravel-lab-*",
     "network/<id>",
+    "pods/<id>",
     "tls/identity.json",
     "tls/identity.part",
     "tls/servers.json",

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::backoff;
 use super::logs;
+use super::marker;
 use super::observed::{ImageState, Observed, Stage, label};
 use super::order;
 use super::plan::{self, Step, plan};
@@ -166,6 +167,8 @@ impl Actor {
         let mut demands = self.world.demands.subscribe();
         let mut health = self.world.health.subscribe();
         let mut network = self.world.network.clone();
+        let log_directory = logs::log_directory(&self.world, &self.pod);
+        marker::create(&self.world.config.data_dir, &uid, &log_directory);
         self.adopt_probes();
         self.watch_limits();
         loop {
@@ -219,6 +222,7 @@ impl Actor {
         // Logs go with the pod, as upstream's do.
         let (world, pod) = (self.world.clone(), self.pod.clone());
         tasks::blocking(move || logs::remove_all(&world, &pod)).await;
+        marker::remove(&self.world.config.data_dir, &uid);
         self.world.pods.remove(self.uid());
         // Nobody needs to be woken for this.
         self.world.demands.send_if_modified(|all| {

@@ -26,6 +26,13 @@ pub(crate) struct Next {
     pub streak: u32,
 }
 
+impl Next {
+    /// Without a delay nothing waits, even if the clock is now behind the last exit, as after a boot without a real-time clock.
+    pub fn waits(&self, now: Timestamp) -> bool {
+        self.delay > 0 && self.at > now
+    }
+}
+
 pub(crate) fn next(streak: u32, started: Timestamp, finished: Timestamp) -> Next {
     let ran = finished.duration_since(started);
     if streak == 0 || ran > SignedDuration::from_secs(2 * LONGEST) {

@@ -193,7 +193,7 @@ fn one(
                 .exit()
                 .map(|exit| backoff::next(last.streak, exit.started_at, exit.finished_at));
             match next {
-                Some(next) if next.at > now => {
+                Some(next) if next.waits(now) => {
                     let message = format!(
                         "Back-off restarting failed container {name} in pod {}",
                         status::pod_format(pod)
@@ -320,6 +320,9 @@ fn pull_policy(container: &Container) -> PullPolicy {
     }
 }
 
+/// The API accepts any 64-bit number of seconds, which a clock cannot hold.
+pub(crate) const LONGEST_GRACE: i64 = i32::MAX as i64;
+
 /// Seconds between SIGTERM and SIGKILL.
 pub(crate) fn grace(pod: &Pod) -> i64 {
     let spec = pod
@@ -330,7 +333,7 @@ pub(crate) fn grace(pod: &Pod) -> i64 {
         .deletion_grace_period_seconds
         .or(spec)
         .unwrap_or(30)
-        .max(0)
+        .clamp(0, LONGEST_GRACE)
 }
 
 /// The restart count to begin with where the runtime knows of no attempt: after a reboot the API server remembers.

@@ -324,7 +324,7 @@ fn mounts(spec: &Container) -> Option<Vec<VolumeMountStatus>> {
 fn is_held(spec: &Container, last: &Attempt, seen: &Observed, now: Timestamp) -> bool {
     let backing_off = last
         .exit()
-        .is_some_and(|e| backoff::next(last.streak, e.started_at, e.finished_at).at > now);
+        .is_some_and(|e| backoff::next(last.streak, e.started_at, e.finished_at).waits(now));
     backing_off
         || seen.failures.contains_key(&spec.name)
         || matches!(seen.images.get(&spec.name), Some(ImageState::Failed { .. }))
@@ -358,7 +358,7 @@ fn why_waiting(
         && let Some(exit) = last.exit()
     {
         let next = backoff::next(last.streak, exit.started_at, exit.finished_at);
-        if next.at > now {
+        if next.waits(now) {
             let delay = backoff::shown(next.delay);
             return (
                 "CrashLoopBackOff".into(),

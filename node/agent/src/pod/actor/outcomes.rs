@@ -19,6 +19,7 @@ use crate::pod::backoff;
 use crate::pod::observed::{Attempt, Condemned, ImageState, Probes, Stage, StartFailure};
 use crate::pod::order;
 use crate::pod::patch::patch;
+use crate::pod::plan;
 use crate::pod::probe::{self, Verdict, Watched, Which};
 use crate::pod::start::{self, Start, StartError};
 use crate::pod::status;
@@ -68,6 +69,7 @@ impl Actor {
     }
 
     pub(super) fn stop(&mut self, name: &str, id: String, grace: i64, message: String) {
+        let grace = grace.clamp(0, plan::LONGEST_GRACE);
         let deadline = Instant::now() + Duration::from_secs(grace.unsigned_abs());
         let until = caravel_api::time::now()
             .saturating_add(SignedDuration::from_secs(grace))

@@ -198,3 +198,20 @@ fn a_suspended_pod_stops_and_starts_nothing() {
         );
     }
 }
+
+#[test]
+fn a_clock_that_is_behind_after_the_boot_delays_nothing() {
+    let before = with(ready(), "main", vec![ended(4, 4, 143, 0, 3)]);
+    let (pod, seen) = rebooted(one("Always"), &before, true);
+    assert_eq!(shown(&plan(&pod, &seen, at(-86_400))), "start main 5/1");
+}
+
+#[test]
+fn the_longest_grace_period_fits_a_clock() {
+    let seen = with(ready(), "main", vec![running(0)]);
+    let steps = plan(&deleted(one("Always"), i64::MAX), &seen, at(1));
+    assert_eq!(
+        shown(&steps),
+        "stop id0 2147483647s (Stopping container main)"
+    );
+}

@@ -1,0 +1,59 @@
+//! One symlink per pod in the node's data directory, from the pod's UID to its log directory.
+//!
+//! It tells a later daemon which pod and log directories are Caravel's, so that it can clean up after pods that were deleted while
+//! the node was down without touching those of another kubelet.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// A pod's namespace and name.
+pub(crate) type Name = (String, String);
+
+fn directory(data_dir: &Path) -> PathBuf {
+    data_dir.join("pods")
+}
+
+/// Best effort: on a full disk the pod is still handled.
+pub(crate) fn create(data_dir: &Path, uid: &str, log_directory: &Path) {
+    let _ = fs::create_dir_all(directory(data_dir));
+    let _ = std::os::unix::fs::symlink(log_directory, directory(data_dir).join(uid));
+}
+
+pub(crate) fn remove(data_dir: &Path, uid: &str) {
+    let _ = fs::remove_file(directory(data_dir).join(uid));
+}
+
+/// By UID.
+pub(crate) fn all(data_dir: &Path) -> BTreeMap<String, Name> {
+    let pod = |entry: fs::DirEntry| {
+        let uid = entry.file_name().into_string().ok()?;
+        let target = fs::read_link(entry.path()).ok()?;
+        let rest = target.file_name()?.to_str()?.strip_suffix(&uid)?;
+        let (namespace, name) = rest.strip_suffix('_')?.split_once('_')?;
+        Some((uid, (namespace.to_owned(), name.to_owned())))
+    };
+    let entries = fs::read_dir(directory(data_dir)).into_iter().flatten();
+    entries.flatten().filter_map(pod).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_markers_name_pods() {
+        let data = tempfile::tempdir().unwrap();
+        create(
+            data.path(),
+            "u-1",
+            Path::new("/var/log/pods/shop_web-0_u-1"),
+        );
+        create(data.path(), "link", Path::new("/home/someone"));
+        fs::write(directory(data.path()).join("notes"), "").unwrap();
+        let expected = [("u-1".to_owned(), ("shop".to_owned(), "web-0".to_owned()))];
+        assert_eq!(all(data.path()), expected.into());
+        remove(data.path(), "u-1");
+        assert!(all(data.path()).is_empty());
+    }
+}
