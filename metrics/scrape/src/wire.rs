@@ -132,9 +132,15 @@ impl Answer {
     /// Why it cannot be used.
     pub fn decode_bounded(body: Bytes) -> Result<Self, String> {
         let mut overhead = 0;
-        for (outer, message) in fields(&body).flatten() {
+        // What cannot be counted is refused: the decoder would skip it and go on.
+        for field in fields(&body) {
+            let (outer, message) = field.map_err(|error| error.to_string())?;
+            if !(2..=4).contains(&outer) {
+                continue;
+            }
             overhead += MESSAGE;
-            for (inner, part) in fields(message.bytes()).flatten() {
+            for field in fields(message.bytes()) {
+                let (inner, part) = field.map_err(|error| error.to_string())?;
                 overhead += match (outer, inner) {
                     // Series; then selectors and ages, which are packed.
                     (3, 5) => MESSAGE,
@@ -250,6 +256,8 @@ mod tests {
             Ok(answer)
         );
         let empty_pods = [0x1a, 0].repeat(600_000);
+        let behind_a_group = [&[0x7b, 0x7c], &empty_pods[..]].concat();
+        assert!(Answer::decode_bounded(behind_a_group.into()).is_err());
         assert!(Answer::decode_bounded(empty_pods.into()).is_err());
     }
 }
