@@ -34,8 +34,11 @@ const BATCH: usize = 200;
 /// Objects looked at for a circle of owners.
 const CIRCLE: usize = 1000;
 
-fn key(uid: &str) -> ObjectName {
-    ObjectName::cluster(uid)
+/// In the object's namespace, so that namespaces take turns in the queue.
+fn key(changed: &Changed<'_>, uid: &str) -> ObjectName {
+    let found = changed.cluster.by_uid(uid);
+    let meta = found.as_ref().map_or(changed.meta(), |entry| &entry.meta);
+    ObjectName::new(meta.namespace.clone(), uid)
 }
 
 fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
@@ -47,13 +50,13 @@ fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
     let mut keys = Vec::new();
     if changed.deleted {
-        keys.push(key(&meta.uid));
-        keys.extend(meta.owners.iter().map(|owner| key(&owner.uid)));
+        keys.push(key(changed, &meta.uid));
+        keys.extend(meta.owners.iter().map(|owner| key(changed, &owner.uid)));
     } else if !meta.owners.is_empty()
         || (meta.is_terminating()
             && (holds(changed.entry, FOREGROUND) || holds(changed.entry, ORPHAN)))
     {
-        keys.push(key(&meta.uid));
+        keys.push(key(changed, &meta.uid));
     }
     // An owner that waits for its dependents may go once this one does not block it any more.
     let before = changed.previous.map(|previous| &previous.meta.owners);
@@ -64,7 +67,7 @@ fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
                 .iter()
                 .any(|new| new.uid == old.uid && new.block_owner_deletion)
     });
-    keys.extend(unblocked.map(|owner| key(&owner.uid)));
+    keys.extend(unblocked.map(|owner| key(changed, &owner.uid)));
     keys
 }
 

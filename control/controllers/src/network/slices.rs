@@ -116,13 +116,15 @@ fn endpoint(backend: Backend, publish_unready: bool, zone: Option<String>) -> En
 
 /// What to do so that the slices hold what is wanted: endpoints stay where they are, gaps are filled, the rest is new.
 fn arrange(
-    service: &Service,
+    service: &Arc<Service>,
     existing: &[Arc<EndpointSlice>],
     mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>>,
 ) -> Vec<Action> {
     if wanted.is_empty() {
         wanted.insert(Vec::new(), Vec::new());
     }
+    // Every slice gets all labels of the Service, so they are copied only when it is written.
+    let labels = Arc::new(labels(service));
     let mut left: Vec<&Arc<EndpointSlice>> = existing.iter().collect();
     let (mut creates, mut updates) = (Vec::new(), Vec::new());
     for (ports, endpoints) in wanted {
@@ -158,14 +160,14 @@ fn arrange(
                 left.push(slice);
                 continue;
             }
-            let mut new = (**slice).clone();
-            new.metadata.labels = Some(labels(service));
-            new.endpoints = Some(held);
-            if new.metadata.labels != slice.metadata.labels
-                || new.endpoints.as_deref().unwrap_or_default()
-                    != slice.endpoints.as_deref().unwrap_or_default()
+            if slice.metadata.labels.as_ref() != Some(&*labels)
+                || held != slice.endpoints.as_deref().unwrap_or_default()
             {
-                updates.push(Action::update(&new));
+                let labels = labels.clone();
+                updates.push(Action::update_later(slice.clone(), move |slice| {
+                    slice.metadata.labels = Some((*labels).clone());
+                    slice.endpoints = Some(held.clone());
+                }));
             }
         }
         let chunks: Vec<Vec<Endpoint>> = if empty_needed {
@@ -173,11 +175,12 @@ fn arrange(
         } else {
             rest.chunks(MOST).map(<[Endpoint]>::to_vec).collect()
         };
-        creates.extend(
-            chunks
-                .into_iter()
-                .map(|chunk| Action::create(&slice(service, ports.clone(), chunk))),
-        );
+        creates.extend(chunks.into_iter().map(|chunk| {
+            let (service, ports) = (service.clone(), ports.clone());
+            Action::create_later(move || {
+                Action::create(&slice(&service, ports.clone(), chunk.clone()))
+            })
+        }));
     }
     let deletes = left.into_iter().map(|slice| Action::delete(&**slice));
     // New ones first, so that nothing is unreachable in between.
