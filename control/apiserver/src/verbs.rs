@@ -86,24 +86,29 @@ pub(crate) fn yaml_to_json(bytes: &[u8], ty: TypeRef<'_>) -> Result<Bytes, ApiEr
 /// Refuses nesting that no object has, and more objects than any has, before anything recursive sees them.
 pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
     let (mut depth, mut text, mut escaped) = (0usize, false, false);
-    let (mut objects, mut opened) = (0, false);
+    // In quarters of an object, which is what a list takes. Only containers with content allocate.
+    let (mut containers, mut opened) = (0, 0);
     for byte in json {
-        match byte {
-            b'"' if opened && objects == body::MAX_OBJECTS => {
-                return Err(ApiError::too_large(format!(
-                    "a request may contain {objects} JSON objects"
-                )));
+        if opened > 0 && !byte.is_ascii_whitespace() {
+            containers += if matches!(byte, b'}' | b']') {
+                0
+            } else {
+                opened
+            };
+            opened = 0;
+            if containers > 4 * body::MAX_OBJECTS {
+                return Err(ApiError::too_large(
+                    "the request contains too many JSON objects and lists",
+                ));
             }
-            b'"' if opened => objects += 1,
-            _ => {}
         }
-        opened = !text && (*byte == b'{' || (opened && byte.is_ascii_whitespace()));
         match byte {
             _ if escaped => escaped = false,
             b'\\' if text => escaped = true,
             b'"' => text = !text,
             b'{' | b'[' if !text => {
                 depth += 1;
+                opened = if *byte == b'{' { 4 } else { 1 };
                 if depth > DEPTH {
                     return Err(ApiError::bad_request(
                         "the object provided is unrecognized: exceeded max depth",

@@ -240,4 +240,6 @@ async fn bodies_are_read_as_kubernetes_reads_them_and_cannot_expand() {
     assert_eq!(ask(&api, "POST", &path, &aliases).await.0, 400);
     let objects = json!({"a": vec![json!({"b": 1}); 100_001]});
     assert_eq!(post(&api, format!("{CORE}/pods"), objects).await.0, 413);
+    let lists = json!({"a": vec![json!([[[[1]]]]); 100_001]});
+    assert_eq!(post(&api, format!("{CORE}/pods"), lists).await.0, 413);
 }

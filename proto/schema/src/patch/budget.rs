@@ -6,16 +6,16 @@ use serde_json::Value;
 
 pub(super) struct Budget(usize);
 
-/// About the length of a value as JSON.
+/// About the length of a value as JSON. Lists and objects count for more, as they do in memory.
 pub(super) fn weight(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len() + 3,
-        Value::Array(items) => 3 + items.iter().map(weight).sum::<usize>(),
+        Value::Array(items) => 8 + items.iter().map(weight).sum::<usize>(),
         Value::Object(members) => {
             let members = members
                 .iter()
                 .map(|(key, value)| key.len() + 3 + weight(value));
-            3 + members.sum::<usize>()
+            32 + members.sum::<usize>()
         }
         _ => 2,
     }
