@@ -7,7 +7,6 @@ use caravel_api::{Row, quantity::Quantity};
 use serde_json::Value;
 use thiserror::Error;
 
-use crate::fields::types;
 use crate::strategy::Strategy;
 use crate::{footprint, lenient};
 
@@ -81,7 +80,7 @@ fn checked<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
 
 /// A value (a patch's result) as a `K`.
 pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
-    let ty = types(K::row());
+    let ty = caravel_schema::Schema::get().of(&K::row().definition);
     footprint::check(&value, ty).map_err(|cause| DecodeError::Type {
         kind: K::row().kind.to_string(),
         version: K::row().version.to_string(),

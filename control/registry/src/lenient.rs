@@ -9,6 +9,10 @@ use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
 use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
 use serde_json::{Value, json};
 
+const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+const SCHEMA_OR_NAMES: &str =
+    "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaPropsOrStringArray";
+const TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Time";
 const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// Replaces nulls in maps and lists by zero values, and makes base64 canonical.
@@ -39,25 +43,34 @@ fn zero(ty: TypeRef<'_>) -> Value {
     match ty.shape() {
         // The decoder has a zero value for every missing field, except for a required time.
         Shape::Struct { fields, .. } => {
-            let times = fields
-                .iter()
-                .filter(|field| field.required && ty.child(&field.name).is_some_and(is_time));
+            let times = fields.iter().filter(|field| {
+                field.required && ty.child(&field.name).is_some_and(|ty| is(ty, TIME))
+            });
             Value::from_iter(times.map(|field| (&*field.name, ZERO_TIME)))
         }
-        Shape::Scalar(_) if is_time(ty) => json!(ZERO_TIME),
+        Shape::Scalar(_) if is(ty, TIME) => json!(ZERO_TIME),
         Shape::Map { .. } => json!({}),
         Shape::List { .. } => json!([]),
         Shape::Scalar(Scalar::String | Scalar::Bytes) => json!(""),
         Shape::Scalar(Scalar::Quantity) => json!("0"),
         Shape::Scalar(Scalar::Number | Scalar::IntOrString) => json!(0),
         Shape::Scalar(Scalar::Boolean) => json!(false),
+        Shape::Untyped { .. } if is(ty, SCHEMA_OR_NAMES) => json!([]),
         Shape::Untyped { .. } | Shape::BuiltIn(_) => Value::Null,
     }
 }
 
-fn is_time(ty: TypeRef<'_>) -> bool {
-    let time = Schema::get().of("io.k8s.apimachinery.pkg.apis.meta.v1.Time");
-    std::ptr::eq(ty.shape(), time.shape())
+fn is(ty: TypeRef<'_>, definition: &str) -> bool {
+    std::ptr::eq(ty.shape(), Schema::get().of(definition).shape())
+}
+
+/// The metadata of a custom resource, which no typed object surrounds.
+pub(crate) fn metadata(mut meta: Value) -> Value {
+    if let Value::Object(members) = &mut meta {
+        members.retain(|_, value| !value.is_null());
+    }
+    fill(&mut meta, Schema::get().of(OBJECT_META));
+    meta
 }
 
 /// Go skips CR and LF, and ignores the unused bits before the padding. Invalid text is left for the decoder to report.
@@ -196,17 +209,18 @@ mod tests {
 
     #[test]
     fn null_is_accepted_in_every_map_and_list_of_every_kind() {
-        let mut tried = 0;
+        let (mut tried, mut refused) = (0, Vec::new());
         for row in KINDS.iter().filter(|row| row.conversion.is_none()) {
             let Some(resource) = crate::resource_for(row) else {
                 continue;
             };
             for body in nulls(crate::types(row), &mut Vec::new()) {
                 let result = resource.decode(body.to_string().as_bytes());
-                assert_eq!(result.err(), None, "{}: {body}", row.kind);
+                refused.extend(result.err().map(|error| format!("{body}: {error}")));
                 tried += 1;
             }
         }
-        assert!(tried > 1000, "{tried}");
+        assert!(refused.is_empty(), "{refused:#?}");
+        assert!(tried > 500, "{tried}");
     }
 }

@@ -74,7 +74,7 @@ fn object(value: &Value, path: &Path, found: &mut Vec<FieldError>) {
         return;
     };
     let path = path.child("metadata");
-    match ObjectMeta::deserialize(super::read::without_nulls(given.clone())) {
+    match ObjectMeta::deserialize(crate::lenient::metadata(given.clone())) {
         Err(why) => found.push(FieldError::invalid(&path, given.clone(), why.to_string())),
         Ok(mut given) => {
             given.name.get_or_insert_with(|| "fakename".to_owned());

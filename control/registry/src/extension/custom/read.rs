@@ -58,7 +58,7 @@ impl Identity {
         }
         let meta = match members.remove("metadata") {
             None | Some(Value::Null) => ObjectMeta::default(),
-            Some(meta) => ObjectMeta::deserialize(without_nulls(meta))
+            Some(meta) => ObjectMeta::deserialize(crate::lenient::metadata(meta))
                 .map_err(|cause| self.refuse(format!("metadata: {cause}")))?,
         };
         Ok(Custom {
@@ -76,7 +76,9 @@ impl Identity {
         };
         let mut members: Map<String, Value> =
             serde_json::from_slice(json).map_err(|cause| wrong(cause.to_string()))?;
-        let meta = members.remove("metadata").map_or(json!({}), without_nulls);
+        let meta = members
+            .remove("metadata")
+            .map_or(json!({}), crate::lenient::metadata);
         let mut meta = match ObjectMeta::deserialize(&meta) {
             Ok(meta) => meta,
             Err(_) => salvaged(meta),
@@ -115,16 +117,6 @@ impl Custom {
             self.members = members;
         }
     }
-}
-
-/// Go's decoder reads null as nothing, or as the zero value.
-pub(super) fn without_nulls(mut meta: Value) -> Value {
-    if let Value::Object(members) = &mut meta {
-        members.retain(|_, value| !value.is_null());
-    }
-    let ty = caravel_schema::Schema::get().of("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta");
-    crate::lenient::fill(&mut meta, ty);
-    meta
 }
 
 /// Every member of the metadata that is good by itself.
