@@ -312,6 +312,18 @@ fn metrics_as_protobuf() {
 }
 
 #[test]
+fn promql() {
+    let seeds =
+        ["sum by (pod) (rate(a_total{b=\"c\",d=~\"e|f\"}[2m])) * (1 + -2e3) / max(g) without (h)"];
+    fuzz(
+        "promql",
+        4 * JSON,
+        &seeds,
+        text(|text| _ = caravel_adapter::promql::Query::parse(text)),
+    );
+}
+
+#[test]
 fn spdy_frames() {
     let headers = [("streamtype".to_owned(), "stdin".to_owned())].into();
     let frames = [
