@@ -200,7 +200,7 @@ mod tests {
             (
                 "# mine\nname: a",
                 &["--tls-san=x,y", "--cluster-init"],
-                "# mine\nname: a\ntls-san:\n- x\n- y\ncluster-init: true\n",
+                "# mine\nname: a\ntls-san:\n- x\n- \"y\"\ncluster-init: true\n",
             ),
             ("name: a\n", &["--name=a"], "name: a\n"),
         ] {
