@@ -37,8 +37,9 @@ on_node sh -c "mkdir -p /var/lib/caravel/node/volumes/$volume && echo kept > /va
 disk=$(dirname "$other")/disk
 mkdir "$disk" && touch "$disk/own"
 on_node sh -c "mkdir /var/lib/caravel/node/disk && mount --bind $disk /var/lib/caravel/node/disk"
+of_another_kubelet=(/var/{lib/kubelet/pods/,log/pods/default_web_}5d0c2c3e-7a55-4b3a-9a0e-1c2d3e4f5a6b)
 foreign=(/var/lib/caravel/node/{photos,containers,images,tls,volumes}/mine /var/lib/kubelet/seccomp/mine /var/log/pods/mine
-  /etc/caravel/{static-pods/.,keys/}mine /var/lib/caravel/server/snapshots/mine)
+  /etc/caravel/{static-pods/.,keys/}mine /var/lib/caravel/server/snapshots/mine "${of_another_kubelet[@]/%//mine}")
 for file in "${foreign[@]}"; do on_node install -D /dev/null "$file"; done
 has "$(on_node "$CARAVEL" uninstall --yes --keep-data)" 'Caravel is gone from this machine'
 is "$(on_node find /var/lib/caravel/node -type f ! -name mine ! -name own)" "/var/lib/caravel/node/volumes/$volume/file"
@@ -47,7 +48,7 @@ has "$(on_node "$CARAVEL" uninstall --yes)" 'kept the other files in /var/lib/ca
 is "$(on_node ls /var/lib/caravel/node/disk)" own 'a disk that was mounted below the node'
 on_node umount /var/lib/caravel/node/disk
 on_node rm "${foreign[@]}"
-on_node rmdir /var/lib/caravel/node/{disk,photos} /var/lib/kubelet/seccomp
+on_node rmdir /var/lib/caravel/node/{disk,photos} /var/lib/kubelet/seccomp "${of_another_kubelet[@]}"
 ok 'files that Caravel did not create stay'
 has "$(on_node "$CARAVEL" uninstall --yes)" 'Caravel is gone from this machine'
 is "$(traces)" '' 'what an uninstalled node leaves'

@@ -59,8 +59,16 @@ impl Places {
     /// What a node leaves, but for the data of its volumes: images, containers, pods' directories and logs.
     fn of_the_node(&self) -> Vec<Owned> {
         let mut all = owned::below(KUBELET, owned::KUBELET);
-        all.extend(owned::below("/run", &["caravel"]));
         all.extend(owned::below(POD_LOGS, owned::POD_LOGS));
+        // Every kubelet names its pods' directories alike. Only the first of these records is complete; the others cover 0.2.0.
+        for owned in &mut all {
+            owned.pod_records = vec![
+                self.node.join("pods"),
+                self.node.join("network"),
+                Path::new(RUN).join("sandboxes"),
+            ];
+        }
+        all.extend(owned::below("/run", &["caravel"]));
         all.extend(owned::below(&self.node, owned::NODE));
         all
     }

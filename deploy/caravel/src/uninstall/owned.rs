@@ -57,6 +57,8 @@ pub(super) const ETC: &[&str] = &[
 pub(super) struct Owned {
     pub root: PathBuf,
     pub pattern: &'static str,
+    /// If there are any: an entry matches only if one of these directories has an entry named as its pod's UID.
+    pub pod_records: Vec<PathBuf>,
 }
 
 pub(super) fn below(root: impl AsRef<Path>, patterns: &[&'static str]) -> Vec<Owned> {
@@ -65,6 +67,7 @@ pub(super) fn below(root: impl AsRef<Path>, patterns: &[&'static str]) -> Vec<Ow
     let owned = patterns.iter().map(|pattern| Owned {
         root: root.clone(),
         pattern,
+        pod_records: Vec::new(),
     });
     owned.collect()
 }
@@ -80,10 +83,16 @@ impl Owned {
                 entry
                     .file_name()
                     .to_str()
-                    .is_some_and(|name| matches(last, name))
+                    .is_some_and(|name| matches(last, name) && self.is_recorded(name))
             })
             .map(|entry| entry.path())
             .collect()
+    }
+
+    fn is_recorded(&self, name: &str) -> bool {
+        let uid = name.rsplit('_').next().unwrap_or(name);
+        let has = |records: &PathBuf| records.join(uid).symlink_metadata().is_ok();
+        self.pod_records.is_empty() || self.pod_records.iter().any(has)
     }
 
     /// Removes the directories of the pattern, and the root, where they are empty.
