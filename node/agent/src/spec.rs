@@ -263,12 +263,16 @@ fn has_written_files(v: &Volume) -> bool {
         || v.projected.is_some()
 }
 
+fn outlives_the_pod(v: &Volume) -> bool {
+    v.host_path.is_some() || v.persistent_volume_claim.is_some() || v.nfs.is_some()
+}
+
 fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
     let mut volumes = spec.volumes.iter().flatten();
     Mount {
         source,
         target: absolute(&mount.mount_path),
-        foreign: volumes.any(|v| v.name == mount.name && v.host_path.is_some()),
+        foreign: volumes.any(|v| v.name == mount.name && outlives_the_pod(v)),
         read_only: mount.read_only == Some(true) || is_only_read(spec, &mount.name),
         recursive_read_only: matches!(
             mount.recursive_read_only.as_deref(),

@@ -125,6 +125,7 @@ pub(crate) async fn volumes(
     objects.claims = claims::of_pod(&world.api, pod)
         .await
         .map_err(|e| e.to_string())?;
+    claims::check_node_affinity(&world.api, &world.config.name, &objects.claims).await?;
     let (directory, facts, pod) = (pod_directory(world, pod), world.facts(None), pod.clone());
     blocking(move || caravel_volumes::setup(&directory, &pod, &objects, &facts, &mut KernelMounter))
         .await

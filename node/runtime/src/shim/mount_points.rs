@@ -183,7 +183,7 @@ impl<'a> View<'a> {
             read_only.filter(|outer| outer.foreign && outer.target != Path::new("/dev"))
         {
             return refused(&format!(
-                "it does not exist in the read-only hostPath volume at {:?}; create {} on the node",
+                "it does not exist in the read-only volume at {:?}; create {} on the node",
                 outer.target,
                 root.join(rest).display()
             ));
@@ -273,7 +273,10 @@ mod tests {
             (&["a:/etc/passwd/x"], "a parent of that path is a file"),
             (&["file:/f", "a:/f/x"], "a parent of that path is a file"),
             (&["a:/loop"], "symbolic links"),
-            (&["host:/x", "a:/x/missing"], "read-only hostPath volume"),
+            (
+                &["host:/x", "a:/x/missing"],
+                "does not exist in the read-only volume",
+            ),
         ] {
             let top = tempfile::tempdir().unwrap();
             let error = place(top.path(), mounts).unwrap_err();
