@@ -16,7 +16,7 @@ const CHANGEABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].ima
 const MIRROR: &str = "kubernetes.io/config.mirror";
 
 pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
-    mirror(found, new, old);
+    annotations(found, new, old);
     let (Some(new), Some(old)) = (&new.spec, &old.spec) else {
         return;
     };
@@ -89,7 +89,7 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
     }
 }
 
-/// A status update may change annotations, but not those that say what the pod is or how it is confined.
+/// An update may change annotations, but not those that say what the pod is or how it is confined.
 pub(super) fn annotations(found: &mut Found, new: &Pod, old: &Pod) {
     mirror(found, new, old);
     fn profiles(pod: &Pod) -> impl Iterator<Item = (&String, &String)> {
