@@ -139,7 +139,7 @@ pub fn merge(
             Value::Bool(false) | Value::Null if switch => {}
             _ if switch => return Err(wrong("another value", "true or false")),
             Value::Array(items) if matches!(arg.get_action(), ArgAction::Append) => {
-                for item in items {
+                for item in items.iter().filter(|item| !item.is_null()) {
                     extra.push(
                         format!(
                             "{flag}={}",

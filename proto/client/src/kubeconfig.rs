@@ -163,7 +163,7 @@ fn text_of(
 ) -> Result<Option<String>, KubeconfigError> {
     if let Some(data) = data {
         let bytes = base64::engine::general_purpose::STANDARD
-            .decode(data.trim())
+            .decode(data.split_ascii_whitespace().collect::<String>())
             .map_err(|_| KubeconfigError::Encoding(what))?;
         return String::from_utf8(bytes)
             .map(Some)

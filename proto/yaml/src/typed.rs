@@ -1,7 +1,7 @@
 //! Configuration files: YAML to a Rust type, whose fields decide how a scalar is read.
 //!
 //! `no` is false for a boolean and "no" for a string; `0644` is 420 for a number and "0644" for a string. Where the type does
-//! not say, both stay strings, as they were in earlier releases. Errors name the field and the line.
+//! not say, both stay strings, as they were in earlier releases. Null is the type's zero value. Errors name the field and the line.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -39,6 +39,13 @@ impl Reader<'_, '_> {
             .map_err(|error| error.at(node.position))
     }
 
+    fn number<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.tree.is_null(self.node) {
+            true => visitor.visit_u64(0),
+            false => self.resolved(visitor),
+        }
+    }
+
     fn resolved<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.tree.value(self.node) {
             Some(Scalar::Null) => visitor.visit_unit(),
@@ -66,7 +73,7 @@ macro_rules! forward {
 impl<'de> Deserializer<'de> for Reader<'_, '_> {
     type Error = Error;
 
-    forward!(resolved: deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
+    forward!(number: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_f32 deserialize_f64);
     forward!(deserialize_str: deserialize_string deserialize_char deserialize_identifier);
     serde::forward_to_deserialize_any!(bytes byte_buf unit unit_struct tuple tuple_struct ignored_any);
@@ -78,8 +85,16 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
         }
     }
 
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.tree.is_null(self.node) {
+            true => visitor.visit_bool(false),
+            false => self.resolved(visitor),
+        }
+    }
+
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.tree.text(self.node) {
+            _ if self.tree.is_null(self.node) => visitor.visit_str(""),
             Some(text) => visitor.visit_str(text),
             None => self.resolved(visitor),
         }
@@ -216,5 +231,16 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Entries<T> {
             }
         }
         deserializer.deserialize_map(InOrder(PhantomData))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn null_is_the_zero_value() {
+        type All = (Vec<String>, Vec<bool>, Vec<i32>, Vec<f64>);
+        let read: All = super::from_str("[[null, ~, 'null'], [null], [~], [null]]").unwrap();
+        assert_eq!(read.0, ["", "", "null"]);
+        assert_eq!((read.1, read.2, read.3), (vec![false], vec![0], vec![0.0]));
     }
 }
