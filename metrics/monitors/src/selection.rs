@@ -1,9 +1,10 @@
 //! Matches all monitors with the Services and pods of a snapshot.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use caravel_api::{Key, Kind, Revision, Row, Selector};
+use caravel_scrape::share::{self, Demands};
 use caravel_scrape::wire::Monitored;
 use caravel_store::{Entry, Snapshot};
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service};
@@ -17,6 +18,8 @@ const GROUP: &str = "monitoring.coreos.com";
 const MOST_MONITORS: usize = 1000;
 /// Of the compiled relabelings of all monitors.
 const MOST_REGEX_BYTES: usize = 128 << 20;
+/// Of those of one namespace.
+const MOST_REGEX_BYTES_OF_NAMESPACE: usize = 32 << 20;
 const MOST_PAGES_OF_POD: usize = 16;
 /// Half of what a node accepts in one request.
 const MOST_BYTES_OF_NODE: usize = 512 * 1024;
@@ -38,8 +41,12 @@ pub struct Selection {
     /// By node.
     pub pages: HashMap<String, Vec<Monitored>>,
     pub findings: Vec<(ObjectReference, Finding)>,
-    /// The size of `pages`, by node.
-    bytes: HashMap<String, usize>,
+    /// The size of `pages`, by node and the pod's namespace.
+    bytes: HashMap<(String, String), usize>,
+    /// For each of `pages`: its pod's namespace, and its monitor's position.
+    owners: HashMap<String, Vec<(String, usize)>>,
+    /// The position of the monitor that is being added.
+    pub(crate) current: usize,
 }
 
 impl Monitors {
@@ -59,15 +66,28 @@ impl Monitors {
         all.sort_by_key(|(_, entry)| entry.meta.created);
         let mut before = std::mem::take(&mut self.0);
         let mut selection = Selection::default();
-        let mut room = MOST_REGEX_BYTES;
-        for (at, (row, entry)) in all.into_iter().enumerate() {
+        let mut demands = Demands::new();
+        for (at, (_, entry)) in all.iter().enumerate() {
+            demands
+                .entry(&entry.meta.namespace)
+                .or_default()
+                .push((1, at));
+        }
+        let admitted: HashSet<usize> = share::split(MOST_MONITORS, demands).0.into_iter().collect();
+        let (mut room, mut rooms) = (MOST_REGEX_BYTES, HashMap::new());
+        let mut found = Vec::new();
+        for (at, &(row, entry)) in all.iter().enumerate() {
             let mut findings = BTreeSet::new();
-            if at < MOST_MONITORS {
+            selection.current = at;
+            if admitted.contains(&at) {
                 let known = before
                     .remove(&entry.key)
                     .filter(|known| known.revision == entry.revision);
                 let mut compiled = known.unwrap_or_else(|| Compiled::new(row, entry));
-                compiled.fit(&mut room);
+                let own = rooms
+                    .entry(&entry.meta.namespace)
+                    .or_insert(MOST_REGEX_BYTES_OF_NAMESPACE);
+                compiled.fit(&mut room, own);
                 findings.extend(compiled.findings.iter().cloned());
                 if let Some(monitor) = &compiled.monitor {
                     selection.add_monitor(snapshot, monitor, &mut findings);
@@ -75,9 +95,15 @@ impl Monitors {
                 self.0.insert(entry.key.clone(), compiled);
             } else {
                 findings.insert(Finding::skipped(format!(
-                    "the cluster has more than {MOST_MONITORS} monitors"
+                    "the namespace has used up its share of the cluster's {MOST_MONITORS} monitors"
                 )));
             }
+            found.push(findings);
+        }
+        for at in selection.share_nodes() {
+            found[at].insert(Finding::skipped(node_is_full()));
+        }
+        for ((row, entry), findings) in all.into_iter().zip(found) {
             let worst = findings.into_iter().rev().take(MOST_FINDINGS);
             selection
                 .findings
@@ -88,19 +114,21 @@ impl Monitors {
 }
 
 impl Compiled {
-    /// Takes the monitor's memory from `room`, or gives the monitor up until it is changed.
-    fn fit(&mut self, room: &mut usize) {
+    /// Takes the monitor's memory from the cluster's `room` and its namespace's `own`, or gives the monitor up until it is changed.
+    fn fit(&mut self, room: &mut usize, own: &mut usize) {
         let endpoints = self.monitor.iter().flat_map(|monitor| &monitor.endpoints);
-        let size = endpoints
+        let size: usize = endpoints
             .flat_map(|endpoint| &endpoint.relabelings)
             .map(|rule| rule.size)
             .sum();
-        if let Some(left) = room.checked_sub(size) {
-            *room = left;
+        if size <= *room && size <= *own {
+            *room -= size;
+            *own -= size;
         } else {
             self.monitor = None;
             self.findings.push(Finding::skipped(format!(
-                "the relabelings of all monitors take more than {} MiB",
+                "the relabelings of the namespace's monitors take more than {} MiB, or those of all monitors more than {} MiB",
+ MOST_REGEX_BYTES_OF_NAMESPACE >> 20,
                 MOST_REGEX_BYTES >> 20
             )));
         }
@@ -180,7 +208,11 @@ impl Selection {
         for endpoint in &monitor.endpoints {
             let added = match target::page(monitor, endpoint, service, pod) {
                 Ok(Some(page)) => self
-                    .add_page(node, page)
+                    .add_page(
+                        node,
+                        pod.metadata.namespace.as_deref().unwrap_or_default(),
+                        page,
+                    )
                     .map_err(|why| format!("{}: {why}", endpoint.field)),
                 other => other.map(drop),
             };
@@ -189,7 +221,7 @@ impl Selection {
     }
 
     /// A page is read once however often it is selected, or sums over it would double.
-    fn add_page(&mut self, node: &str, page: Monitored) -> Result<(), String> {
+    fn add_page(&mut self, node: &str, namespace: &str, page: Monitored) -> Result<(), String> {
         let pages = self.pages.entry(node.into()).or_default();
         let of_pod = || pages.iter().filter(|other| other.pod_uid == page.pod_uid);
         match of_pod().find(|other| other.port == page.port && other.path == page.path) {
@@ -205,16 +237,44 @@ impl Selection {
             }
             None => {}
         }
-        let bytes = self.bytes.entry(node.into()).or_default();
+        let bytes = self
+            .bytes
+            .entry((node.into(), namespace.into()))
+            .or_default();
         if *bytes + page.encoded_len() > MOST_BYTES_OF_NODE {
-            return Err(format!(
-                "the targets of a node take more than {MOST_BYTES_OF_NODE} bytes"
-            ));
+            return Err(node_is_full());
         }
         *bytes += page.encoded_len();
         pages.push(page);
+        let owners = self.owners.entry(node.into()).or_default();
+        owners.push((namespace.into(), self.current));
         Ok(())
     }
+
+    /// Divides each node's bytes among its pods' namespaces. Returns the positions of the monitors that lose a page.
+    pub(crate) fn share_nodes(&mut self) -> BTreeSet<usize> {
+        let mut losers = BTreeSet::new();
+        for (node, owners) in std::mem::take(&mut self.owners) {
+            let pages = self.pages.entry(node).or_default();
+            let mut demands = Demands::new();
+            for ((namespace, monitor), page) in owners.iter().zip(pages.drain(..)) {
+                demands
+                    .entry(namespace)
+                    .or_default()
+                    .push((page.encoded_len(), (*monitor, page)));
+            }
+            let (kept, dropped) = share::split(MOST_BYTES_OF_NODE, demands);
+            pages.extend(kept.into_iter().map(|(_, page)| page));
+            losers.extend(dropped.into_iter().map(|(monitor, _)| monitor));
+        }
+        losers
+    }
+}
+
+fn node_is_full() -> String {
+    format!(
+        "the pods' namespace has used up its share of a node's {MOST_BYTES_OF_NODE} bytes of targets"
+    )
 }
 
 fn matching<K: Kind>(

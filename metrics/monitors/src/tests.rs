@@ -155,3 +155,38 @@ fn specs() {
         assert!(got.ends_with(expected), "{got}");
     }
 }
+
+#[test]
+fn namespaces_share_the_targets_of_a_node() {
+    let spec = json!({"spec": {"selector": {}, "podMetricsEndpoints": [{"portNumber": 80, "path": "x".repeat(900)}]}});
+    let monitor = Monitor::read(
+        "PodMonitor",
+        "any",
+        "m",
+        spec.to_string().as_bytes(),
+        &mut Vec::new(),
+    )
+    .unwrap();
+    let mut selection = Selection::default();
+    for (position, (namespace, pods)) in [("greedy", 700), ("modest", 5)].into_iter().enumerate() {
+        selection.current = position;
+        for number in 0..pods {
+            let pod = from_value(json!({
+                "metadata": {"name": "p", "namespace": namespace, "uid": format!("{namespace}{number}")},
+                "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": [{"containerPort": 80}]}]},
+                "status": {"phase": "Running", "podIP": "10.0.0.9"},
+            })).unwrap();
+            selection.add_pod(&monitor, None, &pod, &mut Default::default());
+        }
+    }
+    assert_eq!(Vec::from_iter(selection.share_nodes()), [0]);
+    let pages = &selection.pages["n1"];
+    assert_eq!(
+        pages
+            .iter()
+            .filter(|page| page.pod_uid.starts_with("modest"))
+            .count(),
+        5
+    );
+    assert!(pages.iter().map(prost::Message::encoded_len).sum::<usize>() <= 512 * 1024);
+}

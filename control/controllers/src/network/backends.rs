@@ -2,12 +2,12 @@
 //!
 //! Follows `k8s.io/endpointslice/util` and `pkg/api/v1/pod/util.go` (FindPort, ShouldPodBeInEndpoints).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Selector};
 use caravel_store::{Snapshot, Undecodable};
-use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodSpec, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::action::name_of;
@@ -29,7 +29,8 @@ pub struct Port {
 #[derive(Clone, Debug)]
 pub struct Backend {
     pub ip: String,
-    pub ports: Vec<Port>,
+    /// Shared by all pods with the same ports: a Service may have thousands.
+    pub ports: Arc<[Port]>,
     pub ready: bool,
     pub terminating: bool,
     pub hostname: Option<String>,
@@ -111,14 +112,21 @@ pub fn find(
     service: &Service,
     selector: &Selector,
 ) -> Result<Vec<Backend>, Undecodable> {
-    let mut backends = Vec::new();
+    let (mut backends, mut known) = (Vec::new(), BTreeSet::<Arc<[Port]>>::new());
     for entry in cluster
         .list(&Pod::row().prefix(service.metadata.namespace.as_deref()))
         .filter(|entry| selector.matches(&entry.meta.labels))
     {
         let pod = entry.decode::<Pod>()?;
-        if !pods::is_terminal(&pod) {
-            backends.extend(backend(&pod, service));
+        if !pods::is_terminal(&pod)
+            && let Some(mut backend) = backend(&pod, service)
+        {
+            if let Some(shared) = known.get(&backend.ports) {
+                backend.ports = shared.clone();
+            } else {
+                known.insert(backend.ports.clone());
+            }
+            backends.push(backend);
         }
     }
     Ok(backends)
@@ -136,10 +144,11 @@ fn backend(pod: &Pod, service: &Service) -> Option<Backend> {
         .spec
         .iter()
         .flat_map(|spec| spec.ports.iter().flatten());
+    let named = named_ports(spec);
     let own_name = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
     Some(Backend {
         ip,
-        ports: ports.filter_map(|port| resolve(pod, port)).collect(),
+        ports: ports.filter_map(|port| resolve(&named, port)).collect(),
         ready: pods::is_ready(pod),
         terminating: pod.metadata.deletion_timestamp.is_some(),
         hostname: spec
@@ -157,31 +166,31 @@ fn backend(pod: &Pod, service: &Service) -> Option<Backend> {
     })
 }
 
+/// A pod's ports by name and protocol; the first of each.
+type NamedPorts<'a> = BTreeMap<(&'a str, &'a str), i32>;
+
+fn named_ports(spec: &PodSpec) -> NamedPorts<'_> {
+    let sidecars = spec.init_containers.iter().flatten();
+    let sidecars =
+        sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
+    let containers = spec.containers.iter().chain(sidecars);
+    let mut named = NamedPorts::new();
+    for port in containers.flat_map(|container| container.ports.iter().flatten()) {
+        if let Some(name) = &port.name {
+            let protocol = port.protocol.as_deref().unwrap_or("TCP");
+            named.entry((name, protocol)).or_insert(port.container_port);
+        }
+    }
+    named
+}
+
 /// The pod's port that a Service's port leads to; `None` where the pod has none of that name.
-fn resolve(pod: &Pod, port: &ServicePort) -> Option<Port> {
+fn resolve(named: &NamedPorts<'_>, port: &ServicePort) -> Option<Port> {
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let number = match &port.target_port {
         None | Some(IntOrString::Int(0)) => port.port,
         Some(IntOrString::Int(number)) => *number,
-        Some(IntOrString::String(name)) => {
-            let spec = pod.spec.as_ref()?;
-            let sidecars = spec
-                .init_containers
-                .iter()
-                .flatten()
-                .filter(|container| container.restart_policy.as_deref() == Some("Always"));
-            let mut ports = spec
-                .containers
-                .iter()
-                .chain(sidecars)
-                .flat_map(|container| container.ports.iter().flatten());
-            ports
-                .find(|port| {
-                    port.name.as_ref() == Some(name)
-                        && port.protocol.as_deref().unwrap_or("TCP") == protocol
-                })?
-                .container_port
-        }
+        Some(IntOrString::String(name)) => *named.get(&(name.as_str(), protocol))?,
     };
     Some(Port {
         name: port.name.clone().unwrap_or_default(),

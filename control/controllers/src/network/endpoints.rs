@@ -115,7 +115,7 @@ fn subsets(backends: Vec<Backend>, publish_unready: bool) -> (Vec<EndpointSubset
             node_name: backend.node,
             target_ref: Some(backend.target),
         };
-        let (ready, unready) = by_ports.entry(backend.ports).or_default();
+        let (ready, unready) = by_ports.entry(backend.ports.to_vec()).or_default();
         if backend.ready || publish_unready {
             ready.push(address)
         } else {

@@ -79,7 +79,7 @@ fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<
     for backend in backends::find(cluster, &service, &selector)? {
         let zone = zone(cluster, backend.node.as_deref())?;
         wanted
-            .entry(backend.ports.clone())
+            .entry(backend.ports.to_vec())
             .or_default()
             .push(endpoint(backend, publish, zone));
     }
