@@ -36,6 +36,20 @@ fn setting(name: &str) -> Option<u64> {
 /// # Panics
 /// On the first input that fails, which is saved to a file.
 pub fn fuzz(name: &str, factor: usize, seeds: &[impl AsRef<[u8]>], target: impl Fn(&[u8])) {
+    fuzz_with_budget(name, 1, factor, seeds, target);
+}
+
+/// As [`fuzz`], for a target with a fixed budget of its own: any input may take `budget` times the usual memory and time.
+///
+/// # Panics
+/// As [`fuzz`].
+pub fn fuzz_with_budget(
+    name: &str,
+    budget: u32,
+    factor: usize,
+    seeds: &[impl AsRef<[u8]>],
+    target: impl Fn(&[u8]),
+) {
     let seeds: Vec<&[u8]> = seeds.iter().map(AsRef::as_ref).collect();
     // Tables that are built on first use are not charged to an input.
     seeds.iter().for_each(|seed| target(seed));
@@ -48,12 +62,12 @@ pub fn fuzz(name: &str, factor: usize, seeds: &[impl AsRef<[u8]>], target: impl 
         let start = seeds.choose(&mut random).expect("a target has seeds");
         let input = mutate::mutated(start, &seeds, longest, &mut random);
         let (result, cost) = cost::of(|| catch_unwind(AssertUnwindSafe(|| target(&input))));
-        let memory = SLACK + factor * input.len();
+        let memory = SLACK * budget as usize + factor * input.len();
         let failure = if result.is_err() {
             "panicked"
         } else if cost.peak > memory || cost.total > CHURN * memory {
             "allocated too much"
-        } else if end.is_some() && cost.time > TIME.0 + TIME.1 * input.len() as u32 {
+        } else if end.is_some() && cost.time > TIME.0 * budget + TIME.1 * input.len() as u32 {
             "took too long"
         } else {
             case += 1;

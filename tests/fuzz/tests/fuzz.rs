@@ -1,7 +1,7 @@
 //! The fuzz targets: one test for each parser or expander that reads a tenant's input, with its seeds and its memory factor.
 
 use caravel_api::{ApiError, Quantity, Selector};
-use caravel_fuzz::fuzz;
+use caravel_fuzz::{fuzz, fuzz_with_budget};
 use caravel_schema::{Schema, managed, patch};
 use caravel_scrape::exposition::{self, Format};
 use caravel_streaming::spdy::{Decoder, Encoder, Frame};
@@ -254,9 +254,10 @@ fn cel_rules() {
         "quantity('1Gi').add(1).isInteger() || url('https://a/b?c').getHost() == cidr('10.0.0.0/8').ip().family()",
         "timestamp('2026-01-01T00:00:00Z') + duration('1h') > timestamp(1) && !(optional.of(1.5).hasValue())",
     ];
-    // A rule is at most 32 KiB long, and its budget and patterns have limits of their own.
-    fuzz(
+    // However short it is, a regular expression may compile to 16 MiB, and takes twice that while it is built.
+    fuzz_with_budget(
         "cel",
+        4,
         4 * JSON,
         &seeds,
         text(|text| {
