@@ -12,7 +12,7 @@ pub struct EvictionArgs {
     /// Thresholds below which pods are evicted at once, such as memory.available<500Mi,nodefs.available<7.5%. Signals:
     /// memory.available, nodefs.available, nodefs.inodesFree, imagefs.available, imagefs.inodesFree, pid.available. A signal that is
     /// not named keeps its default; 0% disables it.
-    #[arg(long, env = "CARAVEL_EVICTION_HARD", value_name = "SIGNAL<AMOUNT", value_delimiter = ',', value_parser = |text: &str| amount(text, '<'))]
+    #[arg(long, env = "CARAVEL_EVICTION_HARD", default_value = "memory.available<100Mi", value_name = "SIGNAL<AMOUNT", value_delimiter = ',', value_parser = |text: &str| amount(text, '<'))]
     eviction_hard: Vec<(Signal, Amount)>,
     /// Thresholds below which pods are evicted after --eviction-soft-grace-period.
     #[arg(long, env = "CARAVEL_EVICTION_SOFT", value_name = "SIGNAL<AMOUNT", value_delimiter = ',', value_parser = |text: &str| amount(text, '<'))]
