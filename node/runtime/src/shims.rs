@@ -13,7 +13,6 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
-use tokio::process::Command;
 use tokio::sync::broadcast;
 
 use crate::cgroup::{Hierarchy, stats};
@@ -31,6 +30,7 @@ mod attach;
 mod classes;
 mod cleaner;
 mod exec;
+mod program;
 mod recovery;
 mod tasks;
 mod terminal;
@@ -183,7 +183,7 @@ impl Shims {
     /// Runs `caravel shim <verb> <dir>` up to its report.
     async fn shim(&self, verb: &str, dir: &Path) -> Result<Report, RuntimeError> {
         let spawn = RuntimeError::io(format!("running {}", self.config.program.display()));
-        let mut child = Command::new(&self.config.program)
+        let mut child = program::command(&self.config.program)
             .args([OsStr::new("shim"), OsStr::new(verb), dir.as_os_str()])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

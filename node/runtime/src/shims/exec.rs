@@ -13,11 +13,11 @@ use nix::unistd::pipe2;
 use oci_spec::runtime::{BoxBuilder, Process as OciProcess, Spec};
 use tokio::io::unix::AsyncFd;
 use tokio::net::unix::pipe;
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 use tokio::sync::{mpsc, oneshot};
 
 use super::terminal::Terminal;
-use super::{Shims, tasks};
+use super::{Shims, program, tasks};
 use crate::exec_helper::Message;
 use crate::fds;
 use crate::runtime::{RuntimeError, Session};
@@ -85,7 +85,7 @@ impl Shims {
             SockFlag::SOCK_CLOEXEC,
         )
         .map_err(|errno| broken(errno.into()))?;
-        let child = Command::new(&self.config.program)
+        let child = program::command(&self.config.program)
             .args([OsStr::new("exec-helper"), dir.as_os_str(), file.as_os_str()])
             .arg(match (spec.tty, spec.kill_children) {
                 (true, _) => "tty",
