@@ -63,5 +63,6 @@ ok 'a timed-out probe is killed with its children'
 eventually 30 shows reopened k logs terminal
 in_terminal() { python3 -c 'import pty, sys; pty.spawn(sys.argv[1:])' timeout --foreground 60 kubectl -n "$NS" "$@" < /dev/null; }
 has "$(in_terminal exec -it terminal -- sh -c 'trap "" HUP; sleep 3600 & tty > /dev/stdout')" /dev/pts/
+has "$(in_terminal exec -it own-dev -- sh -c 'test -t 0 && echo attached')" attached
 is "$(k exec mounts -- sh -c '(sleep 3; echo late) &')" late
 ok 'a user can reopen its terminal, and an exec ends with its output'

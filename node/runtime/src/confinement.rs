@@ -19,6 +19,8 @@ pub struct Confinement {
     pub seccomp: Option<LinuxSeccomp>,
     /// The process adopts its orphaned descendants, so that they can be found and killed.
     pub subreaper: bool,
+    /// Its stdin becomes its controlling terminal.
+    pub take_terminal: bool,
 }
 
 impl Confinement {
@@ -31,6 +33,13 @@ impl Confinement {
             io::stderr().as_fd(),
         ] {
             give_stream(stream, uid).map_err(|error| format!("chown of the streams: {error}"))?;
+        }
+        // SAFETY: the request takes a number, not a pointer.
+        if self.take_terminal && unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) } < 0 {
+            return Err(format!(
+                "controlling terminal: {}",
+                io::Error::last_os_error()
+            ));
         }
         if self.subreaper {
             nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::syscall::SyscallType;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::pty::{OpenptyResult, Winsize, openpty};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use oci_spec::runtime::{Process, Spec};
@@ -82,12 +83,30 @@ fn tell(control: &OwnedFd, message: &Message, terminal: Option<&OwnedFd>) {
 }
 
 /// Moves what libcontainer cannot apply in the right order out of the process file, and adds the container's OOM score to it.
-fn payload(dir: &Path, file: &Path, subreaper: bool) -> std::io::Result<Payload> {
+///
+/// libcontainer takes a terminal only from the container's own `/dev`. Where a volume hides that, one of the node is returned.
+fn payload(
+    dir: &Path,
+    file: &Path,
+    subreaper: bool,
+) -> std::io::Result<(Payload, Option<OpenptyResult>)> {
     let gone = || std::io::Error::other("the container is gone");
     let container = Spec::load(dir.join("config.json")).map_err(std::io::Error::other)?;
     let spec: ContainerSpec = read_json(&dir.join(paths::SPEC))?.ok_or_else(gone)?;
     let mut process: Process = read_json(file)?.ok_or_else(gone)?;
+    let mut terminal = None;
+    if process.terminal() == Some(true) && oci::is_covered(&spec, Path::new("/dev")) {
+        let size = process.console_size().map(|size| Winsize {
+            ws_row: u16::try_from(size.height()).unwrap_or(u16::MAX),
+            ws_col: u16::try_from(size.width()).unwrap_or(u16::MAX),
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        });
+        terminal = Some(openpty(size.as_ref(), None)?);
+        process.set_terminal(Some(false));
+    }
     let confinement = Confinement {
+        take_terminal: terminal.is_some(),
         capabilities: process.capabilities().clone().ok_or_else(gone)?,
         seccomp: container
             .linux()
@@ -100,10 +119,11 @@ fn payload(dir: &Path, file: &Path, subreaper: bool) -> std::io::Result<Payload>
     let env = oci::with_home(process.env().clone().unwrap_or_default(), "/");
     process.set_env(Some(env));
     std::fs::write(file, serde_json::to_vec(&process)?)?;
-    Ok(Payload {
+    let payload = Payload {
         binary_env: spec.binary_env,
         confinement: Some(confinement),
-    })
+    };
+    Ok((payload, terminal))
 }
 
 /// libcontainer leaves a socket for each exec in its state directory, which is in memory.
@@ -139,14 +159,28 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
     };
     let diagnosis =
         Diagnosis::collect(process.with_extension("log")).map_err(|error| error.to_string())?;
+    let (payload, of_node) = payload(dir, process, probe).map_err(|error| error.to_string())?;
     let mut builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
-        .with_executor(payload(dir, process, probe).map_err(|error| error.to_string())?)
+        .with_executor(payload)
         .with_root_path(dir)
         .map_err(|error| diagnosis.explain(&error))?;
     let console_path = process.with_extension("sock");
     let mut console = None;
     let mut outputs = Vec::new();
-    if tty {
+    let mut master = None;
+    if let Some(terminal) = of_node {
+        let slave = || {
+            terminal
+                .slave
+                .try_clone()
+                .map_err(|error| error.to_string())
+        };
+        builder = builder
+            .with_stdin(slave()?)
+            .with_stdout(slave()?)
+            .with_stderr(slave()?);
+        master = Some(terminal.master);
+    } else if tty {
         console = Some(
             UnixListener::bind(&console_path)
                 .map_err(|error| format!("console socket: {error}"))?,
@@ -177,7 +211,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         Some(listener) => {
             Some(fds::receive_one(&listener).map_err(|error| format!("console: {error}"))?)
         }
-        None => None,
+        None => master,
     };
     tell(control, &Message::Started, terminal.as_ref());
     // The daemon holds the terminal alone, so that it sees the end of it.

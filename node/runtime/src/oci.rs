@@ -23,7 +23,7 @@ use crate::user::Identity;
 
 mod mounts;
 
-pub use mounts::{is_default_device, is_late};
+pub use mounts::{is_covered, is_default_device, is_late};
 
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
