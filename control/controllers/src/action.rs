@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{ApiError, Kind, NodeName, ObjectName, Revision, RowRef, Uid};
@@ -12,7 +13,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use serde_json::Value;
 
-use crate::deferred::Deferred;
 use crate::events::EventRecord;
 
 /// What becomes of the dependents of a deleted object.
@@ -97,6 +97,42 @@ pub enum Action {
     Deferred(Deferred),
     /// Never reaches a hand: the recorder turns it into writes of Events.
     Emit(EventRecord),
+}
+
+/// Which neighbours in a plan an action is sent together with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Batching {
+    /// In batches of 1, 2, 4, ... that stop at the first refusal.
+    Create,
+    Delete,
+    /// There may be hundreds in a plan, and none depends on another.
+    PodUpdate,
+    Alone,
+}
+
+/// An action that is built when its turn comes; `deferred` has the constructors.
+#[derive(Clone)]
+pub struct Deferred {
+    pub(crate) batching: Batching,
+    pub(crate) build: Arc<dyn Fn() -> Action + Send + Sync>,
+}
+
+impl Deferred {
+    pub fn build(&self) -> Action {
+        (self.build)()
+    }
+}
+
+impl PartialEq for Deferred {
+    fn eq(&self, other: &Self) -> bool {
+        self.build() == other.build()
+    }
+}
+
+impl fmt::Debug for Deferred {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.build().fmt(f)
+    }
 }
 
 impl Action {

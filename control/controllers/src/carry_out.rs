@@ -12,8 +12,7 @@ use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::action::{Action, Note, Outcomes};
-use crate::deferred::Batching;
+use crate::action::{Action, Batching, Note, Outcomes};
 use crate::events::EventRecord;
 use crate::hand::{Applied, Hand};
 

@@ -3,39 +3,15 @@
 //! A template times its replicas can be gigabytes. A plan therefore holds one small closure per object, and `carry_out` builds
 //! one batch at a time. Every controller that writes many objects in one plan uses these constructors.
 
-use std::fmt;
 use std::sync::Arc;
 
 use caravel_api::Kind;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::action::Action;
+use crate::action::{Action, Batching, Deferred};
 
 /// The most objects that one plan creates, adopts or releases. Upstream's `BurstReplicas`.
 pub const BURST: usize = 500;
-
-/// Which neighbours in a plan an action is sent together with.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Batching {
-    /// In batches of 1, 2, 4, ... that stop at the first refusal.
-    Create,
-    Delete,
-    /// There may be hundreds in a plan, and none depends on another.
-    PodUpdate,
-    Alone,
-}
-
-#[derive(Clone)]
-pub struct Deferred {
-    batching: Batching,
-    build: Arc<dyn Fn() -> Action + Send + Sync>,
-}
-
-impl Deferred {
-    pub fn build(&self) -> Action {
-        (self.build)().built()
-    }
-}
 
 impl Action {
     /// A create. `build` should share its template with the plan's other creates, through an `Arc`.
@@ -85,17 +61,5 @@ impl Action {
             Action::Update { row, .. } if **row == *Pod::row() => Batching::PodUpdate,
             _ => Batching::Alone,
         }
-    }
-}
-
-impl PartialEq for Deferred {
-    fn eq(&self, other: &Self) -> bool {
-        self.build() == other.build()
-    }
-}
-
-impl fmt::Debug for Deferred {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.build().fmt(f)
     }
 }

@@ -12,8 +12,7 @@ use caravel_store::{Entry, Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Event, ObjectReference, Pod};
 use serde_json::Value;
 
-use crate::action::{Action, Deletion, Errand, Plan, Propagation};
-use crate::deferred::Batching;
+use crate::action::{Action, Batching, Deletion, Errand, Plan, Propagation};
 use crate::events::EventRecord;
 use crate::extension_servers;
 use crate::ownership::OwnerId;
