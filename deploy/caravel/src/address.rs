@@ -1,10 +1,9 @@
-//! Notices when the machine loses an address that was detected rather than configured, as after a new DHCP lease.
+//! Detects the machine's address, and notices when it loses one that was detected, as after a new DHCP lease.
 
-use crate::server::own_address;
 use anyhow::Context as _;
 use caravel_network::Monitor;
 use caravel_network::links::Links;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -15,6 +14,27 @@ const SETTLE: Duration = Duration::from_secs(2);
 
 /// Carries `first` across the restart of a server.
 const FIRST_ADDRESS: &str = "CARAVEL_FIRST_ADDRESS";
+
+/// The address from which this machine reaches `towards` (or the world beyond its default route). Sends nothing.
+pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
+    // An address of a network that is kept for documentation: only the route to it matters.
+    let towards = towards.unwrap_or_else(|| SocketAddr::from(([198, 51, 100, 1], 9)));
+    let any = if towards.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    };
+    let address = UdpSocket::bind(any)
+        .and_then(|socket| socket.connect(towards).and_then(|()| socket.local_addr()));
+    Ok(address
+        .with_context(|| {
+            format!(
+                "this machine has no route to {}, so its own address cannot be guessed",
+                towards.ip()
+            )
+        })?
+        .ip())
+}
 
 /// Waits until `current` is gone and another address leads `towards` the cluster. A new default route alone changes nothing, except
 /// that a machine that fell back to a second interface returns to the `first` address that it had.

@@ -1,11 +1,12 @@
 //! `caravel node`: joins, and hands the node daemon its configuration.
 
+use crate::address::own_address;
 use crate::balancer::DRAIN;
 use crate::cli::{NodeArgs, NodeSettings};
 use crate::joining::{Identity, Joining, identity};
 use crate::renewal::Renewal;
 use crate::resident::Resident;
-use crate::server::{host_name, own_address};
+use crate::server::host_name;
 use crate::servers::Servers;
 use crate::tasks;
 use anyhow::Context as _;

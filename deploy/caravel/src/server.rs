@@ -1,10 +1,11 @@
 //! `caravel server`: from flags to a server's configuration.
 
+use crate::address::own_address;
 use crate::cli::ServerArgs;
 use crate::tasks;
 use anyhow::Context as _;
 use caravel_server::ServerConfig;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use tokio_util::sync::CancellationToken;
 
 pub async fn run(
@@ -77,25 +78,4 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
 pub fn host_name() -> anyhow::Result<String> {
     let name = nix::unistd::gethostname().context("read the machine's name")?;
     Ok(name.to_string_lossy().to_ascii_lowercase())
-}
-
-/// The address from which this machine reaches `towards` (or the world beyond its default route). Sends nothing.
-pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
-    // An address of a network that is kept for documentation: only the route to it matters.
-    let towards = towards.unwrap_or_else(|| SocketAddr::from(([198, 51, 100, 1], 9)));
-    let any = if towards.is_ipv4() {
-        "0.0.0.0:0"
-    } else {
-        "[::]:0"
-    };
-    let address = UdpSocket::bind(any)
-        .and_then(|socket| socket.connect(towards).and_then(|()| socket.local_addr()));
-    Ok(address
-        .with_context(|| {
-            format!(
-                "this machine has no route to {}, so its own address cannot be guessed",
-                towards.ip()
-            )
-        })?
-        .ip())
 }

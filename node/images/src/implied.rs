@@ -34,7 +34,7 @@ pub(crate) fn restore(layers: &[PathBuf], top: &Path) -> io::Result<()> {
     if !directories.values().any(|directory| directory.hidden) {
         return Ok(());
     }
-    let work = crate::layer::Scratch(tempfile::tempdir_in(top.parent().unwrap_or(top))?.keep());
+    let work = crate::scratch::Scratch(tempfile::tempdir_in(top.parent().unwrap_or(top))?.keep());
     let root = work.0.join("root");
     for (path, _) in directories.iter().filter(|(_, directory)| directory.hidden) {
         fs::create_dir_all(root.join(path))?;

@@ -452,15 +452,6 @@ impl Unpacker {
     }
 }
 
-/// A directory that is removed when dropped. Through symlinks a layer can nest directories to any depth.
-pub(crate) struct Scratch(pub PathBuf);
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = caravel_tree::remove(&self.0);
-    }
-}
-
 fn open_entry(parent: &OwnedFd, directory: &OsStr) -> rustix::io::Result<OwnedFd> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     fs::openat(parent, directory, flags, Mode::empty())

@@ -16,6 +16,7 @@ mod pull;
 mod reference;
 mod registries;
 mod repository;
+mod scratch;
 mod store;
 mod tasks;
 

@@ -403,7 +403,7 @@ impl Inner {
         let work = tempfile::Builder::new()
             .prefix(".unpack-")
             .tempdir_in(self.layers())
-            .map(|work| layer::Scratch(work.keep()))
+            .map(|work| crate::scratch::Scratch(work.keep()))
             .map_err(failed)?;
         let root = work.0.join("root");
         std::fs::create_dir(&root).map_err(failed)?;

@@ -1,0 +1,11 @@
+//! A directory that is removed when dropped. Through symlinks a layer can nest directories to any depth.
+
+use std::path::PathBuf;
+
+pub(crate) struct Scratch(pub PathBuf);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = caravel_tree::remove(&self.0);
+    }
+}
