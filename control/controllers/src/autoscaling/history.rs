@@ -77,6 +77,11 @@ mod tests {
             Some("2026-01-01T00:00:00Z=+2,2026-01-01T00:01:00Z=-1")
         );
         assert_eq!(History::of(&hpa), history);
+        let released = include_str!("../../../../tests/upgrade/timers/autoscaler.json");
+        assert_eq!(
+            History::of(&serde_json::from_str(released).unwrap()),
+            history
+        );
         (0..1000).for_each(|_| history.add(now(), 1));
         assert_eq!(history.0.len(), MOST);
     }

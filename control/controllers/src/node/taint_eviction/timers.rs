@@ -143,6 +143,13 @@ mod tests {
         text
     }
 
+    #[test]
+    fn the_released_condition_is_still_read() {
+        let released = include_str!("../../../../../tests/upgrade/timers/pod.json");
+        let pod = serde_json::from_str(released).unwrap();
+        assert_eq!(marked_for(&pod, crate::testing::now()), 20);
+    }
+
     #[tokio::test]
     async fn timers_outlive_taints_leaders_and_refusals() {
         let marked = |at: &str| {
