@@ -5,15 +5,15 @@ use clap::{Args, ValueEnum};
 
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 enum Profile {
-    /// Kubernetes' times: a node is Unknown after 50 s, its pods leave 300 s later.
+    /// Kubernetes' timing: a node becomes Unknown after 50 s, and its pods are evicted 300 s later.
     Default,
-    /// 10 s and 2 s: for nodes on a steady local network.
+    /// A node becomes Unknown after 10 s, and its pods are evicted 2 s later. For a reliable local network.
     Fast,
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct AdmissionArgs {
-    /// How soon the pods of a dead node are replaced. The same on all servers.
+    /// How quickly the pods of a failed node are replaced. Use the same value on all servers.
     #[arg(
         long,
         env = "CARAVEL_NODE_FAILURE_PROFILE",
@@ -21,10 +21,10 @@ pub struct AdmissionArgs {
         default_value = "default"
     )]
     node_failure_profile: Profile,
-    /// Seconds after which a silent node is Unknown, whatever the profile says.
+    /// Seconds without a heartbeat after which a node becomes Unknown. Overrides --node-failure-profile.
     #[arg(long, env = "CARAVEL_NODE_MONITOR_GRACE_PERIOD")]
     node_monitor_grace_period: Option<i64>,
-    /// Give each new service account a token Secret that never expires, as Kubernetes did before 1.24.
+    /// Create a non-expiring token Secret for each new ServiceAccount, as Kubernetes did before 1.24.
     #[arg(long, env = "CARAVEL_LEGACY_TOKEN_SECRETS")]
     legacy_token_secrets: bool,
 }

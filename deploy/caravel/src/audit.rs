@@ -6,10 +6,10 @@ use std::path::PathBuf;
 
 #[derive(Args, Debug, Clone)]
 pub struct AuditArgs {
-    /// A file for a record of every request (audit.k8s.io/v1 Events, one a line, without bodies). Default: no records.
+    /// Audit log file: one audit.k8s.io/v1 Event per line for every request, without bodies. Default: no audit log.
     #[arg(long, env = "CARAVEL_AUDIT_LOG_PATH", value_name = "FILE")]
     pub audit_log_path: Option<PathBuf>,
-    /// Megabytes after which that file is put aside and a new one begun.
+    /// Size in megabytes at which the audit log is rotated.
     #[arg(
         long,
         env = "CARAVEL_AUDIT_LOG_MAXSIZE",
@@ -17,7 +17,7 @@ pub struct AuditArgs {
         default_value_t = 100
     )]
     pub audit_log_maxsize: u64,
-    /// How many files that were put aside are kept.
+    /// Number of rotated audit log files to keep.
     #[arg(
         long,
         env = "CARAVEL_AUDIT_LOG_MAXBACKUP",

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 #[derive(Args, Debug, Clone)]
 pub struct AutoscalerArgs {
-    /// Between two looks at a HorizontalPodAutoscaler, as 15s or 1m30s.
+    /// How often each HorizontalPodAutoscaler is evaluated, such as 15s or 1m30s.
     #[arg(
         long,
         env = "CARAVEL_HORIZONTAL_POD_AUTOSCALER_SYNC_PERIOD",
@@ -15,7 +15,7 @@ pub struct AutoscalerArgs {
         default_value = "15s"
     )]
     pub horizontal_pod_autoscaler_sync_period: Duration,
-    /// How far a metric may be from its target, as a part of it, before pods are added or taken away.
+    /// Fraction by which a metric may differ from its target before an autoscaler scales.
     #[arg(
         long,
         env = "CARAVEL_HORIZONTAL_POD_AUTOSCALER_TOLERANCE",
@@ -24,7 +24,7 @@ pub struct AutoscalerArgs {
         default_value = "0.1"
     )]
     pub horizontal_pod_autoscaler_tolerance: f64,
-    /// Pods are not taken away below the number that metrics asked for within this time.
+    /// Scale-down stabilization window: an autoscaler keeps the highest replica count recommended within this time.
     #[arg(
         long,
         env = "CARAVEL_HORIZONTAL_POD_AUTOSCALER_DOWNSCALE_STABILIZATION",
@@ -33,7 +33,7 @@ pub struct AutoscalerArgs {
         default_value = "5m0s"
     )]
     pub horizontal_pod_autoscaler_downscale_stabilization: Duration,
-    /// A pod that becomes unready this soon after its start counts as one that was never ready.
+    /// Autoscalers treat a pod that becomes unready within this time after its start as never having been ready.
     #[arg(
         long,
         env = "CARAVEL_HORIZONTAL_POD_AUTOSCALER_INITIAL_READINESS_DELAY",
@@ -42,7 +42,7 @@ pub struct AutoscalerArgs {
         default_value = "30s"
     )]
     pub horizontal_pod_autoscaler_initial_readiness_delay: Duration,
-    /// For this long after its start a pod's processor time counts only while it is ready.
+    /// For this long after a pod starts, autoscalers count its CPU usage only while it is ready.
     #[arg(
         long,
         env = "CARAVEL_HORIZONTAL_POD_AUTOSCALER_CPU_INITIALIZATION_PERIOD",

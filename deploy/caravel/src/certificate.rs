@@ -262,7 +262,7 @@ pub async fn of_url(url: &str, ca: &str) -> Result<Span, String> {
     let address = url.strip_prefix("https://").unwrap_or(url);
     let address: std::net::SocketAddr = address
         .parse()
-        .map_err(|_| format!("{url} is no address and port"))?;
+        .map_err(|_| format!("{url} is not an address and port"))?;
     at(address.ip(), address.port(), ca).await
 }
 

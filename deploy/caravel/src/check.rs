@@ -122,7 +122,7 @@ fn all() -> Vec<Finding> {
             "vxlan",
             "vxlan",
             false,
-            "only for nodes on different network segments: modprobe vxlan",
+            "not needed: pod traffic is routed, so all nodes must share a network segment",
         ));
         findings.push(nftables());
     }

@@ -29,13 +29,13 @@ use std::path::PathBuf;
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
-    /// What to log, as `info` or `warn,caravel_agent=debug`.
+    /// Log filter, such as `info` or `warn,caravel_agent=debug`.
     #[arg(long, global = true, env = "CARAVEL_LOG", value_name = "FILTER")]
     pub log: Option<String>,
-    /// Log lines of JSON.
+    /// Write logs as JSON, one object per line.
     #[arg(long, global = true, env = "CARAVEL_LOG_JSON")]
     pub log_json: bool,
-    /// The configuration file: keys are the names of flags, values override nothing that is given as flag or environment.
+    /// Configuration file. Its keys are flag names. Flags and environment variables take precedence over the file.
     #[arg(
         long,
         global = true,
@@ -48,53 +48,59 @@ pub struct Cli {
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Run a server: the API, the store, the controllers and the scheduler.
+    /// Run a server (control plane): API server, datastore, controllers and scheduler.
     Server(Box<ServerArgs>),
-    /// Run a node: join a cluster and run its pods on this machine.
+    /// Run a node (worker): join a cluster and run its pods on this machine.
     Node(Box<NodeArgs>),
-    /// Run a whole cluster on this machine: a server and a node in one process.
+    /// Run a server and a node in one process.
     Up(Box<UpArgs>),
-    /// A whole cluster of several hosts on this machine, in network namespaces, to try and to test.
+    /// Manage a test cluster of several hosts, in network namespaces on this machine.
     #[command(subcommand)]
     Lab(LabCommand),
-    /// Serve the cluster's DNS names on this node (started by the node daemon).
+    /// Serve cluster DNS on this node (started by the node daemon).
     #[command(hide = true)]
     Dns(DnsArgs),
-    /// Lead this node's daemon and pods to whichever server is ready (started by the node daemon).
+    /// Proxy API connections of this node and its pods to a ready server (started by the node daemon).
     #[command(hide = true)]
     Balancer(BalancerArgs),
-    /// The container images of this node.
+    /// Manage the container images of this node.
     #[command(subcommand)]
     Image(ImageCommand),
-    /// Tokens with which machines join.
+    /// Manage join tokens.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Backups of the cluster's state.
+    /// Back up and restore the cluster's state.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// The servers that agree on the cluster's state.
+    /// Manage the servers of the cluster (Raft members).
     #[command(subcommand)]
     Member(MemberCommand),
-    /// The cluster's certificates, and the keys that its data is sealed with.
+    /// List certificates, and manage the keys for encryption at rest.
     #[command(subcommand)]
     Certificate(CertificateCommand),
-    /// Look what is wrong with the cluster, and what to do about it. Fails when something is.
+    /// Diagnose the cluster and suggest fixes. Exits non-zero if it finds a problem.
     Doctor(DoctorArgs),
-    /// Say for each node what keeps a pending pod from it, and what would help.
+    /// Explain, for each node, why a Pending pod cannot be scheduled there and what would help.
     ExplainPending(ExplainPendingArgs),
-    /// Print the administrator's kubeconfig.
+    /// Print the admin kubeconfig.
     Kubeconfig(KubeconfigArgs),
-    /// Look whether this machine's kernel and programs have what Caravel needs.
+    /// Check that this machine has the kernel features and programs that Caravel needs.
     Check(CheckArgs),
-    /// Make this machine a server, a node, or both: write configuration and unit, start it, say what to type on the next one.
+    /// Install a server, a node or both: write the configuration file and a systemd unit, and start it.
     Install(InstallArgs),
-    /// Take everything of Caravel off this machine: processes, containers, mounts, links, rules, files.
+    /// Remove Caravel from this machine: processes, containers, mounts, network interfaces, firewall rules and files.
     Uninstall(UninstallArgs),
-    /// Print a completion script.
-    Completion { shell: clap_complete::Shell },
-    /// Write the manual pages of all commands into a directory.
+    /// Print a shell completion script.
+    Completion {
+        /// Shell to print the script for.
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages of all commands to a directory.
     #[command(hide = true)]
-    Manual { directory: PathBuf },
+    Manual {
+        /// Directory to write to.
+        directory: PathBuf,
+    },
     /// Print the version.
     Version,
 }
@@ -115,16 +121,17 @@ impl Command {
 
 #[derive(Args, Debug)]
 pub struct ExplainPendingArgs {
-    /// The pod's name.
+    /// Name of the pod.
     pub pod: String,
-    /// Its namespace.
+    /// Namespace of the pod.
     #[arg(long, short, default_value = "default")]
     pub namespace: String,
-    /// The servers' KubeSchedulerConfiguration file, if they have one.
+    /// KubeSchedulerConfiguration file that the servers use, if any.
     #[arg(long, env = "CARAVEL_SCHEDULER_CONFIG", value_name = "FILE")]
     pub scheduler_config: Option<PathBuf>,
     #[command(flatten)]
     pub admin: AdminArgs,
+    /// Output format.
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     pub output: Output,
 }
@@ -132,16 +139,16 @@ pub struct ExplainPendingArgs {
 /// What all machines of a cluster must agree on; nodes learn it when they join.
 #[derive(Args, Debug, Clone)]
 pub struct ClusterArgs {
-    /// Addresses of pods; every node gets a /24 of it.
+    /// CIDR of pod IPs. Each node gets a /24 of it.
     #[arg(long, env = "CARAVEL_CLUSTER_CIDR", default_value = "10.42.0.0/16")]
     pub cluster_cidr: Ipv4Net,
-    /// Addresses of Services.
+    /// CIDR of Service cluster IPs.
     #[arg(long, env = "CARAVEL_SERVICE_CIDR", default_value = "10.43.0.0/16")]
     pub service_cidr: Ipv4Net,
-    /// Domain of the cluster's DNS names.
+    /// DNS domain of the cluster.
     #[arg(long, env = "CARAVEL_CLUSTER_DOMAIN", default_value = "cluster.local")]
     pub cluster_domain: String,
-    /// Ports of Services of type NodePort, first and last.
+    /// Port range of NodePort Services, as FIRST-LAST.
     #[arg(
         long,
         env = "CARAVEL_SERVICE_NODE_PORT_RANGE",
@@ -165,14 +172,14 @@ impl std::str::FromStr for PortRange {
         let port = |t: &str| {
             t.trim()
                 .parse::<u16>()
-                .map_err(|_| format!("{t:?} is no port"))
+                .map_err(|_| format!("{t:?} is not a port"))
         };
         let range = Self {
             first: port(first)?,
             last: port(last)?,
         };
         if range.first == 0 || range.first > range.last {
-            Err(format!("{text:?} is no range of ports"))
+            Err(format!("{text:?} is not a port range"))
         } else {
             Ok(range)
         }
@@ -183,44 +190,44 @@ impl std::str::FromStr for PortRange {
 pub struct ServerArgs {
     #[command(flatten)]
     pub cluster: ClusterArgs,
-    /// This server's name. Default: the machine's host name.
+    /// Name of this server. Default: the hostname.
     #[arg(long, env = "CARAVEL_NAME")]
     pub name: Option<String>,
-    /// Where the API listens.
+    /// IP address that the API server listens on.
     #[arg(long, env = "CARAVEL_BIND_ADDRESS", default_value = "0.0.0.0")]
     pub bind_address: IpAddr,
-    /// Port of the API.
+    /// Port of the API server.
     #[arg(long, env = "CARAVEL_HTTPS_LISTEN_PORT", default_value_t = 6443)]
     pub https_listen_port: u16,
-    /// The address under which others reach this server. Default: that of the interface with the default route.
+    /// IP address at which other machines reach this server. Default: that of the interface with the default route.
     #[arg(long, env = "CARAVEL_ADVERTISE_ADDRESS")]
     pub advertise_address: Option<IpAddr>,
-    /// More names and addresses that the API's certificate shall be valid for.
+    /// Additional hostnames and IP addresses (subject alternative names) for the API server's certificate.
     #[arg(long, env = "CARAVEL_TLS_SAN", value_delimiter = ',')]
     pub tls_san: Vec<String>,
-    /// Where the server keeps its data.
+    /// Directory for the server's data.
     #[arg(
         long = "server-data-dir",
         env = "CARAVEL_SERVER_DATA_DIR",
         default_value = "/var/lib/caravel/server"
     )]
     pub server_data_dir: PathBuf,
-    /// Where the keys lie that the data is sealed with (`keys/`), the administrator's kubeconfig, and a join token for nodes.
+    /// Directory for the encryption keys (`keys/`), the admin kubeconfig and the `node-token` file.
     #[arg(long, env = "CARAVEL_ETC_DIR", default_value = "/etc/caravel")]
     pub etc_dir: PathBuf,
-    /// Where the administrator's kubeconfig is written, for root only. Default: kubeconfig.yaml in --etc-dir.
+    /// Path to write the admin kubeconfig to, readable by root only. Default: kubeconfig.yaml in --etc-dir.
     #[arg(long, env = "CARAVEL_WRITE_KUBECONFIG", value_name = "FILE")]
     pub write_kubeconfig: Option<PathBuf>,
-    /// Begin a new cluster. This is what a first start does anyway unless it is told to join one.
+    /// Create a new cluster. This is the default on the first start without --join.
     #[arg(long, env = "CARAVEL_CLUSTER_INIT", conflicts_with = "join")]
     pub cluster_init: bool,
-    /// Join the cluster of this server, https://ADDRESS:6443; several are tried in order. Heeded by a first start only.
+    /// URL of a server whose cluster to join, as https://ADDRESS:6443. Several are tried in order. Used on the first start only.
     #[arg(long, env = "CARAVEL_JOIN", value_delimiter = ',', value_name = "URL")]
     pub join: Vec<String>,
-    /// The token to join with, as `caravel token create --role server` printed it.
+    /// Join token for a server, from `caravel member add` or `caravel token create --role server`.
     #[arg(long = "token", env = "CARAVEL_JOIN_TOKEN", hide_env_values = true)]
     pub join_token: Option<String>,
-    /// A file that holds it.
+    /// File containing the join token.
     #[arg(
         long = "token-file",
         env = "CARAVEL_JOIN_TOKEN_FILE",
@@ -228,10 +235,10 @@ pub struct ServerArgs {
         conflicts_with = "join_token"
     )]
     pub join_token_file: Option<PathBuf>,
-    /// Port on which the servers agree among themselves.
+    /// Port for Raft traffic between servers.
     #[arg(long, env = "CARAVEL_PEER_PORT", default_value_t = 2380)]
     pub peer_port: u16,
-    /// Hours between two backups that this server saves by itself; 0: none.
+    /// Hours between automatic snapshots (backups) on this server. 0 disables them.
     #[arg(
         long,
         env = "CARAVEL_SNAPSHOT_INTERVAL",
@@ -239,13 +246,13 @@ pub struct ServerArgs {
         value_name = "HOURS"
     )]
     pub snapshot_interval: u64,
-    /// Backups that are kept.
+    /// Number of automatic snapshots to keep.
     #[arg(long, env = "CARAVEL_SNAPSHOT_RETENTION", default_value_t = 5)]
     pub snapshot_retention: usize,
-    /// Where they lie. Default: snapshots in --server-data-dir.
+    /// Directory for automatic snapshots. Default: snapshots in --server-data-dir.
     #[arg(long, env = "CARAVEL_SNAPSHOT_DIR", value_name = "DIR")]
     pub snapshot_dir: Option<PathBuf>,
-    /// Milliseconds between a leader's heartbeats. The same on all servers.
+    /// Interval of the Raft leader's heartbeats in ms. Use the same value on all servers.
     #[arg(
         long,
         env = "CARAVEL_HEARTBEAT_INTERVAL",
@@ -253,8 +260,8 @@ pub struct ServerArgs {
         value_name = "MS"
     )]
     pub heartbeat_interval: u64,
-    /// Servers that hear nothing of their leader elect another after one and a half of this and a random part more, between this
-    /// and one and a half of it, in milliseconds. The same on all servers.
+    /// Base election timeout in ms. A follower starts an election after 2.5 to 3 times this without a heartbeat. Use the same value
+    /// on all servers.
     #[arg(
         long,
         env = "CARAVEL_ELECTION_TIMEOUT",
@@ -262,8 +269,8 @@ pub struct ServerArgs {
         value_name = "MS"
     )]
     pub election_timeout: u64,
-    /// A join token of your own for nodes and servers, ID:SECRET, that never expires. Default: one for nodes that is good for 24 hours, made
-    /// at the start of the server that began the cluster. Either lies in node-token in --etc-dir.
+    /// Static join token for nodes and servers, as ID:SECRET. It never expires. Default: the server that created the cluster
+    /// generates a node token, valid for 24 hours, when it starts. Either token is written to node-token in --etc-dir.
     #[arg(
         long = "server-token",
         env = "CARAVEL_SERVER_TOKEN",
@@ -272,10 +279,10 @@ pub struct ServerArgs {
     pub server_token: Option<String>,
     #[command(flatten)]
     pub admission: crate::admission::AdmissionArgs,
-    /// A KubeSchedulerConfiguration file: profiles, plugins and extenders. The same on all servers.
+    /// KubeSchedulerConfiguration file with profiles, plugins and extenders. Use the same file on all servers.
     #[arg(long, env = "CARAVEL_SCHEDULER_CONFIG", value_name = "FILE")]
     pub scheduler_config: Option<PathBuf>,
-    /// Succeeded and Failed pods that the cluster keeps; more are deleted. 0 keeps all.
+    /// Number of Succeeded and Failed pods to keep; any more are deleted. 0 keeps all.
     #[arg(
         long,
         env = "CARAVEL_TERMINATED_POD_GC_THRESHOLD",
@@ -293,7 +300,7 @@ pub struct ServerArgs {
 
 #[derive(Args, Debug, Clone)]
 pub struct NodeArgs {
-    /// A server to join, https://ADDRESS:6443; several are tried in order. Needed for the first start.
+    /// URL of a server to join, as https://ADDRESS:6443. Several are tried in order. Required on the first start.
     #[arg(
         long,
         env = "CARAVEL_SERVER",
@@ -301,10 +308,10 @@ pub struct NodeArgs {
         value_name = "URL"
     )]
     pub server: Vec<String>,
-    /// The join token that `caravel token create` printed. Needed for the first start.
+    /// Join token, from `caravel token create`. Required on the first start.
     #[arg(long, env = "CARAVEL_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
-    /// A file that holds the join token.
+    /// File containing the join token.
     #[arg(
         long,
         env = "CARAVEL_TOKEN_FILE",
@@ -319,13 +326,13 @@ pub struct NodeArgs {
 /// What a node is told beside whom to join.
 #[derive(Args, Debug, Clone)]
 pub struct NodeSettings {
-    /// The node's name in the cluster. Default: the machine's host name.
+    /// Name of this node. Default: the hostname.
     #[arg(long, env = "CARAVEL_NODE_NAME", value_parser = |name: &str| anyhow::Ok(name.to_ascii_lowercase()))]
     pub node_name: Option<String>,
-    /// The address under which the other machines reach this one. Default: that of the interface with the default route.
+    /// IP address at which other machines reach this node. Default: that of the interface with the default route.
     #[arg(long, env = "CARAVEL_NODE_IP")]
     pub node_ip: Option<IpAddr>,
-    /// Labels of the node, KEY=VALUE.
+    /// Labels of the node, as KEY=VALUE.
     #[arg(
         long,
         env = "CARAVEL_NODE_LABEL",
@@ -333,7 +340,7 @@ pub struct NodeSettings {
         value_name = "KEY=VALUE"
     )]
     pub node_label: Vec<String>,
-    /// Taints that the node has when it first registers, KEY[=VALUE]:EFFECT.
+    /// Taints to register the node with, as `KEY[=VALUE]:EFFECT`. Applied at the first registration only.
     #[arg(
         long,
         env = "CARAVEL_NODE_TAINT",
@@ -341,14 +348,14 @@ pub struct NodeSettings {
         value_name = "KEY=VALUE:EFFECT"
     )]
     pub node_taint: Vec<String>,
-    /// Where the node keeps images, containers and its certificates.
+    /// Directory for the node's images, containers, certificates and local-path volumes.
     #[arg(
         long = "node-data-dir",
         env = "CARAVEL_NODE_DATA_DIR",
         default_value = "/var/lib/caravel/node"
     )]
     pub node_data_dir: PathBuf,
-    /// More directories of image archives to import at the start.
+    /// Additional directories whose image archives the node imports.
     #[arg(
         long,
         env = "CARAVEL_IMAGE_DIR",
@@ -356,35 +363,35 @@ pub struct NodeSettings {
         value_name = "DIR"
     )]
     pub image_dir: Vec<PathBuf>,
-    /// Percent of the image file system in use above which images that nobody uses are taken away.
+    /// Disk usage of the image file system, in percent, above which unused images are garbage collected.
     #[arg(long, env = "CARAVEL_IMAGE_GC_HIGH_THRESHOLD", default_value_t = 85, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub image_gc_high_threshold: u8,
-    /// Percent at which that ends.
+    /// Disk usage of the image file system, in percent, at which image garbage collection stops.
     #[arg(long, env = "CARAVEL_IMAGE_GC_LOW_THRESHOLD", default_value_t = 80, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub image_gc_low_threshold: u8,
-    /// Mirrors and credentials of registries.
+    /// File with registry mirrors and credentials.
     #[arg(
         long,
         env = "CARAVEL_REGISTRIES",
         default_value = "/etc/caravel/registries.yaml"
     )]
     pub registries: PathBuf,
-    /// The cgroup below which pods run.
+    /// Parent cgroup of all pods.
     #[arg(long, env = "CARAVEL_CGROUP_PARENT", default_value = "/caravel")]
     pub cgroup_parent: String,
-    /// Name of the bridge that pods hang on, at most 15 bytes.
+    /// Name of the bridge that pods attach to, at most 15 bytes.
     #[arg(long, env = "CARAVEL_BRIDGE", default_value = "caravel0")]
     pub bridge: String,
-    /// Bytes of the largest packet between pods.
+    /// MTU of the pod network, in bytes.
     #[arg(long, env = "CARAVEL_MTU", default_value_t = 1500)]
     pub mtu: u32,
-    /// The resolver configuration that pods with dnsPolicy Default get, and that the cluster's DNS asks about other names.
+    /// Resolver file for pods with dnsPolicy Default. Cluster DNS forwards external names to its nameservers.
     #[arg(long, env = "CARAVEL_RESOLV_CONF", default_value = "/etc/resolv.conf")]
     pub resolv_conf: PathBuf,
-    /// Port through which this node's programs and pods reach whichever server is ready.
+    /// Port of the node's local load balancer, through which the node and its pods reach a ready API server.
     #[arg(long, env = "CARAVEL_BALANCER_PORT", default_value_t = 6444)]
     pub balancer_port: u16,
-    /// A directory whose manifests this node runs as static pods.
+    /// Directory of static pod manifests.
     #[arg(
         long,
         env = "CARAVEL_POD_MANIFEST_PATH",
@@ -392,7 +399,7 @@ pub struct NodeSettings {
         default_value = "/etc/caravel/static-pods"
     )]
     pub pod_manifest_path: PathBuf,
-    /// A URL that serves manifests of static pods; it is asked every 20 seconds.
+    /// URL of static pod manifests, polled every 20 seconds.
     #[arg(
         long,
         env = "CARAVEL_MANIFEST_URL",
@@ -402,17 +409,17 @@ pub struct NodeSettings {
     pub manifest_url: Option<url::Url>,
     #[command(flatten)]
     pub eviction: crate::eviction::EvictionArgs,
-    /// Time that all pods have together to stop when the machine shuts down. 0s leaves them to the init system.
+    /// Total time for pods to terminate when the machine shuts down. 0s disables graceful node shutdown.
     #[arg(long, env = "CARAVEL_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", default_value = "1m30s", value_parser = crate::autoscaler::duration)]
     pub shutdown_grace_period: std::time::Duration,
     /// Maximum number of processes and threads in one pod. -1: no limit.
     #[arg(long, env = "CARAVEL_POD_MAX_PIDS", default_value_t = -1, allow_negative_numbers = true)]
     pub pod_max_pids: i64,
-    /// Pods that may run here at once.
+    /// Maximum number of pods on this node.
     #[arg(long, env = "CARAVEL_MAX_PODS", default_value_t = 110)]
     pub max_pods: u32,
-    /// Kernel settings that pods may change beside the safe ones, such as net.core.somaxconn or net.*. Only those of a pod's own
-    /// namespaces can be named: kernel.shm*, kernel.msg*, kernel.sem, fs.mqueue.*, net.*
+    /// Unsafe sysctls that pods may set, such as `net.core.somaxconn` or `net.*`. Only namespaced sysctls are accepted:
+    /// `kernel.shm*`, `kernel.msg*`, `kernel.sem`, `fs.mqueue.*`, `net.*`.
     #[arg(
         long,
         env = "CARAVEL_ALLOWED_UNSAFE_SYSCTLS",
@@ -420,7 +427,7 @@ pub struct NodeSettings {
         value_name = "NAME"
     )]
     pub allowed_unsafe_sysctls: Vec<String>,
-    /// Port of the node's own API (logs, exec, statistics).
+    /// Port of the kubelet API (logs, exec, metrics).
     #[arg(long, env = "CARAVEL_KUBELET_PORT", default_value_t = 10250)]
     pub kubelet_port: u16,
 }
@@ -435,40 +442,43 @@ pub struct UpArgs {
 
 #[derive(Args, Debug)]
 pub struct DnsArgs {
-    /// Where to listen, ADDRESS:PORT, UDP and TCP.
+    /// Addresses to listen on, UDP and TCP, as ADDRESS:PORT.
     #[arg(long, required = true, value_delimiter = ',')]
     pub listen: Vec<std::net::SocketAddr>,
+    /// DNS domain of the cluster.
     #[arg(long, default_value = "cluster.local")]
     pub domain: String,
-    /// Who is asked about other names, ADDRESS:PORT.
+    /// Upstream nameservers for external names, as ADDRESS:PORT.
     #[arg(long, value_delimiter = ',')]
     pub upstream: Vec<std::net::SocketAddr>,
-    /// Credentials for the API.
+    /// Kubeconfig for the API server.
     #[arg(long)]
     pub kubeconfig: PathBuf,
 }
 
 #[derive(Args, Debug)]
 pub struct BalancerArgs {
-    /// Where to listen, ADDRESS:PORT.
+    /// Addresses to listen on, as ADDRESS:PORT.
     #[arg(long, required = true, value_delimiter = ',')]
     pub listen: Vec<std::net::SocketAddr>,
-    /// A file with the servers' URLs, a JSON list; it may change.
+    /// File with a JSON list of server URLs. It is reloaded when it changes.
     #[arg(long)]
     pub servers: PathBuf,
-    /// For the cluster's CA.
+    /// Kubeconfig that contains the cluster's CA certificate.
     #[arg(long)]
     pub kubeconfig: PathBuf,
 }
 
 #[derive(Args, Debug, Clone)]
 pub struct ImageStoreArgs {
+    /// Data directory of the node.
     #[arg(
         long = "node-data-dir",
         env = "CARAVEL_NODE_DATA_DIR",
         default_value = "/var/lib/caravel/node"
     )]
     pub node_data_dir: PathBuf,
+    /// File with registry mirrors and credentials.
     #[arg(
         long,
         env = "CARAVEL_REGISTRIES",
@@ -479,10 +489,11 @@ pub struct ImageStoreArgs {
 
 #[derive(Subcommand, Debug)]
 pub enum ImageCommand {
-    /// Import archives: OCI layouts or `docker save`, plain or compressed.
+    /// Import image archives: OCI layouts or `docker save` output, plain or compressed.
     Import {
         #[command(flatten)]
         store: ImageStoreArgs,
+        /// Image archives to import.
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
@@ -490,6 +501,7 @@ pub enum ImageCommand {
     List {
         #[command(flatten)]
         store: ImageStoreArgs,
+        /// Output format.
         #[arg(long, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
@@ -497,19 +509,21 @@ pub enum ImageCommand {
     Pull {
         #[command(flatten)]
         store: ImageStoreArgs,
+        /// Image reference, such as nginx:1.23.
         reference: String,
     },
-    /// Forget an image's name.
+    /// Remove an image reference from this node.
     Remove {
         #[command(flatten)]
         store: ImageStoreArgs,
+        /// Image reference, such as nginx:1.23.
         reference: String,
     },
 }
 
 #[derive(Args, Debug, Clone)]
 pub struct AdminArgs {
-    /// The administrator's kubeconfig.
+    /// Path of the admin kubeconfig.
     #[arg(
         long,
         env = "KUBECONFIG",
@@ -522,13 +536,14 @@ pub struct AdminArgs {
 pub struct KubeconfigArgs {
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// The API's address as seen from where the file will be used. Default: as it was written.
+    /// API server URL to put in the printed kubeconfig. Default: unchanged.
     #[arg(long)]
     pub server: Option<String>,
 }
 
 #[derive(Args, Debug)]
 pub struct CheckArgs {
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Table)]
     pub output: Output,
 }

@@ -9,18 +9,18 @@ use std::time::Duration;
 
 #[derive(Args, Debug, Clone)]
 pub struct EvictionArgs {
-    /// Thresholds below which pods are evicted at once, such as memory.available<500Mi,nodefs.available<7.5%. Signals:
-    /// memory.available, nodefs.available, nodefs.inodesFree, imagefs.available, imagefs.inodesFree, pid.available. A signal that is
-    /// not named keeps its default; 0% disables it.
+    /// Hard eviction thresholds, such as `memory.available<500Mi,nodefs.available<7.5%`: below one, pods are evicted at once.
+    /// Signals: memory.available, nodefs.available, nodefs.inodesFree, imagefs.available, imagefs.inodesFree, pid.available. An
+    /// omitted signal keeps its default; 0% disables it.
     #[arg(long, env = "CARAVEL_EVICTION_HARD", default_value = "memory.available<100Mi", value_name = "SIGNAL<AMOUNT", value_delimiter = ',', value_parser = |text: &str| amount(text, '<'))]
     eviction_hard: Vec<(Signal, Amount)>,
-    /// Thresholds below which pods are evicted after --eviction-soft-grace-period.
+    /// Soft eviction thresholds: below one, pods are evicted after --eviction-soft-grace-period.
     #[arg(long, env = "CARAVEL_EVICTION_SOFT", value_name = "SIGNAL<AMOUNT", value_delimiter = ',', value_parser = |text: &str| amount(text, '<'))]
     eviction_soft: Vec<(Signal, Amount)>,
-    /// How long each soft threshold must be met, such as memory.available=1m30s.
+    /// How long each soft eviction threshold must be met before pods are evicted, such as memory.available=1m30s.
     #[arg(long, env = "CARAVEL_EVICTION_SOFT_GRACE_PERIOD", value_name = "SIGNAL=DURATION", value_delimiter = ',', value_parser = period)]
     eviction_soft_grace_period: Vec<(Signal, Duration)>,
-    /// Limit on the grace period of a pod that a soft threshold evicts. If negative, the pod's own applies.
+    /// Maximum termination grace period of a pod evicted by a soft threshold. If negative, the pod's own applies.
     #[arg(
         long,
         env = "CARAVEL_EVICTION_MAX_POD_GRACE_PERIOD",
@@ -29,10 +29,10 @@ pub struct EvictionArgs {
         allow_negative_numbers = true
     )]
     eviction_max_pod_grace_period: i64,
-    /// How far above a threshold eviction continues once it has begun, such as nodefs.available=2Gi.
+    /// Amount to reclaim beyond an eviction threshold once eviction has started, such as nodefs.available=2Gi.
     #[arg(long, env = "CARAVEL_EVICTION_MINIMUM_RECLAIM", value_name = "SIGNAL=AMOUNT", value_delimiter = ',', value_parser = |text: &str| amount(text, '='))]
     eviction_minimum_reclaim: Vec<(Signal, Amount)>,
-    /// How long a pressure condition stays after its threshold was last met.
+    /// How long a node keeps a pressure condition after its eviction threshold was last met.
     #[arg(long, env = "CARAVEL_EVICTION_PRESSURE_TRANSITION_PERIOD", value_name = "DURATION", default_value = "5m", value_parser = duration)]
     eviction_pressure_transition_period: Duration,
 }

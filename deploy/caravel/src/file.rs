@@ -15,7 +15,7 @@ pub enum FileError {
         path: String,
         source: std::io::Error,
     },
-    #[error("the configuration {path} is no YAML mapping: {why}")]
+    #[error("the configuration {path} is not a YAML mapping: {why}")]
     Yaml { path: String, why: String },
     #[error(
         "the configuration {path} has an unknown key {key:?}{hint}; keys are the names of flags, see `caravel server --help` and `caravel node --help`"
@@ -25,11 +25,11 @@ pub enum FileError {
         key: String,
         hint: String,
     },
-    #[error("the configuration {path}: {key} cannot be {found}; {expected} is expected")]
+    #[error("the configuration {path}: {key} must be {expected}, not {found}")]
     Value {
         path: String,
         key: String,
-        found: &'static str,
+        found: String,
         expected: &'static str,
     },
 }
@@ -122,10 +122,10 @@ pub fn merge(
             continue;
         }
         let flag = format!("--{key}");
-        let wrong = |found, expected| FileError::Value {
+        let wrong = |found: &str, expected| FileError::Value {
             path: path.clone(),
             key: key.to_owned(),
-            found,
+            found: found.to_owned(),
             expected,
         };
         let switch = matches!(arg.get_action(), ArgAction::SetTrue);
@@ -137,7 +137,7 @@ pub fn merge(
         match word.as_ref().unwrap_or(value) {
             Value::Bool(true) if switch => extra.push(flag.into()),
             Value::Bool(false) | Value::Null if switch => {}
-            _ if switch => return Err(wrong("another value", "true or false")),
+            _ if switch => return Err(wrong(&value.to_string(), "true or false")),
             Value::Array(items) if matches!(arg.get_action(), ArgAction::Append) => {
                 for item in items.iter().filter(|item| !item.is_null()) {
                     extra.push(
@@ -145,19 +145,19 @@ pub fn merge(
                             "{flag}={}",
                             scalar(item).ok_or_else(|| wrong(
                                 "a nested list or mapping",
-                                "a list of texts"
+                                "a list of strings"
                             ))?
                         )
                         .into(),
                     );
                 }
             }
-            Value::Array(_) => return Err(wrong("a list", "one value")),
+            Value::Array(_) => return Err(wrong("a list", "a single value")),
             Value::Null => {}
             other => extra.push(
                 format!(
                     "{flag}={}",
-                    scalar(other).ok_or_else(|| wrong("a mapping", "one value"))?
+                    scalar(other).ok_or_else(|| wrong("a mapping", "a single value"))?
                 )
                 .into(),
             ),
@@ -366,9 +366,9 @@ mod tests {
                 "data-dir: a",
                 "\"node-data-dir\" or \"server-data-dir\"",
             ),
-            ("server", "- a", "no YAML mapping"),
-            ("server", "name: [a]", "name cannot be a list"),
-            ("server", "log-json: 7", "true or false"),
+            ("server", "- a", "not a YAML mapping"),
+            ("server", "name: [a]", "must be a single value, not a list"),
+            ("server", "log-json: 7", "must be true or false, not 7"),
             ("server --config gone", "x", "read the configuration gone"),
         ] {
             let error = merged(args, &[], text).unwrap_err();

@@ -6,14 +6,15 @@ use std::path::PathBuf;
 
 #[derive(Args, Debug, Clone)]
 pub struct MetricsArgs {
-    /// Rules by which series become custom and external metrics, in the format of prometheus-adapter's configuration. The same on
-    /// all servers. Default: rates of what ends in _total, everything else as it is.
+    /// File of rules that map series to custom and external metrics, in prometheus-adapter's format. Use the same file on all
+    /// servers. Default: counters (`_total`) are served as rates, other series unchanged.
     #[arg(long, env = "CARAVEL_METRICS_RULES", value_name = "FILE")]
     pub metrics_rules: Option<PathBuf>,
-    /// A Prometheus that knows the series, as http://ADDRESS:9090. Default: nodes read their pods themselves.
+    /// URL of a Prometheus to query for custom and external metrics, such as http://ADDRESS:9090. Default: nodes scrape their own
+    /// pods.
     #[arg(long, env = "CARAVEL_PROMETHEUS_URL", value_name = "URL")]
     pub prometheus_url: Option<String>,
-    /// The authority that its certificate is of, PEM. Default: those that this machine trusts.
+    /// PEM file with the CA that signed Prometheus' certificate. Default: the system's trusted CAs.
     #[arg(
         long,
         env = "CARAVEL_PROMETHEUS_CA_FILE",
@@ -21,7 +22,7 @@ pub struct MetricsArgs {
         requires = "prometheus_url"
     )]
     pub prometheus_ca_file: Option<PathBuf>,
-    /// A bearer token to show it.
+    /// File containing a bearer token for Prometheus.
     #[arg(
         long,
         env = "CARAVEL_PROMETHEUS_TOKEN_FILE",

@@ -5,26 +5,28 @@ use clap::Subcommand;
 
 #[derive(Subcommand, Debug)]
 pub enum CertificateCommand {
-    /// The certificates of authority, administrator, servers and nodes, and when they end.
+    /// List the CA, admin, server and node certificates, and when they expire.
     List {
         #[command(flatten)]
         admin: AdminArgs,
+        /// Output format.
         #[arg(long, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
-    /// Which key each server seals its data with.
+    /// Show which key each server uses for encryption at rest.
     Keys {
         #[command(flatten)]
         admin: AdminArgs,
+        /// Output format.
         #[arg(long, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
-    /// Replace the key that all data is sealed with. It is used once every server holds it; what the old one sealed is
-    /// sealed again; then the old one is put aside, for backups that it sealed.
+    /// Rotate the key for encryption at rest. Once every server has the new key, all data is re-encrypted. The old key is kept for
+    /// older snapshots.
     RotateKeys {
         #[command(flatten)]
         admin: AdminArgs,
-        /// Return as soon as the rotation has begun.
+        /// Return as soon as the rotation has started.
         #[arg(long)]
         no_wait: bool,
     },

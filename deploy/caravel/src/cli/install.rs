@@ -5,22 +5,23 @@ use clap::{Args, ValueEnum};
 /// What a machine shall be.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// A server: the API, the store, the controllers and the scheduler.
+    /// A server (control plane): API server, datastore, controllers and scheduler.
     Server,
-    /// A node: it joins a cluster and runs its pods.
+    /// A node (worker): joins a cluster and runs pods.
     Node,
-    /// Both: a whole cluster on this machine, which others can join.
+    /// A server and a node in one process. Other machines can join it.
     Up,
 }
 
 #[derive(Args, Debug)]
 pub struct InstallArgs {
+    /// Role of this machine.
     #[arg(value_enum)]
     pub part: Part,
-    /// Say what would be done, and do nothing.
+    /// Print the steps without running them.
     #[arg(long)]
     pub dry_run: bool,
-    /// Flags of `caravel server`, `caravel node` or `caravel up`; they are kept in the configuration file.
+    /// Flags of `caravel server`, `caravel node` or `caravel up`, to be saved in the configuration file.
     #[arg(
         trailing_var_arg = true,
         allow_hyphen_values = true,
@@ -31,13 +32,13 @@ pub struct InstallArgs {
 
 #[derive(Args, Debug)]
 pub struct UninstallArgs {
-    /// Say what would be removed, and remove nothing.
+    /// Print what would be removed, and remove nothing.
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     pub yes: bool,
-    /// Leave the server's data, the keys that it is sealed with, the configuration and the node's local-path volumes.
+    /// Keep the server's data, its encryption keys, the configuration and the node's local-path volumes.
     #[arg(long)]
     pub keep_data: bool,
 }

@@ -6,46 +6,47 @@ use std::path::PathBuf;
 
 #[derive(Args, Debug, Clone)]
 pub struct LabDir {
-    /// The lab's directory: everything of it lies there, and it is the lab's name.
+    /// Directory that holds all files of the lab and identifies it.
     #[arg(long, env = "CARAVEL_LAB", value_name = "DIR", default_value = caravel_lab::layout::DEFAULT_DIR)]
     pub dir: PathBuf,
 }
 
 #[derive(Subcommand, Debug)]
 pub enum LabCommand {
-    /// Build a cluster and wait until it is ready. One that is there already is brought back to be ready.
+    /// Create a lab and wait until it is ready. If the lab exists, start whatever is not running.
     Up {
         #[command(flatten)]
         dir: LabDir,
-        /// Servers: 1, 3 or 5.
+        /// Number of servers: 1, 3 or 5.
         #[arg(long, default_value_t = 1)]
         servers: usize,
-        /// Nodes.
+        /// Number of nodes.
         #[arg(long, default_value_t = 2)]
         nodes: usize,
-        /// An image archive, or a directory of them, that every node shall have. May be repeated.
-        /// Default: what `make images` left in /var/lib/caravel-lab/images.
+        /// Image archive, or directory of archives, to import on every node. Default: /var/lib/caravel-lab/images, which `make
+        /// images` fills.
         #[arg(long, value_name = "PATH")]
         images: Vec<PathBuf>,
-        /// Hosts reach this machine only: no masquerading, names beyond the lab do not resolve.
+        /// Let hosts reach only this machine: no masquerading, and external names do not resolve.
         #[arg(long)]
         isolated: bool,
-        /// A line for every server's config.yaml, as `KEY: VALUE`. May be repeated.
+        /// Line to add to every server's config.yaml, as `KEY: VALUE`. May be repeated.
         #[arg(long, value_name = "LINE")]
         server_config: Vec<String>,
-        /// A line for every node's config.yaml, as `KEY: VALUE`. May be repeated.
+        /// Line to add to every node's config.yaml, as `KEY: VALUE`. May be repeated.
         #[arg(long, value_name = "LINE")]
         node_config: Vec<String>,
     },
-    /// Remove a lab: processes, containers, namespaces, mounts, links, rules, cgroups, files.
+    /// Remove a lab: processes, containers, namespaces, mounts, network interfaces, firewall rules, cgroups and files.
     Down {
         #[command(flatten)]
         dir: LabDir,
     },
-    /// Show the hosts.
+    /// List the hosts of a lab with their addresses and state.
     Status {
         #[command(flatten)]
         dir: LabDir,
+        /// Output format.
         #[arg(long, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
@@ -53,79 +54,90 @@ pub enum LabCommand {
     Exec {
         #[command(flatten)]
         dir: LabDir,
+        /// Name of the host, such as node-1 or server-1.
         host: String,
+        /// Command to run, with its arguments, after `--`.
         #[arg(last = true, required = true)]
         command: Vec<std::ffi::OsString>,
     },
-    /// End a host's daemon in order; its containers go on.
+    /// Stop a host's daemon gracefully. Its containers keep running.
     Stop {
         #[command(flatten)]
         dir: LabDir,
+        /// Name of the host, such as node-1 or server-1.
         host: String,
     },
-    /// Start a host's daemon. One that runs goes on.
+    /// Start a host's daemon, unless it is running.
     Start {
         #[command(flatten)]
         dir: LabDir,
+        /// Name of the host, such as node-1 or server-1.
         host: String,
     },
-    /// End a host's daemon by SIGKILL; its containers go on.
+    /// Kill a host's daemon with SIGKILL. Its containers keep running.
     Kill {
         #[command(flatten)]
         dir: LabDir,
+        /// Name of the host, such as node-1 or server-1.
         host: String,
     },
-    /// Cut a host's power and boot it again. Its containers, mounts, links and rules are lost; its disk stays.
+    /// Simulate a power failure and reboot of a host. Its containers, mounts, interfaces and firewall rules are lost; its disk is
+    /// kept.
     Reboot {
         #[command(flatten)]
         dir: LabDir,
-        /// The host, such as node-1 or server-1.
+        /// Name of the host, such as node-1 or server-1.
         host: String,
-        /// Shut down in order first, as `systemctl reboot` does: a node stops its pods.
+        /// Shut down gracefully first, as `systemctl reboot` does: a node terminates its pods.
         #[arg(long)]
         graceful: bool,
-        /// Do not start the host's daemon; `caravel lab start` does.
+        /// Leave the host's daemon stopped until `caravel lab start`.
         #[arg(long)]
         no_start: bool,
     },
-    /// Freeze a host's daemon (SIGSTOP): it answers nothing and believes that no time passes.
+    /// Freeze a host's daemon with SIGSTOP.
     Pause {
         #[command(flatten)]
         dir: LabDir,
+        /// Name of the host, such as node-1 or server-1.
         host: String,
     },
-    /// Wake a frozen daemon.
+    /// Resume a host's frozen daemon.
     Resume {
         #[command(flatten)]
         dir: LabDir,
+        /// Name of the host, such as node-1 or server-1.
         host: String,
     },
-    /// Drop all packets between two hosts, of open connections too.
+    /// Partition two hosts: drop all packets between them, including those of open connections.
     Cut {
         #[command(flatten)]
         dir: LabDir,
+        /// Name of the first host.
         a: String,
+        /// Name of the second host.
         b: String,
-        /// Only those from A to B.
+        /// Drop only the packets from A to B.
         #[arg(long)]
         one_way: bool,
     },
-    /// Let packets through again: between two hosts, or everywhere.
+    /// Remove the partition between two hosts, or all partitions.
     Heal {
         #[command(flatten)]
         dir: LabDir,
+        /// Names of the two hosts. Default: all hosts.
         #[arg(num_args = 2, value_names = ["A", "B"])]
         pair: Vec<String>,
     },
-    /// Print shell exports: KUBECONFIG, CARAVEL_SERVERS, and what test suites ask for.
+    /// Print shell exports for the lab: KUBECONFIG, CARAVEL_SERVERS and the variables that the test suites use.
     Env {
         #[command(flatten)]
         dir: LabDir,
     },
-    /// The images of the lab's nodes.
+    /// Manage the images of the lab's nodes.
     #[command(subcommand)]
     Image(LabImageCommand),
-    /// Serve the API's port of a lab (started by `lab up`).
+    /// Forward the lab's API port to its servers (started by `lab up`).
     #[command(hide = true)]
     Balance {
         #[command(flatten)]
@@ -135,10 +147,11 @@ pub enum LabCommand {
 
 #[derive(Subcommand, Debug)]
 pub enum LabImageCommand {
-    /// Import archives on every node.
+    /// Import image archives on every node.
     Import {
         #[command(flatten)]
         dir: LabDir,
+        /// Image archives to import.
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },

@@ -6,29 +6,30 @@ use std::path::PathBuf;
 
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {
-    /// Make a token and print it: it is shown this once.
+    /// Create a join token and print it. It cannot be shown again.
     Create {
         #[command(flatten)]
         admin: AdminArgs,
-        /// What its holder may become.
+        /// Role that a machine can join as with this token.
         #[arg(long, value_enum, default_value_t = TokenRole::Node)]
         role: TokenRole,
-        /// Hours until it expires; 0: never.
+        /// Hours until the token expires. 0: never.
         #[arg(long, default_value_t = caravel_auth::join::TTL_HOURS)]
         ttl_hours: u64,
-        /// What it is for.
+        /// Description of the token, shown by `caravel token list`.
         #[arg(long, default_value = "")]
         description: String,
     },
-    /// List tokens, without their secrets.
+    /// List join tokens, without their secrets.
     List {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Revoke a token by its id.
+    /// Revoke a join token.
     Delete {
         #[command(flatten)]
         admin: AdminArgs,
+        /// ID of the token, as shown by `caravel token list`.
         id: String,
     },
 }
@@ -41,81 +42,90 @@ pub enum TokenRole {
 
 #[derive(Subcommand, Debug)]
 pub enum MemberCommand {
-    /// List the servers: who leads, who has a vote, who lags.
+    /// List the servers with their role (voter or learner), the leader, and replication lag.
     List {
         #[command(flatten)]
         admin: AdminArgs,
+        /// Output format.
         #[arg(long, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
-    /// Print what to run on a machine that shall become a server.
+    /// Create a server join token and print the command to run on the new server.
     Add {
         #[command(flatten)]
         admin: AdminArgs,
-        /// Hours until its token expires, at least 1.
+        /// Hours until the join token expires, at least 1.
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
         ttl_hours: u64,
     },
-    /// Take a server out for ever. It can come back only as a new one.
+    /// Remove a server permanently. The machine can rejoin only as a new member.
     Remove {
         #[command(flatten)]
         admin: AdminArgs,
-        /// Its number or name.
+        /// ID or name of the server.
         server: String,
     },
-    /// Give a learner its vote.
+    /// Promote a learner to a voter.
     Promote {
         #[command(flatten)]
         admin: AdminArgs,
-        /// Its number or name.
+        /// ID or name of the server.
         server: String,
     },
-    /// Hand the leadership to another server.
+    /// Transfer leadership to another server.
     TransferLeadership {
         #[command(flatten)]
         admin: AdminArgs,
-        /// Its number or name. Default: the one that is furthest.
+        /// ID or name of the new leader. Default: the most up-to-date server.
         server: Option<String>,
     },
 }
 
 #[derive(Subcommand, Debug)]
 pub enum SnapshotCommand {
-    /// Save the whole state of now into a file, sealed with the cluster's keys.
+    /// Save a snapshot of the cluster's state to a file, encrypted with the cluster's keys.
     Save {
         #[command(flatten)]
         admin: AdminArgs,
-        /// The file. Default: caravel-SECONDS-REVISION.snapshot here.
+        /// File to write. Default: caravel-SECONDS-REVISION.snapshot in the current directory.
         file: Option<PathBuf>,
     },
-    /// List the backups that this server saved.
+    /// List the automatic snapshots of this server.
     List {
+        /// Directory of the snapshots.
         #[arg(
             long,
             env = "CARAVEL_SNAPSHOT_DIR",
             default_value = "/var/lib/caravel/server/snapshots"
         )]
         dir: PathBuf,
+        /// Output format.
         #[arg(long, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
-    /// Read a backup whole: every seal, every object, the checksum.
+    /// Verify a snapshot: decrypt it, read every object and compare the checksum.
     Verify {
+        /// Snapshot file.
         file: PathBuf,
-        /// Directory of the keys that it is sealed with.
+        /// Directory of the snapshot's encryption keys.
         #[arg(long, default_value = "/etc/caravel/keys")]
         keys: PathBuf,
     },
-    /// Begin a new cluster of this one server from a backup. The server must not run: stop its unit first. The others join it again.
+    /// Restore a snapshot as a new cluster with this server as its only member. Stop the server first. Other servers must then
+    /// rejoin.
     Restore {
+        /// Snapshot file.
         file: PathBuf,
-        /// Directory of the keys that it is sealed with, copied from a server of its cluster. Default: keys in --etc-dir.
+        /// Directory of the snapshot's encryption keys, copied from a server of its cluster. Default: keys in --etc-dir.
         #[arg(long)]
         keys: Option<PathBuf>,
-        /// Move a store that is there aside.
+        /// Move an existing datastore aside instead of failing.
         #[arg(long)]
         replace: bool,
-        #[command(flatten)]
+        #[command(
+            flatten,
+            next_help_heading = "Server flags (rarely needed: they are read from the configuration file)"
+        )]
         server: Box<ServerArgs>,
     },
 }

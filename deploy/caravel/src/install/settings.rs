@@ -121,7 +121,7 @@ fn scalar(text: &str) -> Value {
 pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<String> {
     let name = path.display();
     let there: Option<Mapping> =
-        caravel_yaml::from_str(before).with_context(|| format!("{name} is no YAML mapping"))?;
+        caravel_yaml::from_str(before).with_context(|| format!("{name} is not a YAML mapping"))?;
     let mut text = before.to_owned();
     for (key, value) in settings {
         match there.as_ref().and_then(|there| there.get(key)) {
