@@ -26,6 +26,7 @@ mod metrics;
 mod node;
 mod plain;
 mod progress;
+mod reference;
 mod renewal;
 mod resident;
 mod server;
