@@ -6,6 +6,7 @@ mod access;
 pub(crate) mod allocate;
 mod budget;
 mod definition;
+mod growth;
 mod ingress;
 mod legacy_token;
 mod limit_range;

@@ -1,6 +1,6 @@
 //! The defaults and bounds of a namespace's LimitRanges. Upstream: plugin/pkg/admission/limitranger.
 
-use super::{Admission, New, Old};
+use super::{Admission, New, Old, growth};
 use caravel_api::ApiError;
 use caravel_pod::resources::{self, ResourceList, limited, read, requested};
 use caravel_pod::spec::{containers, containers_mut};
@@ -24,12 +24,12 @@ pub(super) fn defaults(
     let Some(pod) = write.created::<Pod>(object) else {
         return Ok(());
     };
+    let items = items(write)?;
+    // This also bounds `enforce`, which runs later.
+    growth::check(write, pod, "LimitRange", &items)?;
     let (spec, mut told) = (pod.spec.get_or_insert_default(), Vec::new());
     let inits = spec.init_containers.iter().flatten().count();
-    for item in items(write)?
-        .iter()
-        .filter(|item| item.type_ == "Container")
-    {
+    for item in items.iter().filter(|item| item.type_ == "Container") {
         for (index, container) in containers_mut(spec).enumerate() {
             let own = container.resources.get_or_insert_default();
             for (word, list, defaults) in [

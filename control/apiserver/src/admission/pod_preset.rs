@@ -1,11 +1,12 @@
 //! Adds what PodPresets say to the pods that they select. Upstream: plugin/pkg/admission/podpreset of Kubernetes 1.19.
 
-use super::{Admission, New, Old};
+use super::{Admission, New, Old, growth};
 use caravel_api::pod_preset::PodPreset;
 use caravel_api::storage::annotation;
 use caravel_api::{ApiError, Selector};
 use caravel_pod::spec::containers_mut;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{EnvFromSource, Pod};
+use std::collections::{HashMap, HashSet};
 
 const PREFIX: &str = "podpreset.admission.kubernetes.io";
 
@@ -30,6 +31,8 @@ pub(super) fn apply(
         Selector::from_label_selector(Some(&preset.spec.selector))
             .is_ok_and(|selector| selector.matches(&labels))
     });
+    let specs: Vec<_> = presets.iter().map(|preset| &preset.spec).collect();
+    growth::check(write, pod, "PodPreset", &specs)?;
     let mut changed = pod.clone();
     for preset in presets {
         let name = preset.metadata.name.as_deref().unwrap_or_default();
@@ -62,11 +65,10 @@ fn add(pod: &mut Pod, preset: &PodPreset) -> Result<(), String> {
             &preset.volume_mounts,
             |mount| &mount.mount_path,
         )?;
-        for source in &preset.env_from {
-            let own = container.env_from.get_or_insert_default();
-            if !own.contains(source) {
-                own.push(source.clone());
-            }
+        let key = |source: &EnvFromSource| format!("{source:?}");
+        let mut known: HashSet<String> = container.env_from.iter().flatten().map(key).collect();
+        for source in preset.env_from.iter().filter(|it| known.insert(key(it))) {
+            (container.env_from.get_or_insert_default()).push(source.clone());
         }
     }
     Ok(())
@@ -77,9 +79,16 @@ fn merge<T: Clone + PartialEq>(
     more: &[T],
     key: fn(&T) -> &String,
 ) -> Result<(), String> {
+    if more.is_empty() {
+        return Ok(());
+    }
+    let list = list.get_or_insert_default();
+    let positions = list.iter().enumerate().rev();
+    let mut first: HashMap<String, usize> =
+        positions.map(|(at, own)| (key(own).clone(), at)).collect();
     for item in more {
-        let list = list.get_or_insert_default();
-        match list.iter().find(|own| key(own) == key(item)) {
+        let at = *first.entry(key(item).clone()).or_insert(list.len());
+        match list.get(at) {
             None => list.push(item.clone()),
             Some(own) if own == item => {}
             Some(_) => return Err(key(item).clone()),

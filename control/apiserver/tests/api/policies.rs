@@ -243,3 +243,28 @@ async fn bodies_are_read_as_kubernetes_reads_them_and_cannot_expand() {
     let lists = json!({"a": vec![json!([[[[1]]]]); 100_001]});
     assert_eq!(post(&api, format!("{CORE}/pods"), lists).await.0, 413);
 }
+
+#[tokio::test]
+async fn defaults_cannot_be_multiplied_by_containers() {
+    let [api, _] = servers().await;
+    let names = (0..1000).map(|n| (format!("example.com/r{n}"), json!("1")));
+    let limit = json!({"type": "Container", "default": Value::from_iter(names)});
+    let range = json!({"metadata": {"name": "r"}, "spec": {"limits": [limit]}});
+    assert_eq!(
+        post(&api, format!("{CORE}/limitranges"), range).await.0,
+        201
+    );
+    let mut many = pod(1);
+    many["spec"]["containers"] = (0..200)
+        .map(|n| json!({"name": format!("c{n}"), "image": "a"}))
+        .collect();
+    let (code, status) = post(&api, format!("{CORE}/pods"), many).await;
+    assert_eq!(code, 403, "{status}");
+    assert!(
+        status["message"]
+            .as_str()
+            .unwrap()
+            .contains("200 containers")
+    );
+    assert_eq!(post(&api, format!("{CORE}/pods"), pod(2)).await.0, 201);
+}
