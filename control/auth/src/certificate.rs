@@ -24,6 +24,8 @@ pub enum CertificateError {
         what: &'static str,
         source: rcgen::Error,
     },
+    #[error("name {0:?} is not a valid DNS name")]
+    DnsName(String),
     #[error("the certificate signing request is not acceptable: {0}")]
     Request(String),
     #[error("{0} holds no certificate in PEM form")]
@@ -213,7 +215,8 @@ fn params(
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(name, group.as_deref());
     for dns in dns {
-        let dns = dns.clone().try_into().map_err(while_("use a DNS name"))?;
+        let invalid = |_| CertificateError::DnsName(dns.clone());
+        let dns = dns.clone().try_into().map_err(invalid)?;
         params.subject_alt_names.push(SanType::DnsName(dns));
     }
     params

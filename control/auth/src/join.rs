@@ -29,7 +29,7 @@ pub fn secret_name(id: &str) -> String {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this is no join token: expected K10<64 hex digits>::<id>:<secret>, as `caravel token create` prints it"
+    "this is not a join token: expected K10<64 hex digits>::<id>:<secret>, as `caravel token create` prints it"
 )]
 pub struct MalformedToken;
 

@@ -167,16 +167,18 @@ fn bind(address: SocketAddr) -> Result<TcpSocket> {
         socket.bind(address)?;
         Ok(socket)
     });
-    bound.with_context(|| in_use(address))
+    bound.with_context(|| cannot_listen(address))
 }
 
 fn listen(socket: TcpSocket) -> Result<TcpListener> {
     let address = socket.local_addr()?;
-    socket.listen(BACKLOG).with_context(|| in_use(address))
+    socket
+        .listen(BACKLOG)
+        .with_context(|| cannot_listen(address))
 }
 
-fn in_use(address: SocketAddr) -> String {
-    format!("listen on {address}: is another program running on this port?")
+fn cannot_listen(address: SocketAddr) -> String {
+    format!("cannot listen on {address}")
 }
 
 fn make_api(
@@ -282,7 +284,8 @@ mod tests {
         let listener = listen(socket).unwrap();
         assert!(TcpStream::connect(address).await.is_ok());
         let second = bind(address).unwrap_err();
-        assert!(second.to_string().contains("another program"), "{second}");
+        let expected = format!("cannot listen on {address}: Address already in use");
+        assert!(format!("{second:#}").starts_with(&expected), "{second:#}");
         drop(listener);
     }
 }

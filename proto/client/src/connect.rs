@@ -26,7 +26,7 @@ pub enum ConnectError {
     NoServer(String),
     #[error("no API server is configured")]
     NoServers,
-    #[error("{0} is no address of an API server: {1}")]
+    #[error("{0} is not the address of an API server: {1}")]
     Address(String, String),
     #[error("the client cannot be set up: {0}")]
     Client(String),
