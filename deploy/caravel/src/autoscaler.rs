@@ -67,6 +67,9 @@ impl AutoscalerArgs {
 
 /// As Go writes durations: `5m0s`.
 pub fn duration(text: &str) -> Result<Duration, String> {
+    if text == "0" {
+        return Ok(Duration::ZERO);
+    }
     let parsed = text.parse::<jiff::SignedDuration>().ok();
     let parsed = parsed.and_then(|parsed| Duration::try_from(parsed).ok());
     parsed.ok_or_else(|| "expected a time such as 30s, 5m0s or 1h".to_owned())

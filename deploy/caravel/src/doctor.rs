@@ -23,6 +23,7 @@ pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let mut findings = findings::findings(&facts);
     if facts.nodes.is_ok() {
         findings.extend(unsupported::findings(&kubeconfig).await);
+        findings.sort_by_key(|finding| finding.severity);
     }
     match args.output {
         Output::Table => print!("{}", table(&facts, &findings)),

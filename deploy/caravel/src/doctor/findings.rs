@@ -196,10 +196,10 @@ fn servers(facts: &Facts, found: &mut Found) {
                 ),
                 match majority {
                     true => format!(
-                        "start it again (there: `systemctl start caravel-server`; of a lab: `caravel lab start`); if it is gone for ever: `caravel member remove {}`, and add another",
+                        "start it again (there: `systemctl start caravel-server`; of a lab: `caravel lab start`). If it runs under a new address, correct or remove advertise-address in its config.yaml and restart it; if it is gone for ever: `caravel member remove {}`, and add another",
                         server.member.id
                     ),
-                    false => "start it again (there: `systemctl start caravel-server`; of a lab: `caravel lab start`)".to_owned(),
+                    false => "start it again (there: `systemctl start caravel-server`; of a lab: `caravel lab start`). If it runs under a new address, correct or remove advertise-address in its config.yaml and restart it".to_owned(),
                 },
             );
         }

@@ -74,7 +74,10 @@ fn of_object(row: &Row, object: &Value) -> Vec<Finding> {
     let subject = format!("{} {}/{}", row.kind, meta("namespace"), meta("name"));
     let fields = support::unsupported(row, object).into_iter();
     let findings = fields.map(|field| Finding {
-        severity: Severity::Notice,
+        severity: match field.blocks {
+            true => Severity::Problem,
+            false => Severity::Notice,
+        },
         code: CODE,
         subject: subject.clone(),
         message: format!("{subject}: {field}"),
