@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # A node loses power, then shuts down in order. The restart policy decides what runs again, and the status tells what happened.
+# shellcheck disable=SC2154 # own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 # shellcheck source=tests/e2e/own-lab.bash
 source "$(dirname "${BASH_SOURCE[0]}")/own-lab.bash"
@@ -57,3 +58,10 @@ eventually 30 bash -c "! find '$LAB/hosts/node-1' -name '*$uid*' | grep ."
 kubectl wait --for=condition=Ready pod/{always,critical,deaf} --timeout=90s > /dev/null
 is "$(runs low) $(runs critical) $(main critical lastState.terminated.exitCode)" '1 2 0'
 ok "a shutdown stops pods by priority, with their hooks; those without a controller return"
+
+pod late 'restartPolicy: Never' 'trap "exit 1" TERM; sleep 3600 & wait'
+kubectl wait --for=condition=Ready pod/late --timeout=90s > /dev/null
+lab stop server-1 && lab reboot node-1 --graceful && lab start server-1
+eventually 90 shows 'Failed Terminated TerminationByKubelet' kubectl get pod late \
+  --output 'jsonpath={.status.phase} {.status.reason} {.status.conditions[?(@.type=="DisruptionTarget")].reason}'
+ok "a shutdown without a server is reported after the boot"

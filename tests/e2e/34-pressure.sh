@@ -25,6 +25,7 @@ pod modest 'echo small > /d/file'
 kubectl wait --for=condition=Ready pod/modest --timeout=90s > /dev/null
 pod bytes 'head -c 62000000 /dev/zero > /d/big'
 has "$(evicted bytes)" '137 The node was low on resource: ephemeral-storage.'
+eventually 40 shows False node_condition node-1 DiskPressure status
 pod inodes 'seq 1500 | sed s,^,/d/, | xargs touch'
 has "$(evicted inodes)" '9 The node was low on resource: inodes.'
 eventually 40 shows False node_condition node-1 DiskPressure status

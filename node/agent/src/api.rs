@@ -78,9 +78,13 @@ impl Api {
     }
 
     async fn move_on(&self) {
-        if self.0.config.servers.len() < 2 {
-            return;
+        if self.0.config.servers.len() > 1 {
+            self.reconnect().await;
         }
+    }
+
+    /// Later requests use new connections. Watches that are open stay on theirs.
+    pub async fn reconnect(&self) {
         let mut sought = self.0.sought.lock().await;
         if sought.is_some_and(|at| at.elapsed() < RECONNECT) {
             return;

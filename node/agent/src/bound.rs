@@ -204,8 +204,16 @@ impl Bound {
         {
             return None;
         }
-        if self.world.health.borrow().is_shutting_down() {
+        let health = self.world.health.borrow().clone();
+        if health.is_shutting_down() {
             return crate::shutdown::refusal(pod);
+        }
+        if let Some(refusal) = crate::eviction::admission::refusal(pod, health.pressures) {
+            let message = refusal.message.clone();
+            self.world
+                .events
+                .pod(pod, Kind::Warning, &refusal.reason, message);
+            return Some(refusal);
         }
         let others: Vec<Arc<Pod>> = self
             .actors

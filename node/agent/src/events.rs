@@ -83,6 +83,13 @@ impl Events {
         self.tell(about, kind, reason, message.into());
     }
 
+    /// A warning about this node, for callers that do not have its object.
+    pub fn warn_node(&self, name: &str, reason: &str, message: String) {
+        let mut node = Node::default();
+        node.metadata.name = Some(name.to_owned());
+        self.node(&node, Kind::Warning, reason, message);
+    }
+
     pub fn node(&self, node: &Node, kind: Kind, reason: &str, message: impl Into<String>) {
         let name = node.metadata.name.clone();
         let about = ObjectReference {

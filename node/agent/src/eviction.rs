@@ -2,6 +2,7 @@
 //!
 //! Follows `pkg/kubelet/eviction`.
 
+pub(crate) mod admission;
 mod measure;
 pub(crate) mod policy;
 mod pressure;

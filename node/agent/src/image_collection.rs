@@ -10,11 +10,9 @@ use std::time::Duration;
 
 use caravel_images::Image;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Node, Pod};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
-use crate::events::Kind;
 use crate::machine::{self, Disk};
 use crate::pod::order;
 use crate::tasks::blocking;
@@ -157,10 +155,16 @@ pub(crate) async fn keep(world: Arc<World>, collector: Arc<Collector>) {
         let limits = world.config.image_thresholds;
         match once(&world, &mut *collector.0.lock().await, limits).await {
             Ok(None) => {}
-            Ok(Some(shortfall)) => tell(&world, "FreeDiskSpaceFailed", shortfall),
+            Ok(Some(shortfall)) => {
+                world
+                    .events
+                    .warn_node(&world.config.name, "FreeDiskSpaceFailed", shortfall)
+            }
             Err(message) => {
                 tracing::warn!(message, "images not collected");
-                tell(&world, "ImageGCFailed", message);
+                world
+                    .events
+                    .warn_node(&world.config.name, "ImageGCFailed", message);
             }
         }
     }
@@ -231,17 +235,6 @@ fn names(pod: &Pod) -> Vec<String> {
     }
     let containers = pod.spec.iter().flat_map(order::containers);
     containers.filter_map(|(c, _)| c.image.clone()).collect()
-}
-
-fn tell(world: &World, reason: &str, message: String) {
-    let node = Node {
-        metadata: ObjectMeta {
-            name: Some(world.config.name.clone()),
-            ..ObjectMeta::default()
-        },
-        ..Node::default()
-    };
-    world.events.node(&node, Kind::Warning, reason, message);
 }
 
 #[cfg(test)]

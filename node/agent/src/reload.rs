@@ -20,6 +20,7 @@ pub(crate) async fn follow(
     registries: PathBuf,
     directories: Vec<PathBuf>,
     imported: watch::Sender<bool>,
+    invalid: impl Fn(String),
 ) {
     let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
     let events = events.and_then(|descriptor| caravel_runtime::async_fd(descriptor).ok());
@@ -39,7 +40,13 @@ pub(crate) async fn follow(
             loaded = now;
             match Registries::load(&registries) {
                 Ok(registries) => images.set_registries(registries),
-                Err(error) => tracing::error!(%error, "the previous registries stay in use"),
+                Err(error) => {
+                    let message = format!(
+                        "{error}. The previous registries stay in use, but the node will not start with this file."
+                    );
+                    tracing::error!("{message}");
+                    invalid(message);
+                }
             }
         }
         let now = Some(listing(&directories));

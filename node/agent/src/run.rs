@@ -80,7 +80,14 @@ pub async fn run_with(
 
     // 1. What is on this machine.
     let images = open_images(&config).await?;
-    let imported = import_images(&mut tasks, &config, &images, shutdown.clone());
+    let (events, mut queue) = Events::new();
+    let imported = import_images(
+        &mut tasks,
+        &config,
+        &images,
+        events.clone(),
+        shutdown.clone(),
+    );
 
     // 2. The cluster.
     let api = tokio::select! {
@@ -93,7 +100,6 @@ pub async fn run_with(
     let (nodes, nodes_writer) = network::store::<Node>();
     let (known_sender, services_known) = watch::channel(false);
     let (opened, network) = watch::channel(None);
-    let (events, mut queue) = Events::new();
     let machine = Machine::read(&config.kubelet_dir);
     let world = Arc::new(World {
         machine,
@@ -258,12 +264,21 @@ fn import_images(
     tasks: &mut Tasks,
     config: &NodeConfig,
     images: &ImageStore,
+    events: Events,
     shutdown: CancellationToken,
 ) -> watch::Receiver<bool> {
     let (done, imported) = watch::channel(false);
     let mut directories = config.image_dirs.clone();
     directories.insert(0, config.data_dir.join("images"));
-    let follow = reload::follow(images.clone(), config.registries.clone(), directories, done);
+    let name = config.name.clone();
+    let invalid = move |message| events.warn_node(&name, "InvalidRegistries", message);
+    let follow = reload::follow(
+        images.clone(),
+        config.registries.clone(),
+        directories,
+        done,
+        invalid,
+    );
     tasks.start(async move {
         shutdown.run_until_cancelled(follow).await;
     });

@@ -1,12 +1,13 @@
 //! The reasons for which the node itself stops a pod that nobody deleted. Reasons and messages are the kubelet's.
 
 use k8s_openapi::api::core::v1::Pod;
+use serde::{Deserialize, Serialize};
 
 /// Seconds that a pod gets when the resource that it holds is needed now.
 pub(crate) const IMMEDIATE: i64 = 2;
 pub(crate) const DISRUPTION_REASON: &str = "TerminationByKubelet";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Cause {
     /// The pod exceeded its own `ephemeral-storage` limit or an emptyDir's `sizeLimit`.
     StorageLimit,
@@ -29,7 +30,8 @@ impl Cause {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Stored beside the pod's marker: fields are only ever added, with a default.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Termination {
     pub cause: Cause,
     pub message: String,

@@ -13,6 +13,7 @@ pub(super) const NODE: &[&str] = &[
     "images/caravel-lab-*",
     "network/<id>",
     "pods/<id>",
+    "pods/<id>.termination",
     "tls/identity.json",
     "tls/identity.part",
     "tls/servers.json",

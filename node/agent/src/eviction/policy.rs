@@ -100,7 +100,9 @@ impl FromStr for Amount {
                 .filter(|amount| *amount >= 0)
                 .map(Self::Absolute),
         };
-        amount.ok_or_else(|| format!("{text:?} is not an amount such as 500Mi or 7.5%"))
+        amount.ok_or_else(|| {
+            format!("{text:?} is not an amount such as 500Mi, or a percentage from 0% to 100%")
+        })
     }
 }
 

@@ -97,6 +97,16 @@ impl Reconciler {
             .failing_since
             .is_some_and(|at| at.elapsed() < TOLERATED);
         if !is_new || self.opened.borrow().is_none() {
+            let was_lost = self
+                .world
+                .health
+                .borrow()
+                .problems
+                .contains_key(&Part::Address);
+            if address.is_some() && !was_lost {
+                // Connections from the lost address hang, and the NotReady status must get through.
+                let _ = tokio::time::timeout(RETRY, self.world.api.reconnect()).await;
+            }
             health::report(&self.world.health, Part::Network, network);
             health::report(&self.world.health, Part::Address, address);
         }

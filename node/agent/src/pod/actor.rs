@@ -118,12 +118,16 @@ impl Actor {
         } = taken;
         let pod = handed.pod.clone();
         let (node_ip, now) = (world.config.node_ip, caravel_api::time::now());
-        let seen = Observed {
+        let mut seen = Observed {
             gone: handed.gone,
             refused,
             suspended: world.health.borrow().is_shutting_down().then_some(0),
             ..recovery::recover(&pod, &found, sandbox.as_ref(), node_ip, now)
         };
+        if seen.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
+            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+            seen.termination = marker::termination(&world.config.data_dir, uid);
+        }
         let stop_signal = |container: &Found| {
             let label = |name| container.labels().get(name).filter(|it| !it.is_empty());
             label(label::CONTAINER)

@@ -1,11 +1,14 @@
 //! One symlink per pod in the node's data directory, from the pod's UID to its log directory.
 //!
 //! It tells a later daemon which pod and log directories are Caravel's, so that it can clean up after pods that were deleted while
-//! the node was down without touching those of another kubelet.
+//! the node was down without touching those of another kubelet. Beside it is the reason for which the node terminates the pod, which
+//! may have to wait for the next boot to reach the API.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use crate::termination::Termination;
 
 /// A pod's namespace and name.
 pub(crate) type Name = (String, String);
@@ -21,7 +24,23 @@ pub(crate) fn create(data_dir: &Path, uid: &str, log_directory: &Path) {
 }
 
 pub(crate) fn remove(data_dir: &Path, uid: &str) {
+    let _ = fs::remove_file(termination_file(data_dir, uid));
     let _ = fs::remove_file(directory(data_dir).join(uid));
+}
+
+fn termination_file(data_dir: &Path, uid: &str) -> PathBuf {
+    directory(data_dir).join(format!("{uid}.termination"))
+}
+
+/// Best effort: without it, the restart policy decides after a boot.
+pub(crate) fn save_termination(data_dir: &Path, uid: &str, termination: &Termination) {
+    if let Ok(json) = serde_json::to_vec(termination) {
+        let _ = fs::write(termination_file(data_dir, uid), json);
+    }
+}
+
+pub(crate) fn termination(data_dir: &Path, uid: &str) -> Option<Termination> {
+    serde_json::from_slice(&fs::read(termination_file(data_dir, uid)).ok()?).ok()
 }
 
 /// By UID.
@@ -40,6 +59,13 @@ pub(crate) fn all(data_dir: &Path) -> BTreeMap<String, Name> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_first_termination_format_still_opens() {
+        let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/run-record");
+        let found = termination(&data, "0f0e0d0c-1111-4222-8333-444444444444").unwrap();
+        assert_eq!(found.cause.reason(), "Terminated");
+    }
 
     #[test]
     fn only_markers_name_pods() {

@@ -109,7 +109,11 @@ pub(crate) fn status(
     let facts = Facts {
         phase,
         sandbox: seen.sandbox.is_ready() && !seen.cleaned,
-        incomplete: order::incomplete(pod, seen),
+        incomplete: match caravel_pod::status::condition(pod, "Initialized") {
+            // A sidecar that has been stopped does not undo that.
+            Some(known) if known.status == "True" && phase.over() => Vec::new(),
+            _ => order::incomplete(pod, seen),
+        },
         disruption: (seen.termination.as_ref())
             .filter(|it| it.cause.is_disruption())
             .map(|it| it.message.clone()),
@@ -196,6 +200,7 @@ fn container(
     let previous = attempts.iter().rev().nth(1).and_then(terminated);
     let running = last.is_some_and(Attempt::running);
     let policy_restarts = !phase.over()
+        && seen.suspended.is_none()
         && pod.metadata.deletion_timestamp.is_none()
         && pod
             .spec

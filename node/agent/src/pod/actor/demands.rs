@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::Actor;
 use crate::events::Kind;
 use crate::pod::observed::{Attempt, Stage};
-use crate::pod::{phase, plan};
+use crate::pod::{marker, phase, plan};
 use crate::termination::{Cause, Demand};
 
 impl Actor {
@@ -25,6 +25,8 @@ impl Actor {
                     let message = termination.message.clone();
                     (self.world.events).pod(&self.pod, Kind::Warning, "Evicted", message);
                 }
+                let uid = self.pod.metadata.uid.as_deref().unwrap_or_default();
+                marker::save_termination(&self.world.config.data_dir, uid, &termination);
                 *unset = Some(termination);
             }
             _ => self.seen.suspended = Some(self.seen.suspended.unwrap_or(grace).min(grace)),
