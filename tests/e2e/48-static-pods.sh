@@ -49,7 +49,7 @@ ok "pods whose manifests went while the node was down are ended"
 k run greedy --image=busybox:1.36 --overrides='{"spec": {"terminationGracePeriodSeconds": 600}}' -- sh -c 'head -c 30000000 /dev/zero > /dev/shm/fill; sleep 3600'
 k run critical --image=pause:3.9 --overrides='{"spec": {"priorityClassName": "system-node-critical"}}'
 k wait pods --all --for=condition=Ready --timeout=60s
-echo 'eviction-hard: memory.available<100%' >> "$etc/config.yaml"
+echo 'eviction-hard: memory.available<99.99%' >> "$etc/config.yaml"
 restart
 eventually 90 shows 'Failed Evicted The node was low on resource: memory' k get pod greedy -o jsonpath='{.status.phase} {.status.reason} {.status.message}'
 is "$(k get pod greedy -o jsonpath='{.status.containerStatuses[0].state.terminated.exitCode}')" 137 'an evicted pod that has failed'
