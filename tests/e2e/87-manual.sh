@@ -15,7 +15,7 @@ dpkg-deb --extract "$work"/package/caravel_*.deb "$work/package"
 dpkg-deb --info "$work"/package/caravel_*.deb postinst > /dev/null
 mv "$work/package/usr/bin/caravel" "$work/bin/caravel"
 grep -ohP '(`|^# )\K(caravel|kubectl) [^`]+' "$docs"/{install,operate}.md | sort -u > "$work/documented"
-lab up --servers 1 --nodes 2 --images "$work/no-images"
+lab up --isolated --servers 1 --nodes 2 --images "$work/no-images"
 eval "$(lab env)"
 first=server-1 second=node-1 node=node-2
 cgroup=$(sed -n 's/^cgroup-parent: //p' "$LAB/hosts/$node/etc/config.yaml")
