@@ -98,22 +98,32 @@ impl Schedule {
 
     /// The last time after `after` and not after `until`.
     pub fn latest(&self, after: Timestamp, until: Timestamp) -> Option<Timestamp> {
-        let next = |at: Timestamp| self.next(at).filter(|next| *next <= until);
-        let mut latest = next(after)?;
-        if let Times::Every(seconds) = self.times {
-            let more = (until.as_second() - latest.as_second()) / seconds;
-            return Some(time::after(latest, more * seconds));
-        }
-        let (mut low, mut high) = (after.as_second(), until.as_second());
-        while high - low > 1 {
-            let middle = low + (high - low) / 2;
-            match Timestamp::from_second(middle).ok().and_then(next) {
-                Some(found) => (latest, low) = (found, middle),
-                None => high = middle,
-            }
-        }
-        Some(latest)
+        let Times::Every(seconds) = self.times else {
+            return latest_by(|at| self.next(at), after, until);
+        };
+        let first = self.next(after).filter(|first| *first <= until)?;
+        let more = (until.as_second() - first.as_second()) / seconds;
+        Some(time::after(first, more * seconds))
     }
+}
+
+/// The last run after `after` and not after `until`, by binary search. `next` gives the first run after a time.
+pub fn latest_by(
+    next: impl Fn(Timestamp) -> Option<Timestamp>,
+    after: Timestamp,
+    until: Timestamp,
+) -> Option<Timestamp> {
+    let next = |at: Timestamp| next(at).filter(|next| *next <= until);
+    let mut latest = next(after)?;
+    let (mut low, mut high) = (after.as_second(), until.as_second());
+    while high - low > 1 {
+        let middle = low + (high - low) / 2;
+        match Timestamp::from_second(middle).ok().and_then(next) {
+            Some(found) => (latest, low) = (found, middle),
+            None => high = middle,
+        }
+    }
+    Some(latest)
 }
 
 impl Fields {

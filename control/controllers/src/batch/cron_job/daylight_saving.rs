@@ -51,17 +51,7 @@ impl Timetable {
         if !self.is_fixed {
             return self.schedule.latest(after, until);
         }
-        let next = |at: Timestamp| self.next(at).filter(|next| *next <= until);
-        let mut latest = next(after)?;
-        let (mut low, mut high) = (after.as_second(), until.as_second());
-        while high - low > 1 {
-            let middle = low + (high - low) / 2;
-            match Timestamp::from_second(middle).ok().and_then(next) {
-                Some(found) => (latest, low) = (found, middle),
-                None => high = middle,
-            }
-        }
-        Some(latest)
+        caravel_api::cron::latest_by(|at| self.next(at), after, until)
     }
 
     /// Whether the clocks show this time for the second time.
