@@ -24,10 +24,10 @@ mod service_account;
 mod standards;
 mod storage;
 
-use crate::ask::Annotations;
+use crate::filters::views::View;
+use crate::request::ask::Annotations;
+use crate::request::target::Target;
 use crate::server::ApiServer;
-use crate::target::Target;
-use crate::views::View;
 use caravel_api::{ApiError, Encoded, Kind};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;

@@ -3,11 +3,13 @@
 //! `proxy` passes requests on, `backend` finds the way, `availability` checks each backend and keeps what it serves, and
 //! `discovery` merges that with our own. `stock` lists what they hold, for `emptying` a namespace and collecting `garbage`.
 
+pub(crate) mod answered;
 pub(crate) mod availability;
 mod backend;
 pub(crate) mod discovery;
 mod emptying;
 mod garbage;
+pub(crate) mod leader;
 mod owners;
 pub(crate) mod proxy;
 mod stock;

@@ -1,16 +1,18 @@
 //! Puts an API server together, and the ways in: a socket, a call, and the verbs for this process.
 
+use crate::aggregation::answered::Groups;
 use crate::aggregation::availability;
-use crate::answered::Groups;
-use crate::body::Body;
 use crate::config::{Config, ConfigError};
-use crate::flow::Flow;
-use crate::internal::Internal;
-use crate::outbox::Outbox;
-use crate::pages::Pages;
+use crate::connection::body::Body;
+use crate::connection::outbox::Outbox;
+use crate::connection::tasks;
+use crate::endpoints::grpc;
+use crate::endpoints::pages::Pages;
+use crate::filters::audit;
+use crate::filters::flow::Flow;
 use crate::server::ApiServer;
-use crate::service_range::ServiceRange;
-use crate::{audit, grpc, tasks};
+use crate::write::internal::Internal;
+use crate::write::service_range::ServiceRange;
 use caravel_auth::{Authenticator, Authorizer, UserInfo};
 use caravel_exporter::RequestMetrics;
 use caravel_schema::Schema;
@@ -89,7 +91,7 @@ impl ApiServer {
         self: &'a Arc<Self>,
         request: Request<Body>,
     ) -> BoxFuture<'a, Response<Body>> {
-        Box::pin(crate::stack::handle(self, request))
+        Box::pin(crate::filters::stack::handle(self, request))
     }
 
     /// The verbs for callers in this process.

@@ -1,8 +1,8 @@
 //! What an API server is told at its start, and why that may not work.
 
-use crate::answered::AnsweredApi;
-use crate::audit::AuditLog;
-use crate::leader::Leader;
+use crate::aggregation::answered::AnsweredApi;
+use crate::aggregation::leader::Leader;
+use crate::filters::audit::AuditLog;
 use caravel_auth::Authority;
 use caravel_exporter::{MetricsError, Registry};
 use caravel_store::Store;

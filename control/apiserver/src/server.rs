@@ -1,15 +1,15 @@
 //! What an API server is made of. `assembly` puts it together.
 
 use crate::aggregation::Backends;
-use crate::answered::Groups;
-use crate::audit;
+use crate::aggregation::answered::Groups;
+use crate::aggregation::leader::Leader;
 use crate::config::AdmissionSettings;
-use crate::documents::Documents;
-use crate::flow::Flow;
-use crate::leader::Leader;
-use crate::outbox::Outbox;
-use crate::pages::Pages;
-use crate::service_range::ServiceRange;
+use crate::connection::outbox::Outbox;
+use crate::endpoints::documents::Documents;
+use crate::endpoints::pages::Pages;
+use crate::filters::audit;
+use crate::filters::flow::Flow;
+use crate::write::service_range::ServiceRange;
 use caravel_auth::{Authenticator, Authority, Authorizer};
 use caravel_exporter::{Registry, RequestMetrics};
 use caravel_schema::Schema;

@@ -7,16 +7,18 @@
 
 mod create;
 mod delete;
+pub(crate) mod internal;
+pub(crate) mod service_range;
 mod transaction;
 mod update;
 
 pub(crate) use update::{Current, Edited, Part};
 
-use crate::ask::Annotations;
-use crate::freshness;
-use crate::options::WriteOptions;
+use crate::request::ask::Annotations;
+use crate::request::freshness;
+use crate::request::options::WriteOptions;
+pub(crate) use crate::request::target::Target;
 use crate::server::ApiServer;
-pub(crate) use crate::target::Target;
 use bytes::Bytes;
 use caravel_api::{ApiError, Encoded, Key, Revision};
 use caravel_auth::UserInfo;

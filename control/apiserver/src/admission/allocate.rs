@@ -4,7 +4,7 @@
 //! therefore never hold the same one. Upstream: pkg/registry/core/service/{storage/alloc.go,ipallocator,portallocator}.
 
 use crate::admission::{Admission, Operation};
-use crate::service_range::{self as range, ip_key};
+use crate::write::service_range::{self as range, ip_key};
 use caravel_api::{ApiError, Encoded, FieldError, FieldErrors, Key, Kind, Path, generate, time};
 use caravel_registry::Object;
 use caravel_store::{Change, Expect};

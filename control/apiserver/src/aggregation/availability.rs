@@ -2,7 +2,7 @@
 
 use super::backend::Unavailable;
 use super::{Served, name, proxy, remotes};
-use crate::body::empty;
+use crate::connection::body::empty;
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::Kind;
@@ -143,7 +143,8 @@ async fn get(server: &ApiServer, api: &APIService, path: String) -> Result<Bytes
         if !response.status().is_success() {
             return Err(failed(format!("bad status {}", response.status())));
         }
-        let body: crate::body::Body = Limited::new(response.into_body(), MOST_BYTES).boxed_unsync();
+        let body: crate::connection::body::Body =
+            Limited::new(response.into_body(), MOST_BYTES).boxed_unsync();
         Ok(body
             .collect()
             .await

@@ -1,7 +1,7 @@
 //! The way to an APIService's server: to a ready endpoint of its Service, through that endpoint's node, then TLS.
 
-use crate::body::BoxError;
-use crate::pod_network::{self, Address};
+use crate::connection::body::BoxError;
+use crate::proxy::pod_network::{self, Address};
 use crate::server::ApiServer;
 use caravel_api::ObjectName;
 use caravel_auth::{certificate, tls};

@@ -1,7 +1,7 @@
 //! Merges what other servers serve into discovery and OpenAPI.
 
 use super::{name, remotes};
-use crate::answered::discovery::nested;
+use crate::aggregation::answered::discovery::nested;
 use crate::server::ApiServer;
 use caravel_api::{KINDS, definition};
 use caravel_registry::aggregation::group_version;

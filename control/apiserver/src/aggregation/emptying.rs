@@ -3,7 +3,7 @@
 //! A server that does not answer keeps the namespace: its objects would otherwise show up in the next one of that name.
 
 use super::stock::{self, StoredKind};
-use crate::internal::Internal;
+use crate::write::internal::Internal;
 use caravel_api::ApiError;
 use serde_json::json;
 

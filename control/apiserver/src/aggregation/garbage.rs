@@ -2,9 +2,9 @@
 
 use super::owners::{self, Chore, Held};
 use super::stock::{self, Item, StoredKind};
-use crate::freshness;
-use crate::internal::Internal;
-use crate::query::escape;
+use crate::request::freshness;
+use crate::request::query::escape;
+use crate::write::internal::Internal;
 use caravel_api::{ApiError, KeyRange};
 use caravel_store::Snapshot;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;

@@ -1,10 +1,10 @@
 //! Passes an authorized request to an APIService's server, with the user in the headers of a front proxy.
 
 use super::backend::{self, Unavailable};
-use crate::answered::handed::of_user;
-use crate::body::Body;
-use crate::kubelet;
-use crate::outbox::Pace;
+use crate::aggregation::answered::handed::of_user;
+use crate::connection::body::Body;
+use crate::connection::outbox::Pace;
+use crate::proxy::kubelet;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;

@@ -1,9 +1,9 @@
 //! The kinds whose objects extension servers store, and those objects.
 
 use super::{name, remotes};
-use crate::internal::Internal;
-use crate::query::escape;
+use crate::request::query::escape;
 use crate::server::ApiServer;
+use crate::write::internal::Internal;
 use caravel_api::ApiError;
 use caravel_registry::aggregation::group_version;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, ObjectMeta};

@@ -4,8 +4,8 @@
 use super::transaction::Commit;
 use super::{ATTEMPTS, Target, Writer, Written};
 use crate::admission::{Operation, allocate, lists};
-use crate::options::{dry_run_list, refuse};
-use crate::query::Query;
+use crate::request::options::{dry_run_list, refuse};
+use crate::request::query::Query;
 use caravel_api::{ApiError, FieldError, Path, Revision, time};
 use caravel_registry::{Grace, Object};
 use caravel_store::{Change, Expect, Snapshot};

@@ -2,7 +2,7 @@
 
 use super::{Proposed, Writer};
 use crate::admission::{Admission, Operation};
-use crate::target::Target;
+use crate::request::target::Target;
 use caravel_api::{ApiError, Revision};
 use caravel_store::{Change, Snapshot, Txn};
 use std::hash::{DefaultHasher, Hash, Hasher};

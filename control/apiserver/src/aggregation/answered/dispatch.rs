@@ -1,0 +1,47 @@
+//! A request for an answered group: handed to the leader, or answered here.
+
+use super::{AnsweredApi, Asked, handed, shown};
+use crate::connection::body::Body;
+use crate::request::ask::Ask;
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use http::{Response, Uri};
+
+/// Answers an authorized request for something in `group`.
+pub(crate) async fn answer(
+    api: &ApiServer,
+    group: &dyn AnsweredApi,
+    ask: &Ask,
+    uri: &Uri,
+) -> Result<Response<Body>, ApiError> {
+    let info = &ask.info;
+    if !group.versions().contains(&info.version.as_str()) {
+        return Err(ApiError::no_such_resource());
+    }
+    if !matches!(info.verb.as_str(), "get" | "list") {
+        let what = format!("{}.{}", info.resource, info.group);
+        return Err(ApiError::new(
+            405,
+            "MethodNotAllowed",
+            format!(
+                "{} is not supported on resources of kind {what:?}",
+                info.verb
+            ),
+        ));
+    }
+    if let Some(response) = handed::to_leader(api, ask, uri).await? {
+        return Ok(response);
+    }
+    let asked = Asked {
+        version: &info.version,
+        namespace: &info.namespace,
+        resource: &info.resource,
+        name: if info.verb == "get" { &info.name } else { "" },
+        subresource: &info.subresource,
+        table: shown::as_table(ask),
+        query: &ask.query,
+        info,
+    };
+    let answer = group.answer(&asked).await?;
+    shown::show(ask, answer)
+}

@@ -1,0 +1,141 @@
+//! The way to the server that leads, for only that one knows what is answered: the request goes there over HTTPS with its user in
+//! the headers of a front proxy, which are believed from our own certificate alone, and is authorized there again.
+
+use crate::aggregation::leader::Leads;
+use crate::connection::body::{Body, empty, full};
+use crate::proxy::kubelet::{self, Endpoint};
+use crate::request::ask::Ask;
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use caravel_auth::UserInfo;
+use http::header::{ACCEPT, CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT, WARNING};
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri};
+use http_body_util::{BodyExt, Limited};
+use std::net::SocketAddr;
+
+use std::time::Duration;
+
+/// Marks a request that was handed over once: a server that does not lead either refuses it.
+const HANDED: &str = "caravel-handed-over";
+/// From asking the leader to the last byte of its answer.
+const WITHIN: Duration = Duration::from_secs(20);
+/// The longest answer: some 100,000 pods.
+const MOST: usize = 64 * 1024 * 1024;
+
+/// The leader's answer; none where this server leads.
+pub(super) async fn to_leader(
+    api: &ApiServer,
+    ask: &Ask,
+    uri: &Uri,
+) -> Result<Option<Response<Body>>, ApiError> {
+    let address = match (api.leader.who)() {
+        Leads::Here => return Ok(None),
+        Leads::At(address) if !ask.headers.contains_key(HANDED) => address,
+        Leads::At(_) | Leads::Nobody => {
+            return Err(ApiError::unavailable(
+                "the servers are agreeing on a leader, which alone knows this; try again in a moment",
+            ));
+        }
+    };
+    let target = uri.path_and_query().map_or("/", PathAndQuery::as_str);
+    get(api, address, target, headers(ask)?).await.map(Some)
+}
+
+/// Asks the server at `address` for `target` (path and query).
+pub(super) async fn get(
+    api: &ApiServer,
+    address: SocketAddr,
+    target: &str,
+    headers: HeaderMap,
+) -> Result<Response<Body>, ApiError> {
+    let failed = |why: &dyn std::fmt::Display| {
+        ApiError::unavailable(format!("ask the server that leads: {why}"))
+    };
+    let mut request = Request::get(target)
+        .body(empty())
+        .map_err(ApiError::internal)?;
+    *request.headers_mut() = headers;
+    let host = HeaderValue::from_str(&address.to_string()).map_err(ApiError::internal)?;
+    request.headers_mut().insert(HOST, host);
+    let endpoint = Endpoint {
+        host: address.ip().to_string(),
+        port: address.port(),
+    };
+    let asked = async {
+        let response = kubelet::send(api.leader.tls.clone(), &endpoint, request)
+            .await
+            .map_err(|error| failed(&error))?;
+        let (parts, body) = response.into_parts();
+        // Whole: an answer that breaks off becomes an error, not half a list.
+        let body = Limited::new(body, MOST)
+            .collect()
+            .await
+            .map_err(|error| failed(&error))?;
+        Ok((parts, body.to_bytes()))
+    };
+    let (parts, body) = tokio::time::timeout(WITHIN, asked)
+        .await
+        .map_err(|_| failed(&"it did not answer in time"))??;
+    let mut response = Response::new(full(body));
+    *response.status_mut() = parts.status;
+    for name in [CONTENT_TYPE, RETRY_AFTER, WARNING] {
+        for value in parts.headers.get_all(&name) {
+            response.headers_mut().append(&name, value.clone());
+        }
+    }
+    Ok(response)
+}
+
+/// Only what the answer depends on is passed on, and who asks.
+fn headers(ask: &Ask) -> Result<HeaderMap, ApiError> {
+    let mut headers = of_user(&ask.user).map_err(ApiError::internal)?;
+    for name in [ACCEPT, USER_AGENT] {
+        for value in ask.headers.get_all(&name) {
+            headers.append(&name, value.clone());
+        }
+    }
+    headers.insert("audit-id", ask.audit.clone());
+    Ok(headers)
+}
+
+/// A user as a front proxy tells of it. Upstream: apiserver/pkg/util/proxy, transport.SetAuthProxyHeaders.
+pub(crate) fn of_user(user: &UserInfo) -> Result<HeaderMap, http::Error> {
+    let mut headers = HeaderMap::new();
+    headers.insert(HANDED, HeaderValue::from_static("1"));
+    headers.insert(
+        "x-remote-user",
+        HeaderValue::from_bytes(user.name.as_bytes())?,
+    );
+    if !user.uid.is_empty() {
+        headers.insert(
+            "x-remote-uid",
+            HeaderValue::from_bytes(user.uid.as_bytes())?,
+        );
+    }
+    for group in &user.groups {
+        let group = HeaderValue::from_bytes(group.as_bytes())?;
+        headers.append("x-remote-group", group);
+    }
+    for (key, values) in &user.extra {
+        let name = HeaderName::from_bytes(format!("x-remote-extra-{}", escaped(key)).as_bytes())?;
+        for value in values {
+            headers.append(&name, HeaderValue::from_bytes(value.as_bytes())?);
+        }
+    }
+    Ok(headers)
+}
+
+/// A key may hold what no header's name may.
+fn escaped(key: &str) -> String {
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+    let mut out = String::with_capacity(key.len());
+    for byte in key.bytes() {
+        if plain(byte) {
+            out.push(char::from(byte));
+        } else {
+            out.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    out
+}

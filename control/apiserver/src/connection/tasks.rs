@@ -1,0 +1,241 @@
+//! Every task the API server spawns: the accept loop's connections, the tunnels of upgraded ones, the audit log's writer.
+//!
+//! Each connection has a handshake deadline, deadlines for its first request, for a request's head and for being idle, a bounded
+//! number of streams, bounded buffers in both directions, and ends on shutdown after a short grace. The number of connections is
+//! bounded by a semaphore. What its client does not take ends it ([`crate::connection::outbox`]).
+
+use crate::connection::activity::Activity;
+use crate::connection::body::BoxError;
+use crate::connection::outbox::Client;
+use crate::connection::peer::Peer;
+use crate::filters::audit;
+use crate::server::ApiServer;
+use http_body_util::BodyExt;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+const MAX_CONNECTIONS: usize = 16_384;
+const MAX_STREAMS: u32 = 250;
+const HANDSHAKE: Duration = Duration::from_secs(10);
+const HEAD: Duration = Duration::from_secs(20);
+/// A connection on which nothing was asked for so long is closed, as upstream's.
+const IDLE: Duration = Duration::from_secs(90);
+/// Header lines of a request: a proxy that impersonates sends one a group.
+const MAX_HEADERS: usize = 1_000;
+/// How long open requests may finish after shutdown began.
+const GRACE: Duration = Duration::from_secs(5);
+/// What a client may send ahead of being read: upstream's figure for a stream, which 99 of 100 objects fit in, and a few of those.
+const STREAM_WINDOW: u32 = 256 * 1024;
+const WINDOW: u32 = 4 * STREAM_WINDOW;
+/// Kept for one HTTP/2 stream whose client does not take it.
+const SEND_BUFFER: usize = 128 * 1024;
+/// Bytes that the kernel takes for a client beyond what is on its way.
+const UNSENT: u32 = 128 * 1024;
+/// How often it is looked for answers that are not taken.
+const SWEEP: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    /// Ends the HTTP/2 stream whose task this is.
+    static STREAM: CancellationToken;
+}
+
+/// Runs each HTTP/2 stream as a task that can be ended alone; hyper resets the stream then and forgets what waits for it.
+#[derive(Clone)]
+struct Streams;
+
+impl<F> hyper::rt::Executor<F> for Streams
+where
+    F: Future + Send + 'static,
+{
+    fn execute(&self, stream: F) {
+        let end = CancellationToken::new();
+        let ended = end.clone();
+        tokio::spawn(STREAM.scope(end, async move {
+            tokio::select! {
+                _ = stream => {}
+                () = ended.cancelled() => {}
+            }
+        }));
+    }
+}
+
+/// Ends answers that are not taken, and forgets old pages, until `shutdown`.
+async fn sweep(api: Arc<ApiServer>, shutdown: CancellationToken) {
+    let mut ticks = tokio::time::interval(SWEEP);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            _ = ticks.tick() => {}
+        }
+        let ended = api.sweep();
+        if ended > 0 {
+            tracing::warn!(
+                answers = ended,
+                "ended answers whose clients do not take them"
+            );
+        }
+    }
+}
+
+/// Accepts connections until `shutdown`, then lets open requests finish for a moment.
+pub(crate) async fn serve(
+    api: Arc<ApiServer>,
+    listener: TcpListener,
+    tls: Arc<rustls::ServerConfig>,
+    shutdown: CancellationToken,
+) {
+    let acceptor = tokio_rustls::TlsAcceptor::from(tls);
+    let limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let tracker = TaskTracker::new();
+    tracker.spawn(sweep(api.clone(), shutdown.clone()));
+    loop {
+        let permit = tokio::select! {
+            () = shutdown.cancelled() => break,
+            permit = limit.clone().acquire_owned() => permit,
+        };
+        let Ok(permit) = permit else { break };
+        let accepted = tokio::select! {
+            () = shutdown.cancelled() => break,
+            accepted = listener.accept() => accepted,
+        };
+        let (stream, address) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                // Out of descriptors, mostly: waiting a little beats spinning.
+                tracing::warn!(%error, "accept connection");
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                continue;
+            }
+        };
+        let (api, acceptor, shutdown) = (api.clone(), acceptor.clone(), shutdown.clone());
+        tracker.spawn(async move {
+            if let Err(error) = connection(api, stream, address, acceptor, shutdown).await {
+                tracing::debug!(%error, %address, "connection ended");
+            }
+            drop(permit);
+        });
+    }
+    // From here on a client is refused, and goes to another server, instead of waiting for a handshake.
+    drop(listener);
+    api.ending.cancel();
+    tracker.close();
+    if tokio::time::timeout(GRACE + Duration::from_secs(1), tracker.wait())
+        .await
+        .is_err()
+    {
+        tracing::warn!("connections were still open at the end of the grace period");
+    }
+    if let Some(audit) = &api.audit {
+        audit.flush().await;
+    }
+}
+
+async fn connection(
+    api: Arc<ApiServer>,
+    stream: TcpStream,
+    address: SocketAddr,
+    acceptor: tokio_rustls::TlsAcceptor,
+    shutdown: CancellationToken,
+) -> Result<(), BoxError> {
+    stream.set_nodelay(true)?;
+    socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT)?;
+    let stream = tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await??;
+    let certificates = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .map(<[_]>::to_vec)
+        .unwrap_or_default();
+    let peer = Peer::new(Some(address), certificates);
+    let activity = Arc::new(Activity::new());
+    let asked = activity.clone();
+    let client = Client::new();
+    let closed = client.end.clone();
+    let service =
+        hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
+            let (api, open) = (api.clone(), Activity::open(&asked));
+            let client = client.clone();
+            request.extensions_mut().insert(peer.clone());
+            let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+            async move {
+                let response = api.handle(request).await;
+                let stream = STREAM.try_with(Clone::clone);
+                let stream = stream.unwrap_or_else(|_| client.end.clone());
+                let response = api.outbox.send(response, &client, stream);
+                Ok::<_, std::convert::Infallible>(response.map(|body| open.until_sent(body)))
+            }
+        });
+    let mut builder = auto::Builder::new(Streams);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        // hyper counts from the previous response, so this is the idle timeout. `Activity` gives the first request `HEAD`.
+        .header_read_timeout(IDLE)
+        .max_buf_size(256 * 1024)
+        .max_headers(MAX_HEADERS)
+        // Not `pipeline_flush`: with it hyper reads a whole answer into memory, however slowly its client takes it.
+        .writev(false);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_header_list_size(64 * 1024)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(WINDOW)
+        .max_send_buf_size(SEND_BUFFER)
+        .keep_alive_interval(Duration::from_secs(30))
+        .keep_alive_timeout(Duration::from_secs(20));
+    let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
+    tokio::pin!(serving);
+    tokio::select! {
+        done = serving.as_mut() => return done,
+        () = closed.cancelled() => return Ok(()),
+        () = shutdown.cancelled() => serving.as_mut().graceful_shutdown(),
+        () = activity.idle(HEAD, IDLE) => {
+            // Who has not asked anything yet may not even know how: there is nothing to finish.
+            if !activity.asked() {
+                return Ok(());
+            }
+            serving.as_mut().graceful_shutdown();
+        }
+    }
+    tokio::time::timeout(GRACE, serving).await?
+}
+
+/// Copies bytes both ways between a client's upgraded connection and a node's, until either ends.
+pub(crate) fn tunnel(client: hyper::upgrade::OnUpgrade, node: hyper::upgrade::OnUpgrade) {
+    tokio::spawn(async move {
+        let both = tokio::time::timeout(HANDSHAKE, futures::future::try_join(client, node)).await;
+        let (client, node) = match both {
+            Ok(Ok(both)) => both,
+            Ok(Err(error)) => return tracing::debug!(%error, "upgrade connection"),
+            Err(_) => return tracing::debug!("upgrade connection: not within {HANDSHAKE:?}"),
+        };
+        let (mut client, mut node) = (TokioIo::new(client), TokioIo::new(node));
+        if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut node).await {
+            tracing::debug!(%error, "tunnel ended");
+        }
+    });
+}
+
+/// Drives one connection to a node until it ends.
+pub(crate) fn drive(work: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(work);
+}
+
+/// Writes audit records until the server is gone; a thread, for disks block.
+pub(crate) fn audit(writer: audit::Writer) -> std::io::Result<()> {
+    std::thread::Builder::new()
+        .name("audit-log".to_owned())
+        .spawn(|| writer.run())
+        .map(drop)
+}

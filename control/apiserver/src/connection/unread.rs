@@ -1,0 +1,159 @@
+//! What a handler leaves unread of a request's body.
+//!
+//! Over HTTP/2 a stream that is answered before its request has ended is reset after the answer, and a client that still sends
+//! may drop the answer with it (curl before 8: "stream was not closed cleanly"). So what is left is taken first. Over
+//! HTTP/1.1 the next request follows the body, so the rest is read too, or the response says `Connection: close`. A client that
+//! waits for `100 Continue` is not asked to send.
+
+use crate::connection::body::{self, BoxError};
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response, Version, header};
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt;
+use parking_lot::Mutex;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+/// Who asked may be refused altogether, and is not waited for longer.
+const DEADLINE: Duration = Duration::from_secs(1);
+
+struct Rest {
+    /// `None` once it has ended.
+    body: Option<body::Body>,
+    /// A handler that began to read has already read as much as is reasonable.
+    begun: bool,
+}
+
+type Shared = Arc<Mutex<Rest>>;
+
+/// The rest of a body that may be left unread.
+pub(crate) struct Unread {
+    rest: Option<Shared>,
+    http1: bool,
+    expects_continue: bool,
+}
+
+impl Unread {
+    /// The same request, and what its handler will leave of its body.
+    pub(crate) fn of(request: Request<body::Body>) -> (Request<body::Body>, Self) {
+        let http1 = request.version() != Version::HTTP_2;
+        let mut unread = Self {
+            rest: None,
+            http1,
+            expects_continue: http1 && request.headers().contains_key(header::EXPECT),
+        };
+        if request.body().is_end_stream() {
+            return (request, unread);
+        }
+        let (head, body) = request.into_parts();
+        let shared = Arc::new(Mutex::new(Rest {
+            body: Some(body),
+            begun: false,
+        }));
+        let body = Reading(shared.clone()).boxed_unsync();
+        unread.rest = Some(shared);
+        (Request::from_parts(head, body), unread)
+    }
+
+    /// Takes it and throws it away, within reason; not from one who still reads it, as what is passed on to a node may be.
+    pub(crate) async fn take(self, response: &mut Response<body::Body>) {
+        let rest = self.rest.and_then(Arc::into_inner);
+        let Some(Rest {
+            body: Some(mut body),
+            begun,
+        }) = rest.map(Mutex::into_inner)
+        else {
+            return;
+        };
+        let leave = self.expects_continue || (self.http1 && begun);
+        let drained = body.is_end_stream()
+            || (!leave && tokio::time::timeout(DEADLINE, body::drain(&mut body)).await == Ok(true));
+        if self.http1 && !drained {
+            response
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+    }
+}
+
+struct Reading(Shared);
+
+impl http_body::Body for Reading {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let mut shared = self.0.lock();
+        shared.begun = true;
+        let Some(body) = shared.body.as_mut() else {
+            return Poll::Ready(None);
+        };
+        let frame = ready!(Pin::new(body).poll_frame(cx));
+        if !matches!(frame, Some(Ok(_))) {
+            shared.body = None;
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let shared = self.0.lock();
+        shared.body.as_ref().is_none_or(|body| body.is_end_stream())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let shared = self.0.lock();
+        shared
+            .body
+            .as_ref()
+            .map_or_else(|| SizeHint::with_exact(0), |body| body.size_hint())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::StreamExt as _;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_http1_connection_is_reusable_or_announced_as_closing() {
+        for (expect, complete, closes) in [
+            (false, true, false),
+            (false, false, true),
+            (true, true, true),
+        ] {
+            let first = futures::stream::iter([Ok::<_, BoxError>(Frame::data(Bytes::from("abc")))]);
+            let frames = first.chain(futures::stream::pending().take(usize::from(!complete)));
+            let mut request = Request::new(BodyExt::boxed_unsync(http_body_util::StreamBody::new(
+                frames,
+            )));
+            if expect {
+                request
+                    .headers_mut()
+                    .insert(header::EXPECT, HeaderValue::from_static("100-continue"));
+            }
+            let (request, unread) = Unread::of(request);
+            drop(request);
+            let mut response = Response::new(body::full(""));
+            unread.take(&mut response).await;
+            assert_eq!(
+                response.headers().contains_key(header::CONNECTION),
+                closes,
+                "{expect} {complete}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_body_that_is_still_read_is_left_to_its_reader() {
+        let mut request = Request::new(body::full("abc"));
+        *request.version_mut() = Version::HTTP_2;
+        let (request, unread) = Unread::of(request);
+        unread.take(&mut Response::new(body::full(""))).await;
+        assert_eq!(body::read(request.into_body()).await.unwrap(), "abc");
+    }
+}

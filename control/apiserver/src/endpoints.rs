@@ -1,0 +1,11 @@
+//! The router and the handlers behind it: verbs, subresources, discovery, health and gRPC.
+
+pub(crate) mod discovery;
+pub(crate) mod documents;
+pub(crate) mod grpc;
+pub(crate) mod health;
+pub(crate) mod pages;
+pub(crate) mod reviews;
+pub(crate) mod router;
+pub(crate) mod subresource;
+pub(crate) mod verbs;

@@ -1,0 +1,256 @@
+//! What is served, for clients that ask: `/api`, `/apis`, OpenAPI, and the keys that verify our tokens.
+//!
+//! Everything is derived from the catalog of kinds by `caravel_api::discovery` and `caravel_schema::openapi`; nothing is decided here.
+
+use crate::aggregation;
+use crate::aggregation::answered;
+use crate::connection::body::Body;
+use crate::encoding::respond;
+use crate::request::ask::Ask;
+use crate::request::negotiate::Shape;
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::{ApiError, Catalog, discovery};
+use caravel_schema::openapi;
+use http::{HeaderValue, Response, StatusCode, header};
+use serde_json::{Value, json};
+
+const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+const AGGREGATED_BETA: &str =
+    "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList";
+
+/// Answers one of the discovery paths; `path` has no slash at its end.
+pub(crate) async fn page(
+    api: &ApiServer,
+    ask: &Ask,
+    path: &str,
+) -> Result<Response<Body>, ApiError> {
+    let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
+    let catalog = &api.store.snapshot().catalog();
+    let document = match parts.as_slice() {
+        [] => paths(api, catalog),
+        ["api"] | ["apis"] if aggregated(ask).is_some() => {
+            return Ok(aggregated_page(api, catalog, ask, parts[0] == "api").await);
+        }
+        ["api"] => discovery::core_versions(&api.advertise),
+        ["api", version] => {
+            discovery::resource_list(catalog, "", version).ok_or_else(ApiError::no_such_resource)?
+        }
+        ["apis"] => groups(api, catalog),
+        ["apis", name] => {
+            let list = groups(api, catalog);
+            let mut group = list["groups"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|group| group["name"] == *name)
+                .cloned()
+                .ok_or_else(ApiError::no_such_resource)?;
+            group["kind"] = "APIGroup".into();
+            group["apiVersion"] = "v1".into();
+            group
+        }
+        ["apis", group, version] => match discovery::resource_list(catalog, group, version) {
+            Some(list) => list,
+            None => answered::discovery::resource_list(api, group, version)
+                .await
+                .ok_or_else(ApiError::no_such_resource)?,
+        },
+        ["openapi", "v2"] => return openapi_v2(api, catalog, ask).await,
+        ["openapi", "v3"] => {
+            let more = documents(api);
+            let index = openapi::v3_index(catalog, &more);
+            return tagged(api, ask, &index, "application/json").await;
+        }
+        ["openapi", "v3", rest @ ..] => {
+            let path = rest.join("/");
+            let found = openapi::v3_document(catalog, &path)
+                .or_else(|| documents(api).get(&path).cloned())
+                .ok_or_else(ApiError::no_such_resource)?;
+            return tagged(api, ask, &found, "application/json").await;
+        }
+        _ => return Err(ApiError::no_such_resource()),
+    };
+    Ok(respond::document(
+        StatusCode::OK,
+        Bytes::from(document.to_string()),
+        ask.accepted,
+    ))
+}
+
+fn groups(api: &ApiServer, catalog: &Catalog) -> Value {
+    let mut list = discovery::group_list(catalog);
+    add(
+        &mut list["groups"],
+        answered::discovery::groups(&api.answered),
+    );
+    aggregation::discovery::groups(api, &mut list["groups"]);
+    list
+}
+
+/// OpenAPI v3 of the groups that are not in the catalog.
+fn documents(api: &ApiServer) -> std::collections::BTreeMap<String, openapi::Document> {
+    aggregation::discovery::openapi(api, answered::openapi::documents(&api.answered).clone())
+}
+
+fn aggregated(ask: &Ask) -> Option<(&'static str, &'static str)> {
+    match ask.accepted.shape {
+        Shape::Discovery => Some(("v2", AGGREGATED)),
+        Shape::DiscoveryBeta => Some(("v2beta1", AGGREGATED_BETA)),
+        _ => None,
+    }
+}
+
+fn add(list: &mut Value, more: Vec<Value>) {
+    if let Value::Array(list) = list {
+        list.extend(more);
+    }
+}
+
+async fn aggregated_page(
+    api: &ApiServer,
+    catalog: &Catalog,
+    ask: &Ask,
+    core: bool,
+) -> Response<Body> {
+    let (version, media) = aggregated(ask).unwrap_or(("v2", AGGREGATED));
+    let mut document = discovery::aggregated(catalog, core, version);
+    if !core {
+        let more = answered::discovery::aggregated(api).await;
+        add(&mut document["items"], more);
+        aggregation::discovery::items(api, &mut document["items"]);
+    }
+    let body = Bytes::from(document.to_string());
+    let mut response = respond::plain(StatusCode::OK, media, body);
+    response
+        .headers_mut()
+        .insert(header::VARY, HeaderValue::from_static("Accept"));
+    response
+}
+
+/// A document that clients keep by its hash.
+async fn tagged(
+    api: &ApiServer,
+    ask: &Ask,
+    document: &openapi::Document,
+    media: &'static str,
+) -> Result<Response<Body>, ApiError> {
+    let etag = format!("\"{}\"", document.etag);
+    let known = ask
+        .headers
+        .get(header::IF_NONE_MATCH)
+        .and_then(|value| value.to_str().ok());
+    let unchanged = known.is_some_and(|known| {
+        known
+            .split(',')
+            .any(|one| one.trim().trim_start_matches("W/") == etag)
+    });
+    let mut response = if unchanged {
+        respond::plain(StatusCode::NOT_MODIFIED, media, Bytes::new())
+    } else {
+        respond::plain(StatusCode::OK, media, api.documents.body(document).await?)
+    };
+    if let Ok(value) = HeaderValue::from_str(&etag) {
+        response.headers_mut().insert(header::ETAG, value);
+    }
+    // A client that names the hash in the address may keep the document for good.
+    if ask
+        .query
+        .text("hash")
+        .is_some_and(|hash| hash.eq_ignore_ascii_case(&document.etag))
+    {
+        response.headers_mut().insert(
+            header::CACHE_CONTROL,
+            HeaderValue::from_static("public, max-age=31536000, immutable"),
+        );
+    }
+    response
+        .headers_mut()
+        .insert(header::VARY, HeaderValue::from_static("Accept"));
+    Ok(response)
+}
+
+async fn openapi_v2(
+    api: &ApiServer,
+    catalog: &Catalog,
+    ask: &Ask,
+) -> Result<Response<Body>, ApiError> {
+    let accepts = ask
+        .headers
+        .get(header::ACCEPT)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
+    let protobuf = accepts.split(',').any(|media| {
+        openapi::V2_PROTOBUF_ACCEPTED.contains(&media.split(';').next().unwrap_or_default().trim())
+    });
+    tagged(
+        api,
+        ask,
+        &openapi::v2_document(catalog, aggregation::discovery::swagger(api), protobuf),
+        if protobuf {
+            openapi::V2_PROTOBUF
+        } else {
+            "application/json"
+        },
+    )
+    .await
+}
+
+fn paths(api: &ApiServer, catalog: &Catalog) -> Value {
+    let mut paths: Vec<String> = [
+        "/.well-known/openid-configuration",
+        "/api",
+        "/apis",
+        "/healthz",
+        "/livez",
+        "/metrics",
+        "/openapi/v2",
+        "/openapi/v3",
+        "/openid/v1/jwks",
+        "/readyz",
+        "/version",
+    ]
+    .iter()
+    .map(ToString::to_string)
+    .collect();
+    for row in catalog.rows() {
+        let (group, version) = (&row.group, &row.version);
+        if group.is_empty() {
+            paths.push(format!("/api/{version}"));
+        } else {
+            paths.push(format!("/apis/{group}"));
+            paths.push(format!("/apis/{group}/{version}"));
+        }
+    }
+    for group in api.answered.iter() {
+        let path = format!("/apis/{}", group.group());
+        let versions = group.versions().iter();
+        paths.extend(versions.map(|version| format!("{path}/{version}")));
+        paths.push(path);
+    }
+    paths.sort();
+    paths.dedup();
+    json!({ "paths": paths })
+}
+
+/// What others need to check service-account tokens: public facts.
+pub(crate) fn identity(api: &ApiServer, path: &str) -> Result<Response<Body>, ApiError> {
+    let tokens = api.authority.tokens();
+    let (document, media) = match path {
+        "/.well-known/openid-configuration" => (
+            caravel_auth::oidc::configuration(tokens, None),
+            "application/json",
+        ),
+        "/openid/v1/jwks" => (
+            caravel_auth::oidc::key_set(tokens),
+            "application/jwk-set+json",
+        ),
+        _ => return Err(ApiError::no_such_resource()),
+    };
+    let mut response = respond::plain(StatusCode::OK, media, Bytes::from(document.to_string()));
+    response.headers_mut().insert(
+        header::CACHE_CONTROL,
+        HeaderValue::from_static("public, max-age=3600"),
+    );
+    Ok(response)
+}

@@ -1,0 +1,209 @@
+//! Where a request goes: a page of the server's own, or a verb of a row of the table of kinds.
+//!
+//! It decides by the request's attributes only, the ones that were authorized; nothing here reads a path or a body.
+
+use crate::aggregation;
+use crate::aggregation::answered;
+use crate::connection::body::Body;
+use crate::encoding::respond;
+use crate::endpoints::discovery;
+use crate::endpoints::health;
+use crate::endpoints::reviews;
+use crate::endpoints::subresource;
+use crate::endpoints::verbs;
+use crate::filters::rights;
+use crate::proxy::node_proxy;
+use crate::proxy::pod_proxy;
+use crate::request::ask::Ask;
+use crate::request::freshness;
+use crate::request::info::Route;
+use crate::request::target::Target;
+use crate::server::ApiServer;
+use caravel_api::{ApiError, RowRef, Subresource, versions};
+use http::{Method, Request, Response};
+use std::sync::Arc;
+
+/// Answers an authorized request.
+pub(crate) async fn route(
+    api: &Arc<ApiServer>,
+    ask: &Ask,
+    request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    if !matches!(ask.info.place, Route::Kind(..))
+        && let Some((group, version)) = ask.info.extension()
+        && let Some(remote) = aggregation::remote(&api.store.snapshot(), group, version)
+    {
+        return Box::pin(aggregation::proxy::pass(api, &remote, &ask.user, request)).await;
+    }
+    match &ask.info.place {
+        Route::Kind(row, part) => resource(api, ask, row, *part, request).await,
+        Route::Elsewhere => match api.answered.find(&ask.info.group) {
+            Some(group) => answered::dispatch::answer(api, group, ask, request.uri()).await,
+            None => defined(api, ask, request).await,
+        },
+        Route::Nowhere => Err(ApiError::no_such_resource()),
+        Route::Page if matches!(ask.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
+            page(api, ask).await
+        }
+        Route::Page | Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
+    }
+}
+
+/// A resource that this server does not know. That there is none is said only of a state that is current: a definition may be new.
+async fn defined(
+    api: &Arc<ApiServer>,
+    ask: &Ask,
+    request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    let now = freshness::current(&api.store).await?;
+    match ask.info.placed(&now.catalog()) {
+        Route::Kind(row, part) => resource(api, ask, &row, part, request).await,
+        Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
+        _ => Err(ApiError::no_such_resource()),
+    }
+}
+
+/// Pages that are no resources.
+async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
+    let path = ask.info.path.trim_end_matches('/');
+    let first = path
+        .trim_start_matches('/')
+        .split('/')
+        .next()
+        .unwrap_or_default();
+    match first {
+        "" | "api" | "apis" | "openapi" if path != "/openid" => {
+            discovery::page(api, ask, path).await
+        }
+        "version" if path == "/version" => Ok(health::version(ask)),
+        "healthz" | "livez" | "readyz" => health::check(api, ask, path),
+        "metrics" if path == "/metrics" => health::metrics(api),
+        "metrics" if path == "/metrics/state" => health::state(api).await,
+        ".well-known" | "openid" => discovery::identity(api, path),
+        _ => Err(ApiError::no_such_resource()),
+    }
+}
+
+/// (group, plural, what its users are told), as upstream's life-cycle markers have it.
+const DEPRECATED: &[(&str, &str, &str)] = &[(
+    "",
+    "endpoints",
+    "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice",
+)];
+
+async fn resource(
+    api: &Arc<ApiServer>,
+    ask: &Ask,
+    row: &RowRef,
+    part: Option<&'static Subresource>,
+    request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    let mut answer = match part {
+        _ if !row.is_stored() => asked(api, ask, row, request).await,
+        None => whole(api, ask, row, request).await,
+        Some(part) => part_of(api, ask, row, part, request).await,
+    };
+    let deprecated = DEPRECATED
+        .iter()
+        .find(|(group, plural, _)| row.group == *group && row.plural == *plural);
+    let deprecated = deprecated.map(|(.., text)| (*text).to_owned());
+    if let (Ok(response), Some(text)) = (&mut answer, versions::warning(row).or(deprecated)) {
+        respond::warn(response, &[text]);
+    }
+    answer
+}
+
+/// Kinds that are not kept.
+async fn asked(
+    api: &Arc<ApiServer>,
+    ask: &Ask,
+    row: &RowRef,
+    request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    match (ask.info.verb.as_str(), row.plural.as_str()) {
+        ("create", "bindings") => {
+            let pods = subresource::pods().into();
+            subresource::binding(api, ask, target(ask, &pods, ""), request.into_body()).await
+        }
+        ("create", _) => reviews::answer(api, ask, row, request.into_body()).await,
+        (verb, _) => Err(ApiError::method_not_allowed(row, verb)),
+    }
+}
+
+async fn whole(
+    api: &Arc<ApiServer>,
+    ask: &Ask,
+    row: &RowRef,
+    request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    let info = &ask.info;
+    if !row.has_verb(&info.verb) {
+        return Err(ApiError::method_not_allowed(row, &info.verb));
+    }
+    let target = target(ask, row, "");
+    let body = request.into_body();
+    match info.verb.as_str() {
+        "get" => verbs::read::get(api, ask, &target).await,
+        "list" => verbs::list::list(api, ask, row).await,
+        "watch" => verbs::watch::watch(api, ask, row).await,
+        "create" if info.name.is_empty() => verbs::change::create(api, ask, target, body).await,
+        "update" | "patch" if info.name.is_empty() => Err(ApiError::method_not_allowed_here()),
+        "update" => verbs::change::replace(api, ask, &target, body).await,
+        "patch" => verbs::patch::patch(api, ask, &target, body).await,
+        "delete" => verbs::change::delete(api, ask, &target, body).await,
+        "deletecollection" => verbs::change::delete_collection(api, ask, row, body).await,
+        _ => Err(ApiError::method_not_allowed_here()),
+    }
+}
+
+async fn part_of(
+    api: &Arc<ApiServer>,
+    ask: &Ask,
+    row: &RowRef,
+    sub: &'static Subresource,
+    request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    let info = &ask.info;
+    let connects = matches!(sub.name, "exec" | "attach" | "portforward" | "proxy");
+    if !connects && !sub.verbs.contains(&info.verb.as_str()) {
+        return Err(ApiError::method_not_allowed(row, &info.verb));
+    }
+    let target = target(ask, row, sub.name);
+    match (sub.name, info.verb.as_str()) {
+        ("log", _) => node_proxy::log(api, ask, &target).await,
+        ("exec" | "attach" | "portforward", _) => {
+            // A WebSocket begins with a GET, and what it begins is no reading.
+            rights::also(api, ask, "create")?;
+            node_proxy::stream(api, ask, &target, request).await
+        }
+        ("proxy", _) if row.plural == "nodes" => {
+            node_proxy::proxy(api, ask, &target, request).await
+        }
+        ("proxy", _) => pod_proxy::proxy(api, ask, &target, request).await,
+        ("status" | "ephemeralcontainers", "get") => verbs::read::get(api, ask, &target).await,
+        ("status" | "ephemeralcontainers", "update") => {
+            verbs::change::replace(api, ask, &target, request.into_body()).await
+        }
+        ("status" | "ephemeralcontainers", "patch") => {
+            verbs::patch::patch(api, ask, &target, request.into_body()).await
+        }
+        ("finalize", _) => subresource::finalize(api, ask, &target, request.into_body()).await,
+        ("binding", _) => subresource::binding(api, ask, target, request.into_body()).await,
+        ("eviction", _) => subresource::evict(api, ask, &target, request.into_body()).await,
+        ("scale", verb) => subresource::scale(api, ask, &target, verb, request.into_body()).await,
+        ("token", _) => subresource::token(api, ask, &target, request.into_body()).await,
+        _ => Err(ApiError::not_implemented(format!(
+            "the subresource {}/{} is not offered yet",
+            row.plural, sub.name
+        ))),
+    }
+}
+
+fn target(ask: &Ask, row: &RowRef, subresource: &'static str) -> Target {
+    let namespace = if row.is_namespaced() {
+        ask.info.namespace.as_str()
+    } else {
+        ""
+    };
+    Target::new(row, namespace, ask.info.name.as_str(), subresource)
+}

@@ -1,0 +1,298 @@
+//! Parts of objects with a URL of their own that are not the status: binding, finalize, eviction, scale, token.
+//! Upstream: pkg/registry/core/{pod,namespace}/storage, pkg/registry/apps/deployment/storage.
+
+mod scale;
+mod token;
+
+pub(crate) use scale::scale;
+pub(crate) use token::token;
+
+use crate::connection::body::Body;
+use crate::encoding::respond;
+use crate::endpoints::verbs::{check_depth, json_body, writer};
+use crate::request::ask::Ask;
+use crate::request::negotiate::{self, Shape};
+use crate::server::ApiServer;
+use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
+use bytes::Bytes;
+use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path, Row, time};
+use http::{Response, StatusCode};
+use k8s_openapi::api::core::v1::{Binding, Namespace, Pod, PodCondition};
+use k8s_openapi::schemars::JsonSchema;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+/// Decodes a body that is no stored kind.
+pub(crate) async fn decoded<T: DeserializeOwned + JsonSchema>(
+    ask: &Ask,
+    body: Body,
+    kind: &str,
+) -> Result<T, ApiError> {
+    let ty = caravel_schema::Schema::get().of(&T::schema_name());
+    let bytes = json_body(ask, body, ty).await?;
+    check_depth(&bytes)?;
+    let decoded = serde_json::from_slice(&bytes).and_then(|mut value| {
+        caravel_registry::lenient::fill(&mut value, ty);
+        serde_json::from_value(value)
+    });
+    decoded.map_err(|error| {
+        ApiError::bad_request(format!(
+            "the object provided is unrecognized (must be of type {kind}): {error}"
+        ))
+    })
+}
+
+/// Answers with an object that is not stored, and so has no columns: who takes nothing but a Table gets 406.
+pub(crate) fn shown(
+    ask: &Ask,
+    status: StatusCode,
+    object: &impl Serialize,
+) -> Result<Response<Body>, ApiError> {
+    let has = |shape| shape != Shape::Table;
+    let accepted = negotiate::accept_if(&ask.headers, ask.accepted.pretty, has)
+        .ok_or_else(|| ApiError::not_acceptable(respond::OFFERED))?;
+    let json = serde_json::to_vec(object).map_err(ApiError::internal)?;
+    Ok(respond::document(status, Bytes::from(json), accepted))
+}
+
+fn success(ask: &Ask, status: StatusCode) -> Response<Body> {
+    let body = json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": status.as_u16() });
+    respond::document(status, Bytes::from(body.to_string()), ask.accepted)
+}
+
+/// Refuses a body that speaks of another object than the path: the path is what was authorized.
+fn same(
+    target: &Target,
+    kind: &str,
+    name: Option<&str>,
+    namespace: Option<&str>,
+) -> Result<(), ApiError> {
+    let other =
+        |said: Option<&str>, is: &str| said.is_some_and(|said| !matches!(said, "") && said != is);
+    if other(namespace, &target.namespace) {
+        return Err(ApiError::bad_request(
+            "the namespace of the provided object does not match the namespace sent on the request",
+        ));
+    }
+    if other(name, &target.name) {
+        return Err(ApiError::bad_request(format!(
+            "name in URL does not match name in {kind} object"
+        )));
+    }
+    Ok(())
+}
+
+fn same_value(target: &Target, kind: &str, body: &Value) -> Result<(), ApiError> {
+    let meta = |field: &str| body.get("metadata")?.get(field)?.as_str();
+    same(target, kind, meta("name"), meta("namespace"))
+}
+
+/// pods/binding and bindings (then the body names the pod): the scheduler's decision.
+pub(crate) async fn binding(
+    api: &ApiServer,
+    ask: &Ask,
+    pod: Target,
+    body: Body,
+) -> Result<Response<Body>, ApiError> {
+    let writer = writer(api, ask, "CreateOptions")?;
+    let binding: Binding = decoded(ask, body, "Binding").await?;
+    let mut target = Target {
+        subresource: "binding",
+        ..pod
+    };
+    let meta = &binding.metadata;
+    if target.name.is_empty() {
+        target.name = meta.name.clone().unwrap_or_default();
+    }
+    same(
+        &target,
+        "Binding",
+        meta.name.as_deref(),
+        meta.namespace.as_deref(),
+    )?;
+    let name = &target.name;
+    let mut errors = Vec::new();
+    let target_path = Path::new("target");
+    if binding
+        .target
+        .kind
+        .as_deref()
+        .is_some_and(|kind| !kind.is_empty() && kind != "Node")
+    {
+        let kind = binding.target.kind.clone().unwrap_or_default();
+        errors.push(FieldError::not_supported(
+            &target_path.child("kind"),
+            kind,
+            &["Node", "<empty>"],
+        ));
+    }
+    if binding.target.name.as_deref().is_none_or(str::is_empty) {
+        errors.push(FieldError::required(&target_path.child("name"), ""));
+    }
+    if !errors.is_empty() {
+        return Err(ApiError::invalid_kind(
+            "",
+            "Binding",
+            name,
+            &FieldErrors(errors),
+        ));
+    }
+    bind(&writer, &target, &binding).await?;
+    Ok(success(ask, StatusCode::CREATED))
+}
+
+/// Binds a pod to a node: only once, and never one that is going.
+pub(crate) async fn bind(
+    writer: &Writer<'_>,
+    target: &Target,
+    binding: &Binding,
+) -> Result<Written, ApiError> {
+    let node = binding.target.name.clone().unwrap_or_default();
+    writer
+        .update(target, Part::Raw, |current: &Current<'_>| {
+            let mut object = current.old.clone_object();
+            let pod = object
+                .typed_mut::<Pod>()
+                .ok_or_else(|| ApiError::internal("a binding of what is no pod"))?;
+            let name = &target.name;
+            let refuse = |why: String| {
+                ApiError::new(
+                    409,
+                    "Conflict",
+                    format!("Operation cannot be fulfilled on pods/binding {name:?}: {why}"),
+                )
+            };
+            if let Some(uid) = binding
+                .metadata
+                .uid
+                .as_deref()
+                .filter(|uid| !uid.is_empty())
+                && pod.metadata.uid.as_deref() != Some(uid)
+            {
+                let is = pod.metadata.uid.as_deref().unwrap_or_default();
+                return Err(refuse(format!(
+                    "Precondition failed: UID in precondition: {uid}, UID in object meta: {is}"
+                )));
+            }
+            if pod.metadata.deletion_timestamp.is_some() {
+                return Err(refuse(format!(
+                    "pod {name} is being deleted, cannot be assigned to a host"
+                )));
+            }
+            let spec = pod.spec.get_or_insert_default();
+            if let Some(bound) = spec.node_name.as_deref().filter(|bound| !bound.is_empty()) {
+                return Err(refuse(format!(
+                    "pod {name} is already assigned to node {bound:?}"
+                )));
+            }
+            if spec
+                .scheduling_gates
+                .as_ref()
+                .is_some_and(|gates| !gates.is_empty())
+            {
+                return Err(refuse(format!(
+                    "pod {name} has non-empty .spec.schedulingGates"
+                )));
+            }
+            spec.node_name = Some(node.clone());
+            if let Some(annotations) = &binding.metadata.annotations {
+                pod.metadata
+                    .annotations
+                    .get_or_insert_default()
+                    .extend(annotations.clone());
+            }
+            scheduled(pod);
+            Ok(object)
+        })
+        .await
+}
+
+fn scheduled(pod: &mut Pod) {
+    let status = pod.status.get_or_insert_default();
+    status.nominated_node_name = None;
+    let conditions = status.conditions.get_or_insert_default();
+    conditions.retain(|condition| condition.type_ != "PodScheduled");
+    conditions.push(PodCondition {
+        type_: "PodScheduled".to_owned(),
+        status: "True".to_owned(),
+        last_transition_time: Some(time::time(time::now())),
+        ..PodCondition::default()
+    });
+}
+
+/// namespaces/finalize: replaces `spec.finalizers`; the last one gone lets the namespace go.
+pub(crate) async fn finalize(
+    api: &ApiServer,
+    ask: &Ask,
+    target: &Target,
+    body: Body,
+) -> Result<Response<Body>, ApiError> {
+    let writer = writer(api, ask, "UpdateOptions")?;
+    let wanted: Namespace = decoded(ask, body, "Namespace").await?;
+    same(target, "Namespace", wanted.metadata.name.as_deref(), None)?;
+    let done = finalize_to(&writer, target, &wanted).await?;
+    crate::endpoints::verbs::written(ask, target, done, Vec::new())
+}
+
+pub(crate) async fn finalize_to(
+    writer: &Writer<'_>,
+    target: &Target,
+    wanted: &Namespace,
+) -> Result<Written, ApiError> {
+    writer
+        .update(target, Part::Raw, |current: &Current<'_>| {
+            let mut object = current.old.clone_object();
+            object
+                .meta_mut()
+                .resource_version
+                .clone_from(&wanted.metadata.resource_version);
+            let namespace = object
+                .typed_mut::<Namespace>()
+                .ok_or_else(|| ApiError::internal("finalize of what is no namespace"))?;
+            let finalizers = wanted
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.finalizers.clone())
+                .filter(|list| !list.is_empty());
+            namespace.spec.get_or_insert_default().finalizers = finalizers;
+            Ok(object)
+        })
+        .await
+}
+
+/// pods/eviction: a deletion that a disruption budget may refuse.
+pub(crate) async fn evict(
+    api: &ApiServer,
+    ask: &Ask,
+    target: &Target,
+    body: Body,
+) -> Result<Response<Body>, ApiError> {
+    let mut writer = writer(api, ask, "CreateOptions")?;
+    let eviction: Value = decoded(ask, body, "Eviction").await?;
+    same_value(target, "Eviction", &eviction)?;
+    let options = eviction
+        .get("deleteOptions")
+        .filter(|options| !options.is_null());
+    let options = options
+        .map(Value::to_string)
+        .unwrap_or_else(|| "{}".to_owned());
+    let options = DeleteOptions::parse(options.as_bytes(), &ask.query)?;
+    writer.options.dry_run |= options.dry_run;
+    writer.delete(target, &options).await?;
+    Ok(success(ask, StatusCode::CREATED))
+}
+
+/// The row of pods.
+pub(crate) fn pods() -> &'static Row {
+    <Pod as Kind>::row()
+}
+
+/// As the binding that the scheduler's verb makes.
+pub(crate) fn binding_to(node: &str, uid: Option<&str>) -> Binding {
+    let mut binding = Binding::default();
+    binding.metadata.uid = uid.map(str::to_owned);
+    binding.target.kind = Some("Node".to_owned());
+    binding.target.name = Some(node.to_owned());
+    binding
+}

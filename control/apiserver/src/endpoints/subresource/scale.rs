@@ -1,0 +1,217 @@
+//! The scale of a workload or a custom resource. Upstream: pkg/registry/apps/deployment/storage.
+
+use super::{decoded, same_value, shown};
+use crate::connection::body::Body;
+use crate::encoding::respond;
+use crate::endpoints::verbs::patch::{self, Form, Patch};
+use crate::endpoints::verbs::writer;
+use crate::request::ask::Ask;
+use crate::request::negotiate::Shape;
+use crate::server::ApiServer;
+use crate::write::{Current, Edited, Part, Target};
+use caravel_api::selector::Selector;
+use caravel_api::{ApiError, FieldError, FieldErrors, Path, Row, table, time};
+use http::{Response, StatusCode};
+use serde_json::{Value, json};
+
+/// The scale of a workload, as `autoscaling/v1 Scale`. A custom resource that does not say how many replicas it wants has a null
+/// there.
+fn scale_of(row: &Row, value: &Value) -> Result<Value, String> {
+    let number = |pointer: &str| value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
+    let (wanted, found, selector) = match caravel_registry::replicas(row) {
+        Some(replicas) => {
+            let (found, selector) = replicas.found(value)?;
+            (replicas.wanted(value)?, found, selector)
+        }
+        None => {
+            let selector = value
+                .pointer("/spec/selector")
+                .and_then(|selector| Selector::from_written(selector).ok())
+                .map(|selector| selector.to_string());
+            let found = number("/status/replicas");
+            let selector = selector.unwrap_or_default();
+            (Some(number("/spec/replicas")), found, selector)
+        }
+    };
+    let mut metadata = serde_json::Map::new();
+    for name in [
+        "name",
+        "namespace",
+        "uid",
+        "resourceVersion",
+        "creationTimestamp",
+    ] {
+        if let Some(member) = value.pointer(&format!("/metadata/{name}")) {
+            metadata.insert(name.to_owned(), member.clone());
+        }
+    }
+    let mut status = json!({ "replicas": found });
+    if !selector.is_empty() {
+        status["selector"] = selector.into();
+    }
+    Ok(json!({
+        "kind": "Scale",
+        "apiVersion": "autoscaling/v1",
+        "metadata": metadata,
+        "spec": { "replicas": wanted },
+        "status": status,
+    }))
+}
+
+/// The path at which a custom resource should say how many replicas it wants.
+fn replicas_path(row: &Row) -> &str {
+    caravel_registry::replicas(row).map_or("", |replicas| replicas.path())
+}
+
+/// From the scale there is to the one that is wanted.
+type Change = Box<dyn Fn(&Value) -> Result<Value, ApiError> + Send + Sync>;
+
+/// Reads, replaces or patches a scale.
+pub(crate) async fn scale(
+    api: &ApiServer,
+    ask: &Ask,
+    target: &Target,
+    verb: &str,
+    body: Body,
+) -> Result<Response<Body>, ApiError> {
+    if verb == "get" {
+        let entry = crate::endpoints::verbs::read::snapshot(api, ask)
+            .await?
+            .entry(&target.key())
+            .ok_or_else(|| {
+                let scale = format!("{}/scale", target.row.plural);
+                ApiError::not_found_in(&target.row.group, &scale, &target.name)
+            })?;
+        let value: Value = serde_json::from_slice(&entry.json).map_err(ApiError::internal)?;
+        let scale = scale_of(&target.row, &value).map_err(ApiError::internal)?;
+        if scale["spec"]["replicas"].is_null() {
+            let path = replicas_path(&target.row);
+            return Err(ApiError::internal(format!(
+                "the spec replicas field {path:?} does not exist"
+            )));
+        }
+        return answer(ask, &scale);
+    }
+    let writer = writer(
+        api,
+        ask,
+        if verb == "patch" {
+            "PatchOptions"
+        } else {
+            "UpdateOptions"
+        },
+    )?;
+    let mut applies = false;
+    let change: Change = if verb == "patch" {
+        let mut patch = Patch::read(ask, &target.row, body).await?;
+        patch::check_options(&writer.options, patch.form)?;
+        applies = patch.form == Form::Apply;
+        if applies {
+            check_applied(target, &patch.value)?;
+            // A scale has one field to say, so what it becomes is what a merge makes of it.
+            patch.form = Form::Merge;
+        }
+        let ty = api.schema.of("io.k8s.api.autoscaling.v1.Scale");
+        Box::new(move |old| patch.apply(old, ty))
+    } else {
+        let wanted: Value = decoded(ask, body, "Scale").await?;
+        same_value(target, "Scale", &wanted)?;
+        Box::new(move |_| Ok(wanted.clone()))
+    };
+    let done = writer
+        .update(target, Part::Main, |current: &Current<'_>| {
+            let mut value = current.old.to_value();
+            let wanted = change(&scale_of(&target.row, &value).map_err(ApiError::internal)?)?;
+            let replicas = match wanted.pointer("/spec/replicas") {
+                Some(Value::Null) if verb == "patch" => {
+                    let path = replicas_path(&target.row);
+                    return Err(ApiError::bad_request(format!(
+                        "the spec replicas field {path:?} cannot be empty"
+                    )));
+                }
+                None | Some(Value::Null) => Value::from(0),
+                Some(replicas) => replicas.clone(),
+            };
+            let number = replicas
+                .as_i64()
+                .and_then(|number| i32::try_from(number).ok());
+            let Some(number) = number.filter(|number| *number >= 0) else {
+                let errors = vec![FieldError::invalid(
+                    &Path::new("spec").child("replicas"),
+                    replicas,
+                    "must be greater than or equal to 0",
+                )];
+                return Err(ApiError::invalid_kind(
+                    "autoscaling",
+                    "Scale",
+                    &target.name,
+                    &FieldErrors(errors),
+                ));
+            };
+            if applies {
+                value = patch::merged(&writer, target, Some(&value), &applied(target, number))?;
+            } else {
+                set_replicas(&target.row, &mut value, number);
+            }
+            value["metadata"]["resourceVersion"] = wanted
+                .pointer("/metadata/resourceVersion")
+                .cloned()
+                .unwrap_or(Value::Null);
+            let object = target.resource().from_value(value);
+            Ok(Edited {
+                object: object.map_err(|error| ApiError::bad_request(error.to_string()))?,
+                tracked: applies,
+            })
+        })
+        .await?;
+    let value: Value = serde_json::from_slice(&done.json).map_err(ApiError::internal)?;
+    let scale = scale_of(&target.row, &value).map_err(ApiError::bad_request)?;
+    answer(ask, &scale)
+}
+
+/// kubectl sends the object's own kind.
+fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
+    same_value(target, "Scale", scale)?;
+    let is_scale = scale["kind"] == "Scale" || scale["kind"] == target.row.kind.as_str();
+    if is_scale && !scale["spec"]["replicas"].is_null() {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(
+        "an applied scale must be of the kind Scale and have spec.replicas",
+    ))
+}
+
+/// What a manager applies to the whole object when it applies a scale: so it owns the replicas, and meets their other owners.
+fn applied(target: &Target, replicas: i32) -> Value {
+    let row = &target.row;
+    let mut object = json!({"apiVersion": row.api_version(), "kind": row.kind.as_str(), "metadata": {"name": target.name}});
+    set_replicas(row, &mut object, replicas);
+    object
+}
+
+fn set_replicas(row: &Row, object: &mut Value, replicas: i32) {
+    match caravel_registry::replicas(row) {
+        Some(place) => place.set(object, replicas.into()),
+        None => object["spec"]["replicas"] = replicas.into(),
+    }
+}
+
+fn answer(ask: &Ask, scale: &Value) -> Result<Response<Body>, ApiError> {
+    if ask.accepted.shape != Shape::Table {
+        return shown(ask, StatusCode::OK, scale);
+    }
+    let (columns, cells) = table::of_scale(scale, time::now());
+    let object = json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": scale["metadata"]});
+    let table = json!({
+        "kind": "Table",
+        "apiVersion": "meta.k8s.io/v1",
+        "metadata": {"resourceVersion": scale["metadata"]["resourceVersion"]},
+        "columnDefinitions": columns,
+        "rows": [{"cells": cells, "object": object}],
+    });
+    Ok(respond::document(
+        StatusCode::OK,
+        table.to_string().into(),
+        ask.accepted,
+    ))
+}

@@ -1,0 +1,208 @@
+//! serviceaccounts/token: a token of an account, bound to what it is for. Upstream: pkg/registry/core/serviceaccount/storage/token.go.
+
+use super::{decoded, same, shown};
+use crate::connection::body::Body;
+use crate::filters::views::View;
+use crate::request::ask::Ask;
+use crate::request::options::WriteOptions;
+use crate::server::ApiServer;
+use crate::write::{Target, Writer};
+use caravel_api::{ApiError, FieldError, FieldErrors, ObjectName, Path, kinds, time};
+use caravel_auth::token::{MAX_TTL, MIN_TTL};
+use caravel_auth::{Bound, IdentityView, TokenSpec};
+use http::{Response, StatusCode};
+use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestStatus};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+/// Signs a token bound to the account and, where asked, to a pod, secret or node.
+pub(crate) async fn token(
+    api: &ApiServer,
+    ask: &Ask,
+    target: &Target,
+    body: Body,
+) -> Result<Response<Body>, ApiError> {
+    let options = WriteOptions::parse(&ask.query, ask.user_agent(), "CreateOptions")?;
+    let mut request: TokenRequest = decoded(ask, body, "TokenRequest").await?;
+    let meta = &request.metadata;
+    same(
+        target,
+        "TokenRequest",
+        meta.name.as_deref(),
+        meta.namespace.as_deref(),
+    )?;
+    let (namespace, name) = (target.namespace.as_str(), target.name.as_str());
+    let snapshot = api.store.snapshot();
+    let view = View(&snapshot);
+    let uid = view
+        .service_account_uid(namespace, name)
+        .ok_or_else(|| ApiError::not_found(&target.row, name))?;
+    let writer = Writer {
+        api,
+        user: &ask.user,
+        epoch: None,
+        annotations: None,
+        options,
+    };
+    let admission = writer.admission(&snapshot, target, crate::admission::Operation::Create);
+    restrict(&admission, &request)?;
+    let asked = request.spec.get_or_insert_default().clone();
+    let seconds = asked.expiration_seconds.unwrap_or(3600);
+    let path = Path::new("spec").child("expirationSeconds");
+    let mut errors = Vec::new();
+    match u64::try_from(seconds) {
+        Ok(seconds) if seconds < MIN_TTL => errors.push(FieldError::invalid(
+            &path,
+            seconds,
+            "may not specify a duration less than 10 minutes",
+        )),
+        Ok(seconds) if seconds > MAX_TTL => errors.push(FieldError::invalid(
+            &path,
+            seconds,
+            "may not specify a duration larger than 2^32 seconds",
+        )),
+        Ok(_) => {}
+        Err(_) => errors.push(FieldError::invalid(
+            &path,
+            seconds,
+            "may not specify a duration less than 10 minutes",
+        )),
+    }
+    if !errors.is_empty() {
+        return Err(ApiError::invalid_kind(
+            "authentication.k8s.io",
+            "TokenRequest",
+            name,
+            &FieldErrors(errors),
+        ));
+    }
+    let spec = TokenSpec {
+        namespace: namespace.to_owned(),
+        service_account: name.to_owned(),
+        uid,
+        audiences: asked.audiences.clone().unwrap_or_default(),
+        ttl: seconds.unsigned_abs(),
+        bound: bound(&snapshot, target, &request)?,
+    };
+    let now = time::now();
+    let issued = api
+        .authority
+        .tokens()
+        .issue(&spec, now.as_second().unsigned_abs())
+        .map_err(ApiError::internal)?;
+    let answered = request.spec.get_or_insert_default();
+    if answered.audiences.as_ref().is_none_or(Vec::is_empty) {
+        answered.audiences = Some(vec![api.authority.tokens().issuer().to_owned()]);
+    }
+    answered.expiration_seconds = Some(seconds);
+    let expires = jiff::Timestamp::from_second(i64::try_from(issued.expires).unwrap_or(i64::MAX))
+        .unwrap_or(now);
+    request.status = Some(TokenRequestStatus {
+        token: Some(issued.token),
+        expiration_timestamp: Some(Time(expires)),
+    });
+    request.metadata.name = Some(name.to_owned());
+    request.metadata.namespace = Some(namespace.to_owned());
+    request.metadata.creation_timestamp = Some(time::time(now));
+    shown(ask, StatusCode::CREATED, &request)
+}
+
+/// A node gets tokens only for its own pods.
+fn restrict(
+    admission: &crate::admission::Admission<'_>,
+    request: &TokenRequest,
+) -> Result<(), ApiError> {
+    use caravel_auth::node_restriction::{Change, Operation, admit};
+    let target = admission.target;
+    let change = Change {
+        user: admission.user,
+        operation: Operation::Create,
+        group: &target.row.group,
+        resource: &target.row.plural,
+        subresource: target.subresource,
+        namespace: &target.namespace,
+        name: &target.name,
+        object: Some(request),
+        old: None,
+    };
+    admit(&change, &admission.view()).map_err(|why| admission.forbidden(why))
+}
+
+fn bound(
+    snapshot: &caravel_store::Snapshot,
+    target: &Target,
+    request: &TokenRequest,
+) -> Result<Option<Bound>, ApiError> {
+    let Some(reference) = request
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.bound_object_ref.as_ref())
+    else {
+        return Ok(None);
+    };
+    let kind = reference.kind.as_deref().unwrap_or_default();
+    let name = reference.name.clone().unwrap_or_default();
+    let found = |plural: &str, uid: Option<String>| -> Result<String, ApiError> {
+        let row = kinds::by_resource("", "v1", plural).ok_or_else(ApiError::no_such_resource)?;
+        let uid = uid.ok_or_else(|| ApiError::not_found(row, &name))?;
+        if reference
+            .uid
+            .as_deref()
+            .is_some_and(|wanted| !wanted.is_empty() && wanted != uid)
+        {
+            let wanted = reference.uid.as_deref().unwrap_or_default();
+            let why = format!(
+                "the UID in the bound object reference ({wanted}) does not match the UID in record. The object might have been deleted and then recreated"
+            );
+            return Err(ApiError::conflict(row, &name, why));
+        }
+        Ok(uid)
+    };
+    let view = View(snapshot);
+    Ok(Some(match kind {
+        "Pod" => {
+            let pod = snapshot
+                .get::<Pod>(&ObjectName::new(target.namespace.as_str(), name.as_str()))
+                .map_err(ApiError::internal)?;
+            let uid = found(
+                "pods",
+                pod.as_ref().and_then(|pod| pod.metadata.uid.clone()),
+            )?;
+            let spec = pod.as_ref().and_then(|pod| pod.spec.as_ref());
+            let account = spec
+                .and_then(|spec| spec.service_account_name.as_deref())
+                .unwrap_or_default();
+            if account != target.name {
+                return Err(ApiError::bad_request(format!(
+                    "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
+                    target.name
+                )));
+            }
+            let node = spec
+                .and_then(|spec| spec.node_name.clone())
+                .filter(|node| !node.is_empty());
+            let node = node.map(|node| {
+                let uid = view.node(&node).map(|node| node.uid).unwrap_or_default();
+                (node, uid)
+            });
+            Bound::Pod { name, uid, node }
+        }
+        "Secret" => {
+            let uid = found(
+                "secrets",
+                view.secret(&target.namespace, &name)
+                    .map(|secret| secret.uid),
+            )?;
+            Bound::Secret { name, uid }
+        }
+        "Node" => {
+            let uid = found("nodes", view.node(&name).map(|node| node.uid))?;
+            Bound::Node { name, uid }
+        }
+        other => {
+            return Err(ApiError::bad_request(format!(
+                "cannot bind token to object of type {other}"
+            )));
+        }
+    }))
+}

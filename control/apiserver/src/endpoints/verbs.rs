@@ -1,0 +1,170 @@
+//! The verbs over HTTP: they read a request, call a recipe, and shape the answer. One file a verb or a family of them.
+
+pub(crate) mod change;
+pub(crate) mod list;
+pub(crate) mod patch;
+pub(crate) mod read;
+pub(crate) mod watch;
+
+use crate::connection::body::{self, Body, ReadError};
+use crate::encoding::respond;
+use crate::encoding::shape::{self, Include};
+use crate::encoding::version;
+use crate::request::ask::Ask;
+use crate::request::negotiate::{self, Encoding};
+use crate::request::options::{Validation, WriteOptions};
+use crate::server::ApiServer;
+use crate::write::{Target, Writer, Written};
+use bytes::Bytes;
+use caravel_api::{ApiError, Row};
+use caravel_registry::Object;
+use caravel_schema::TypeRef;
+use http::{Response, StatusCode};
+
+/// Deepest nesting of a body that is looked at.
+const DEPTH: usize = 120;
+
+/// The writer that a request speaks for.
+pub(crate) fn writer<'a>(
+    api: &'a ApiServer,
+    ask: &'a Ask,
+    options: &'static str,
+) -> Result<Writer<'a>, ApiError> {
+    let options = WriteOptions::parse(&ask.query, ask.user_agent(), options)?;
+    Ok(Writer {
+        api,
+        user: &ask.user,
+        epoch: ask.epoch,
+        annotations: Some(&ask.annotations),
+        options,
+    })
+}
+
+/// Reads a body as JSON bytes, whatever form it came in.
+pub(crate) async fn json_body(ask: &Ask, body: Body, ty: TypeRef<'_>) -> Result<Bytes, ApiError> {
+    let encoding = negotiate::body_encoding(&ask.headers)
+        .map_err(|_| ApiError::unsupported_media_type(respond::OFFERED))?;
+    let bytes = read(body).await?;
+    match encoding {
+        Encoding::Json => Ok(bytes),
+        Encoding::Yaml if bytes.is_empty() => Ok(bytes),
+        Encoding::Yaml => yaml_to_json(&bytes, ty),
+        Encoding::Protobuf => protobuf_to_json(&bytes),
+    }
+}
+
+/// A protobuf body as JSON bytes.
+pub fn protobuf_to_json(bytes: &[u8]) -> Result<Bytes, ApiError> {
+    let bad = |error: &dyn std::fmt::Display| {
+        ApiError::bad_request(format!("the object provided is unrecognized: {error}"))
+    };
+    let value = crate::encoding::protobuf::to_json(bytes).map_err(|error| bad(&error))?;
+    serde_json::to_vec(&value)
+        .map(Bytes::from)
+        .map_err(|error| bad(&error))
+}
+
+/// Reads a body's bytes.
+pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
+    body::read(body).await.map_err(|error| match error {
+        error @ ReadError::TooLarge => ApiError::too_large(error),
+        error @ ReadError::Slow => ApiError::new(408, "Timeout", error.to_string()),
+        error @ ReadError::Cut(_) => ApiError::bad_request(error.to_string()),
+    })
+}
+
+/// The first YAML document as JSON bytes.
+pub(crate) fn yaml_to_json(bytes: &[u8], ty: TypeRef<'_>) -> Result<Bytes, ApiError> {
+    let json = caravel_yaml::to_json(bytes, &|path| caravel_registry::is_string(ty, path));
+    json.map(Bytes::from).map_err(|error| {
+        ApiError::bad_request(format!(
+            "the object provided is unrecognized: error converting YAML to JSON: {error}"
+        ))
+    })
+}
+
+/// Refuses nesting that no object has, and more objects than any has, before anything recursive sees them.
+pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
+    let (mut depth, mut text, mut escaped) = (0usize, false, false);
+    // In quarters of an object, which is what a list takes. Only containers with content allocate.
+    let (mut containers, mut opened) = (0, 0);
+    for byte in json {
+        if opened > 0 && !byte.is_ascii_whitespace() {
+            containers += if matches!(byte, b'}' | b']') {
+                0
+            } else {
+                opened
+            };
+            opened = 0;
+            if containers > 4 * body::MAX_OBJECTS {
+                return Err(ApiError::too_large(
+                    "the request contains too many JSON objects and lists",
+                ));
+            }
+        }
+        match byte {
+            _ if escaped => escaped = false,
+            b'\\' if text => escaped = true,
+            b'"' => text = !text,
+            b'{' | b'[' if !text => {
+                depth += 1;
+                opened = if *byte == b'{' { 4 } else { 1 };
+                if depth > DEPTH {
+                    return Err(ApiError::bad_request(
+                        "the object provided is unrecognized: exceeded max depth",
+                    ));
+                }
+            }
+            b'}' | b']' if !text => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Decodes an object of a version, and finds fields nobody knows: the second value is what to warn about.
+pub(crate) fn decode(
+    row: &Row,
+    json: &[u8],
+    validation: Validation,
+) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
+    check_depth(json)?;
+    let object =
+        version::decode(row, json).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    if validation == Validation::Ignore {
+        return Ok((object, Vec::new()));
+    }
+    let unknown = caravel_registry::unknown_fields(row, json);
+    if unknown.is_empty() || validation == Validation::Warn {
+        return Ok((object, unknown));
+    }
+    Err(ApiError::bad_request(format!(
+        "{} in version {:?} cannot be handled as a {}: strict decoding error: {}",
+        row.kind,
+        row.version,
+        row.kind,
+        unknown.join(", ")
+    )))
+}
+
+/// The answer to a write: the object, its warnings, 201 where it is new.
+pub(crate) fn written(
+    ask: &Ask,
+    target: &Target,
+    done: Written,
+    more: Vec<String>,
+) -> Result<Response<Body>, ApiError> {
+    let status = if done.created {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
+    let mut warnings = more;
+    warnings.extend(done.warnings);
+    let include = Include::parse(ask.query.get("includeObject"))?;
+    let json = shape::versioned(&target.version, done.json, done.revision)?;
+    let json = shape::one(&target.version, json, ask.accepted.shape, include)?;
+    let mut response = respond::document(status, json, ask.accepted);
+    respond::warn(&mut response, &warnings);
+    Ok(response)
+}

@@ -1,0 +1,210 @@
+//! create, replace, delete and deletecollection: from the body to the recipe to the answer.
+
+use super::{decode, json_body, protobuf_to_json, read, writer, written, yaml_to_json};
+use crate::connection::body::Body;
+use crate::encoding::respond;
+use crate::encoding::shape;
+use crate::endpoints::verbs::list;
+use crate::filters::rights;
+use crate::request::ask::Ask;
+use crate::request::freshness;
+use crate::request::negotiate::{self, Encoding};
+use crate::request::selection::Selection;
+use crate::server::ApiServer;
+use crate::write::{Current, DeleteOptions, Part, Target, Written};
+use bytes::Bytes;
+use caravel_api::{ApiError, FieldError, FieldErrors, Path, RowRef};
+use caravel_registry::Object;
+use futures::{StreamExt, TryStreamExt};
+use http::{Response, StatusCode};
+use serde_json::json;
+
+/// Deletions of one collection under way at once.
+const PARALLEL: usize = 64;
+
+/// Answers a POST to a collection.
+pub(crate) async fn create(
+    api: &ApiServer,
+    ask: &Ask,
+    target: Target,
+    body: Body,
+) -> Result<Response<Body>, ApiError> {
+    let writer = writer(api, ask, "CreateOptions")?;
+    let json = json_body(ask, body, caravel_registry::types(&target.version)).await?;
+    let (object, warnings) = decode(&target.version, &json, writer.options.validation)?;
+    let done = writer.create(target.clone(), object, true).await?;
+    let _ = ask.created.set(done.name.clone());
+    written(ask, &target, done, warnings)
+}
+
+/// Answers a PUT of an object or of its status.
+pub(crate) async fn replace(
+    api: &ApiServer,
+    ask: &Ask,
+    target: &Target,
+    body: Body,
+) -> Result<Response<Body>, ApiError> {
+    let writer = writer(api, ask, "UpdateOptions")?;
+    let json = json_body(ask, body, caravel_registry::types(&target.version)).await?;
+    let (object, warnings) = decode(&target.version, &json, writer.options.validation)?;
+    if object.meta().name.as_deref().is_none_or(str::is_empty) {
+        return Err(ApiError::bad_request(format!(
+            "the name of the object ({} based on URL) was undeterminable: name must be provided",
+            target.name
+        )));
+    }
+    let part = Part::at(target);
+    let resource = target.resource();
+    let creates = resource.created_by_put() && target.subresource.is_empty();
+    for _ in 0..2 {
+        let done = writer
+            .update(target, part, |_: &Current<'_>| {
+                if resource.unconditional() || is_conditional(&*object) {
+                    Ok(object.clone_object())
+                } else {
+                    Err(unconditional(target))
+                }
+            })
+            .await;
+        let done = match done {
+            Err(error) if error.is_not_found() && creates => {
+                rights::also(api, ask, "create")?;
+                writer.create(target.clone(), new(&*object), true).await
+            }
+            done => done,
+        };
+        match done {
+            // Somebody was faster: then it is there.
+            Err(error) if error.is_already_exists() && creates => {}
+            done => return written(ask, target, done?, warnings),
+        }
+    }
+    Err(ApiError::stale(&target.row, &target.name))
+}
+
+fn is_conditional(object: &dyn Object) -> bool {
+    let version = object.meta().resource_version.as_deref();
+    version.is_some_and(|version| !matches!(version, "" | "0"))
+}
+
+fn unconditional(target: &Target) -> ApiError {
+    let path = Path::new("metadata").child("resourceVersion");
+    let errors = vec![FieldError::invalid(
+        &path,
+        0,
+        "must be specified for an update",
+    )];
+    let Target { row, name, .. } = target;
+    // Upstream names the resource here, where a kind should stand.
+    ApiError::invalid_kind(&row.group, &row.plural, name, &FieldErrors(errors))
+}
+
+/// The same, not seen before.
+fn new(object: &dyn Object) -> Box<dyn Object> {
+    let mut object = object.clone_object();
+    object.meta_mut().resource_version = None;
+    object
+}
+
+async fn delete_options(ask: &Ask, body: Body) -> Result<DeleteOptions, ApiError> {
+    let bytes = read(body).await?;
+    let json = if bytes.is_empty() {
+        bytes
+    } else {
+        match negotiate::body_encoding(&ask.headers) {
+            Ok(Encoding::Json) => bytes,
+            Ok(Encoding::Yaml) => yaml_to_json(&bytes, caravel_schema::Schema::untyped())?,
+            Ok(Encoding::Protobuf) => protobuf_to_json(&bytes)?,
+            Err(_) => return Err(ApiError::unsupported_media_type(respond::OFFERED)),
+        }
+    };
+    DeleteOptions::parse(&json, &ask.query)
+}
+
+/// Kinds whose deletion is answered with the object even when it is gone at once, as upstream.
+const SHOWN: &[&str] = &["pods", "services", "serviceaccounts"];
+
+/// Answers a DELETE of one object.
+pub(crate) async fn delete(
+    api: &ApiServer,
+    ask: &Ask,
+    target: &Target,
+    body: Body,
+) -> Result<Response<Body>, ApiError> {
+    let options = delete_options(ask, body).await?;
+    let mut writer = writer(api, ask, "DeleteOptions")?;
+    writer.options.dry_run |= options.dry_run;
+    let done = writer.delete(target, &options).await?;
+    answer_deleted(ask, target, done)
+}
+
+pub(crate) fn answer_deleted(
+    ask: &Ask,
+    target: &Target,
+    done: Written,
+) -> Result<Response<Body>, ApiError> {
+    if !done.deleted || SHOWN.contains(&target.row.plural.as_str()) {
+        return written(ask, target, done, Vec::new());
+    }
+    let uid = uid_of(&done.json);
+    let status = json!({
+        "kind": "Status",
+        "apiVersion": "v1",
+        "metadata": {},
+        "status": "Success",
+        "details": { "name": target.name, "group": target.row.group, "kind": target.row.plural, "uid": uid },
+    });
+    Ok(respond::document(
+        StatusCode::OK,
+        Bytes::from(status.to_string()),
+        ask.accepted,
+    ))
+}
+
+fn uid_of(json: &[u8]) -> String {
+    caravel_api::Encoded::new(json.to_vec())
+        .map(|encoded| encoded.meta.uid.to_string())
+        .unwrap_or_default()
+}
+
+/// Answers a DELETE of a collection: everything that is selected now, each as if deleted by itself.
+pub(crate) async fn delete_collection(
+    api: &ApiServer,
+    ask: &Ask,
+    row: &RowRef,
+    body: Body,
+) -> Result<Response<Body>, ApiError> {
+    let options = delete_options(ask, body).await?;
+    let mut writer = writer(api, ask, "DeleteOptions")?;
+    writer.options.dry_run |= options.dry_run;
+    let selection = Selection::of(row, ask)?;
+    let snapshot = freshness::current(&api.store).await?;
+    let range = list::range(row, &ask.info.namespace, &selection);
+    let targets: Vec<Target> = snapshot
+        .list(&range)
+        .filter(|entry| selection.matches(entry))
+        .map(|entry| {
+            Target::new(
+                row,
+                entry.meta.namespace.clone(),
+                entry.meta.name.clone(),
+                "",
+            )
+        })
+        .collect();
+    let (writer, options) = (&writer, &options);
+    let deleted: Vec<Bytes> = futures::stream::iter(targets)
+        .map(|target| async move {
+            match writer.delete(&target, options).await {
+                Ok(done) => shape::versioned(row, done.json, done.revision).map(Some),
+                Err(error) if error.is_not_found() => Ok(None),
+                Err(error) => Err(error),
+            }
+        })
+        .buffered(PARALLEL)
+        .try_filter_map(|found| async move { Ok(found) })
+        .try_collect()
+        .await?;
+    let body = list::of(row, api.store.snapshot().revision(), deleted);
+    Ok(respond::document(StatusCode::OK, body, ask.accepted))
+}

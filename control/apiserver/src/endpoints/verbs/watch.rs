@@ -1,0 +1,493 @@
+//! watch: every change after a revision, in order, until the client, the clock or the server ends it.
+//!
+//! It never drops a change: what it cannot deliver ends in an ERROR event (410) and the client lists again. A client that reads
+//! slowly costs no more memory than one batch: what it has not read lies in the ring, or in the objects that it is shown first.
+//! Upstream: apiserver/pkg/endpoints/handlers/{watch,get}.go, apiserver/pkg/storage/cacher.
+
+use crate::connection::body::{Body, BoxError};
+use crate::connection::outbox::Pace;
+use crate::encoding::respond;
+use crate::encoding::shape::{self, Include};
+use crate::endpoints::verbs::list;
+use crate::request::ask::Ask;
+use crate::request::freshness;
+use crate::request::negotiate::Shape;
+use crate::request::options::refuse;
+use crate::request::query::Query;
+use crate::request::selection::Selection;
+use crate::server::ApiServer;
+use bytes::{BufMut, Bytes, BytesMut};
+use caravel_api::{ApiError, FieldError, Path, Revision, Row, RowRef};
+use caravel_exporter::prometheus::IntCounter;
+use caravel_exporter::{Guard, Observation};
+use caravel_store::{Entry, Event, EventKind, Snapshot, Watch, WatchError, WatchItem};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use http::{Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use rand::Rng;
+use serde_json::{Value, json};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+mod definition;
+
+use definition::Definition;
+
+/// Upstream's `--min-request-timeout`: watches without a timeout end after one to two times this.
+const MIN_TIMEOUT: u64 = 1800;
+/// Frames are made ready, and sent together, up to this many bytes.
+const BATCH: usize = 64 * 1024;
+
+/// Where a watch begins.
+struct Start {
+    /// Objects shown first.
+    initial: Option<Snapshot>,
+    after: Revision,
+    /// Whether their end is marked by a bookmark.
+    mark_end: bool,
+}
+
+/// Answers a watch.
+pub(crate) async fn watch(
+    api: &ApiServer,
+    ask: &Ask,
+    row: &RowRef,
+) -> Result<Response<Body>, ApiError> {
+    api.outbox.room()?;
+    let selection = Selection::of(row, ask)?;
+    let bookmarks = ask.query.flag("allowWatchBookmarks");
+    let start = start(api, &ask.query, bookmarks).await?;
+    let range = list::range(row, &ask.info.namespace, &selection);
+    let form = Form {
+        row: row.clone(),
+        shape: ask.accepted.shape,
+        include: Include::parse(ask.query.get("includeObject"))?,
+        columns_sent: false,
+    };
+    let mut stream = Stream {
+        form,
+        selection,
+        bookmarks,
+        ended: ended(api, timeout(&ask.query)?),
+        initial: VecDeque::new(),
+        end_mark: None,
+        ready: VecDeque::new(),
+        waiting: 0,
+        source: None,
+        definition: Definition::behind(row, &api.store).await,
+        sent: api
+            .metrics
+            .watch_events(&row.group, &row.version, &row.kind),
+        _counted: counted(api, row, ask),
+    };
+    match api.store.watch(range.clone(), start.after).await {
+        Ok(source) => stream.source = Some(source),
+        Err(WatchError::Gone) => {
+            let oldest = api.store.snapshot().revision();
+            stream.push(error_frame(&ApiError::too_old(start.after, oldest)));
+            return Ok(stream.response());
+        }
+        Err(WatchError::NotYet) => {
+            return Err(ApiError::too_new(
+                start.after,
+                api.store.snapshot().revision(),
+            ));
+        }
+    }
+    if let Some(snapshot) = &start.initial {
+        let selected = snapshot
+            .list(&range)
+            .filter(|entry| stream.selection.matches(entry));
+        stream.initial = selected.cloned().collect();
+        stream.end_mark = (start.mark_end && bookmarks).then(|| snapshot.revision());
+    }
+    Ok(stream.response())
+}
+
+/// Until the clock or the server ends a watch. Made once, so that no timer is set for each event.
+fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()> {
+    let (ending, mut contact) = (api.ending.clone(), api.store.contact());
+    let deadline = tokio::time::sleep(timeout);
+    async move {
+        tokio::select! {
+            () = deadline => {}
+            () = ending.cancelled() => {}
+            // Clients go on from the same revision at a server that is in touch.
+            _ = contact.wait_for(|in_touch| !in_touch) => {}
+        }
+    }
+    .boxed()
+}
+
+fn counted(api: &ApiServer, row: &Row, ask: &Ask) -> Guard {
+    api.metrics.long_running(&Observation {
+        verb: "WATCH",
+        group: &row.group,
+        version: &row.version,
+        resource: &row.plural,
+        subresource: "",
+        scope: if ask.info.namespace.is_empty() {
+            "cluster"
+        } else {
+            "namespace"
+        },
+        code: 200,
+        dry_run: false,
+        took: Duration::ZERO,
+    })
+}
+
+fn timeout(query: &Query) -> Result<Duration, ApiError> {
+    let given = query.number("timeoutSeconds").map_err(|text| {
+        ApiError::bad_request(format!(
+            "strconv.ParseInt: parsing {text:?}: invalid syntax"
+        ))
+    })?;
+    let seconds = given
+        .and_then(|seconds| u64::try_from(seconds).ok())
+        .filter(|seconds| *seconds > 0);
+    Ok(Duration::from_secs(seconds.unwrap_or_else(|| {
+        MIN_TIMEOUT + rand::rng().random_range(0..MIN_TIMEOUT)
+    })))
+}
+
+async fn start(api: &ApiServer, query: &Query, bookmarks: bool) -> Result<Start, ApiError> {
+    let version = query.text("resourceVersion");
+    let wanted = query.text("resourceVersionMatch");
+    let send = query
+        .get("sendInitialEvents")
+        .map(|_| query.flag("sendInitialEvents"));
+    let mut errors = Vec::new();
+    let path = Path::new("resourceVersionMatch");
+    match (send, wanted) {
+        (None, Some(_)) => {
+            errors.push(FieldError::forbidden(
+                &path,
+                "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
+            ));
+        }
+        (Some(_), None) => {
+            errors.push(FieldError::forbidden(
+                &Path::new("sendInitialEvents"),
+                "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
+            ));
+        }
+        (Some(_), Some(other)) if other != "NotOlderThan" => {
+            errors.push(FieldError::not_supported(&path, other, &["NotOlderThan"]));
+        }
+        _ => {}
+    }
+    refuse("ListOptions", errors)?;
+    let revision = version.map(list::parse).transpose()?.unwrap_or_default();
+    let mark_end = send == Some(true) && bookmarks;
+    if send == Some(false) {
+        let after = if revision == Revision(0) {
+            api.store.snapshot().revision()
+        } else {
+            revision
+        };
+        return Ok(Start {
+            initial: None,
+            after,
+            mark_end,
+        });
+    }
+    if revision != Revision(0) && send.is_none() {
+        return Ok(Start {
+            initial: None,
+            after: revision,
+            mark_end,
+        });
+    }
+    let snapshot = match version {
+        None => freshness::current(&api.store).await?,
+        Some(_) => freshness::at_least(&api.store, revision).await?,
+    };
+    Ok(Start {
+        after: snapshot.revision(),
+        initial: Some(snapshot),
+        mark_end,
+    })
+}
+
+/// How events of this watch look.
+struct Form {
+    row: RowRef,
+    shape: Shape,
+    include: Include,
+    columns_sent: bool,
+}
+
+impl Form {
+    fn frame(
+        &mut self,
+        kind: EventKind,
+        json: &Bytes,
+        written: Revision,
+    ) -> Result<Bytes, ApiError> {
+        let json = shape::versioned(&self.row, json.clone(), written)?;
+        let shown = match self.shape {
+            Shape::Table => {
+                let revision = shape::revision_of(&json);
+                let columns = !std::mem::replace(&mut self.columns_sent, true);
+                shape::table(
+                    &self.row,
+                    &[json],
+                    json!({ "resourceVersion": revision }),
+                    self.include,
+                    columns,
+                )?
+            }
+            Shape::Metadata | Shape::MetadataList => shape::metadata(&json)?,
+            Shape::Object | Shape::Discovery | Shape::DiscoveryBeta => json,
+        };
+        Ok(caravel_store::frame(kind, &shown))
+    }
+
+    /// The frame of an event that is shown as it happened; shared by all watchers where the form allows.
+    fn shared(&mut self, event: &Event) -> Result<Bytes, ApiError> {
+        let written = event.entry.revision;
+        if self.shape == Shape::Object && self.row.shows_as_it_lies(written) {
+            return Ok(event.frame());
+        }
+        self.frame(event.kind, &event.entry.json, written)
+    }
+
+    fn bookmark(&mut self, revision: Revision, end: bool) -> Result<Bytes, ApiError> {
+        let mut metadata =
+            json!({ "resourceVersion": revision.to_string(), "creationTimestamp": null });
+        if end && let Some(members) = metadata.as_object_mut() {
+            members.insert(
+                "annotations".to_owned(),
+                json!({ "k8s.io/initial-events-end": "true" }),
+            );
+        }
+        let object = match self.shape {
+            Shape::Table => json!({
+                "kind": "Table",
+                "apiVersion": "meta.k8s.io/v1",
+                "metadata": { "resourceVersion": revision.to_string() },
+                "columnDefinitions": Value::Null,
+                "rows": [{ "cells": [], "object": {
+                    "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata } }],
+            }),
+            Shape::Metadata | Shape::MetadataList => {
+                json!({ "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata })
+            }
+            _ => {
+                json!({ "kind": self.row.kind, "apiVersion": self.row.api_version(), "metadata": metadata })
+            }
+        };
+        Ok(Bytes::from(format!(
+            "{{\"type\":\"BOOKMARK\",\"object\":{object}}}\n"
+        )))
+    }
+}
+
+fn error_frame(error: &ApiError) -> Bytes {
+    let mut frame = BytesMut::new();
+    frame.put_slice(b"{\"type\":\"ERROR\",\"object\":");
+    frame.put_slice(&error.to_json());
+    frame.put_slice(b"}\n");
+    frame.freeze()
+}
+
+/// What an event is for this selection: an object may enter or leave it.
+fn seen(selection: &Selection, event: &Event) -> Option<EventKind> {
+    if selection.is_everything() {
+        return Some(event.kind);
+    }
+    let now = event.kind != EventKind::Deleted && selection.matches(&event.entry);
+    let before = match event.kind {
+        EventKind::Added => false,
+        EventKind::Modified => event
+            .previous
+            .as_ref()
+            .is_some_and(|previous| selection.matches(previous)),
+        EventKind::Deleted => selection.matches(&event.entry),
+    };
+    match (before, now) {
+        (false, false) => None,
+        (false, true) => Some(EventKind::Added),
+        (true, true) => Some(EventKind::Modified),
+        (true, false) => Some(EventKind::Deleted),
+    }
+}
+
+struct Stream {
+    form: Form,
+    selection: Selection,
+    bookmarks: bool,
+    ended: BoxFuture<'static, ()>,
+    /// Objects that are shown first; made into frames as they are taken.
+    initial: VecDeque<Arc<Entry>>,
+    /// Their revision, where their end is marked.
+    end_mark: Option<Revision>,
+    ready: VecDeque<Bytes>,
+    /// Bytes of what is ready. What more there is stays where everybody has it.
+    waiting: usize,
+    /// None once the watch has ended: what is ready is still sent.
+    source: Option<Watch>,
+    definition: Option<Definition>,
+    sent: IntCounter,
+    _counted: Guard,
+}
+
+impl Stream {
+    fn response(self) -> Response<Body> {
+        let frames = futures::stream::unfold(self, |mut stream| async move {
+            let piece = stream.next().await?;
+            Some((Ok::<_, BoxError>(Frame::data(piece)), stream))
+        });
+        let mut response = respond::stream(
+            StatusCode::OK,
+            "application/json",
+            StreamBody::new(frames).boxed_unsync(),
+        );
+        response.extensions_mut().insert(Pace::Lasting);
+        response
+    }
+
+    fn push(&mut self, frame: Bytes) {
+        self.waiting += frame.len();
+        self.ready.push_back(frame);
+    }
+
+    fn push_made(&mut self, frame: Result<Bytes, ApiError>) {
+        let frame = frame.unwrap_or_else(|error| {
+            self.source = None;
+            self.initial.clear();
+            self.end_mark = None;
+            error_frame(&error)
+        });
+        self.push(frame);
+    }
+
+    /// The next of what is shown first; false when all is shown.
+    fn begin(&mut self) -> bool {
+        while self.waiting < BATCH
+            && let Some(entry) = self.initial.pop_front()
+        {
+            let frame = self
+                .form
+                .frame(EventKind::Added, &entry.json, entry.revision);
+            self.push_made(frame);
+        }
+        if self.waiting < BATCH
+            && let Some(revision) = self.end_mark.take()
+        {
+            let mark = self.form.bookmark(revision, true);
+            self.push_made(mark);
+        }
+        !self.ready.is_empty()
+    }
+
+    /// The next bytes to send, `None` at the end.
+    async fn next(&mut self) -> Option<Bytes> {
+        loop {
+            if let Some(piece) = self.gathered() {
+                return Some(piece);
+            }
+            if self.begin() {
+                continue;
+            }
+            let item = {
+                let source = self.source.as_mut()?;
+                let definition = self.definition.as_mut();
+                let redefined = async {
+                    match definition {
+                        Some(definition) => definition.changed().await,
+                        None => std::future::pending().await,
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    () = redefined => return None,
+                    () = &mut self.ended => return None,
+                    item = source.next() => item,
+                }
+            };
+            self.take(item);
+            while self.waiting < BATCH
+                && !self
+                    .definition
+                    .as_mut()
+                    .is_some_and(Definition::has_changed)
+                && let Some(event) = self
+                    .source
+                    .as_mut()
+                    .and_then(|source| source.try_next().transpose())
+            {
+                self.take(event.map(WatchItem::Event));
+            }
+        }
+    }
+
+    /// Frames that are ready, joined; a single one is passed on without a copy.
+    fn gathered(&mut self) -> Option<Bytes> {
+        let first = self.pop()?;
+        let fits = |next: &Bytes, size: usize| size + next.len() <= BATCH;
+        if self
+            .ready
+            .front()
+            .is_none_or(|next| !fits(next, first.len()))
+        {
+            return Some(first);
+        }
+        let mut piece = BytesMut::with_capacity(BATCH.min(first.len() * (self.ready.len() + 1)));
+        piece.put(first);
+        while let Some(next) = self.ready.front() {
+            if !fits(next, piece.len()) {
+                break;
+            }
+            if let Some(next) = self.pop() {
+                piece.put(next);
+            }
+        }
+        Some(piece.freeze())
+    }
+
+    fn pop(&mut self) -> Option<Bytes> {
+        let frame = self.ready.pop_front()?;
+        self.waiting -= frame.len();
+        self.sent.inc();
+        Some(frame)
+    }
+
+    fn take(&mut self, item: Result<WatchItem, caravel_store::Gone>) {
+        let frame = match item {
+            Ok(WatchItem::Event(event)) => match seen(&self.selection, &event) {
+                None => return,
+                Some(kind) if kind == event.kind => self.form.shared(&event),
+                // The object left the selection: it is shown as it was, at the revision of its leaving.
+                Some(EventKind::Deleted) => {
+                    let last = event
+                        .previous
+                        .as_ref()
+                        .unwrap_or(&event.entry)
+                        .encoded()
+                        .at(event.revision);
+                    self.form.frame(EventKind::Deleted, &last, event.revision)
+                }
+                Some(kind) => {
+                    let entry = &event.entry;
+                    self.form.frame(kind, &entry.json, entry.revision)
+                }
+            },
+            Ok(WatchItem::Progress(revision)) if self.bookmarks => {
+                self.form.bookmark(revision, false)
+            }
+            Ok(WatchItem::Progress(_)) => return,
+            Err(gone) => {
+                self.source = None;
+                Ok(error_frame(&ApiError::gone(format!(
+                    "too old resource version: {gone}"
+                ))))
+            }
+        };
+        self.push_made(frame);
+    }
+}

@@ -1,0 +1,37 @@
+//! Whether a user may do something, and the refusal if not.
+
+use crate::filters::views::View;
+use crate::request::ask::Ask;
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use caravel_auth::{Attributes, Decision};
+
+pub(crate) fn decide(api: &ApiServer, attributes: &Attributes<'_>) -> Decision {
+    if attributes.user.is_master() {
+        return Decision::Allow(String::new());
+    }
+    let snapshot = api.store.snapshot();
+    api.authorizer.authorize(attributes, &View(&snapshot))
+}
+
+pub(crate) fn allowed(attributes: &Attributes<'_>, decision: &Decision) -> Result<(), ApiError> {
+    if decision.is_allowed() {
+        return Ok(());
+    }
+    let mut error = if attributes.is_resource() {
+        ApiError::forbidden_because(attributes.group, attributes.resource, attributes.name, "")
+    } else {
+        ApiError::forbidden_path(&attributes.user.name, attributes.verb, attributes.path)
+    };
+    error.message = attributes.forbidden_message(decision.reason());
+    Err(error)
+}
+
+/// For requests that do more than their method says: whether `verb` is allowed, too, on the very same object.
+pub(crate) fn also(api: &ApiServer, ask: &Ask, verb: &str) -> Result<(), ApiError> {
+    let attributes = Attributes {
+        verb,
+        ..ask.info.attributes(&ask.user)
+    };
+    allowed(&attributes, &decide(api, &attributes))
+}

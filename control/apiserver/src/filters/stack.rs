@@ -1,0 +1,290 @@
+//! What happens to every request, in order. [`run`] is the list; each step is one function.
+//!
+//! Upstream: apiserver/pkg/server/config.go (`DefaultBuildHandlerChain`). No step may hold a request longer than its deadline.
+
+use crate::connection::body::Body;
+use crate::connection::peer::Peer;
+use crate::connection::unread::Unread;
+use crate::encoding::respond;
+use crate::endpoints::grpc;
+use crate::endpoints::router;
+use crate::filters::audit::{Outcome, Trail};
+use crate::filters::rights::{allowed, decide};
+use crate::filters::views::View;
+use crate::request::ask::Ask;
+use crate::request::negotiate::{self};
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use caravel_auth::impersonation::{self, ImpersonationError};
+use caravel_auth::{Method, UserInfo};
+use caravel_exporter::Observation;
+use caravel_store::Epoch;
+use futures::FutureExt;
+use http::{HeaderMap, Request, Response, header};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A request that is neither a watch nor another long-running one is answered within this.
+const DEADLINE: Duration = Duration::from_secs(60);
+/// Longest path and query.
+const MAX_URI: usize = 64 * 1024;
+
+/// Answers one request, whatever happens.
+pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Response<Body> {
+    if grpc::is_grpc(&request) {
+        return grpc::call(api, request).await;
+    }
+    let started = Instant::now();
+    let mut ask = Ask::new(&api.store, &request);
+    let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
+    let (request, unread) = Unread::of(request);
+    let outcome = AssertUnwindSafe(run(api, &mut ask, &mut trail, request))
+        .catch_unwind()
+        .await;
+    let (mut response, outcome) = match outcome {
+        Ok(Ok(response)) => (response, Outcome::Answered),
+        Ok(Err(error)) => (
+            respond::error(&error, ask.accepted),
+            Outcome::Failed(Box::new(error)),
+        ),
+        Err(_) => {
+            tracing::error!(path = %ask.info.path, user = %ask.user.name, "a request's handler panicked");
+            let error = ApiError::internal(
+                "This request caused apiserver to panic. Look in the logs for details.",
+            );
+            (respond::error(&error, ask.accepted), Outcome::Panicked)
+        }
+    };
+    if negotiate::takes_gzip(&ask.headers) && ask.info.verb != "watch" {
+        response = respond::gzip(response);
+    }
+    response.headers_mut().insert("audit-id", ask.audit.clone());
+    record(api, &ask, &response, started);
+    if let Some(name) = ask.created.get() {
+        trail.created(name);
+    }
+    for (key, value) in ask.annotations.lock().drain(..) {
+        trail.annotate(key, value);
+    }
+    let mut response = trail
+        .answered(response, outcome, ask.is_long_running())
+        .await;
+    unread.take(&mut response).await;
+    response
+}
+
+/// The list.
+async fn run(
+    api: &Arc<ApiServer>,
+    ask: &mut Ask,
+    trail: &mut Trail,
+    request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    admit(api, ask, trail, &request)?;
+    in_touch(api, ask)?;
+    negotiate_form(ask)?;
+    let _running = if ask.is_long_running() {
+        None
+    } else {
+        Some(api.flow.enter(&ask.user, &ask.info).await?)
+    };
+    let _counted = (!ask.is_long_running()).then(|| {
+        api.metrics.in_flight(!matches!(
+            ask.method,
+            http::Method::GET | http::Method::HEAD
+        ))
+    });
+    if ask.is_long_running() {
+        return router::route(api, ask, request).await;
+    }
+    tokio::time::timeout(DEADLINE, router::route(api, ask, request))
+        .await
+        .map_err(|_| ApiError::timeout("request did not complete within the allotted timeout", 0))?
+}
+
+/// A server that has lost its cluster would answer from long ago; health, metrics and version tell of itself.
+fn in_touch(api: &ApiServer, ask: &Ask) -> Result<(), ApiError> {
+    let of_itself = ["/livez", "/readyz", "/healthz", "/metrics", "/version"];
+    if *api.store.contact().borrow() || of_itself.iter().any(|own| ask.info.path.starts_with(own)) {
+        return Ok(());
+    }
+    Err(ApiError::unavailable(
+        "this server is not in touch with a majority of the servers; ask another",
+    ))
+}
+
+/// Who asks, and whether they may.
+pub(crate) fn admit(
+    api: &ApiServer,
+    ask: &mut Ask,
+    trail: &mut Trail,
+    request: &Request<Body>,
+) -> Result<(), ApiError> {
+    limit_uri(request)?;
+    authenticate(api, ask, request)?;
+    trail.user(&ask.user);
+    impersonate(api, ask, trail)?;
+    authorize(api, ask, trail)
+}
+
+fn limit_uri(request: &Request<Body>) -> Result<(), ApiError> {
+    let length = request
+        .uri()
+        .path_and_query()
+        .map_or(0, |text| text.as_str().len());
+    if length > MAX_URI {
+        Err(ApiError::new(
+            414,
+            "RequestURITooLong",
+            "the request URI is too long",
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+pub(crate) fn authenticate(
+    api: &ApiServer,
+    ask: &mut Ask,
+    request: &Request<Body>,
+) -> Result<(), ApiError> {
+    let peer = request.extensions().get::<Peer>();
+    let certificates = peer.map(|peer| &*peer.certificates).unwrap_or_default();
+    // A caller in this process may bring its identity; nothing that came over a socket can.
+    if let Some(user) = request.extensions().get::<UserInfo>() {
+        ask.user = user.clone();
+        ask.epoch = request.extensions().get::<Epoch>().copied();
+        return Ok(());
+    }
+    let proxied = ask.headers.contains_key("x-remote-user");
+    if let Some(user) = peer.filter(|_| !proxied).and_then(Peer::known) {
+        ask.user = user;
+        ask.headers.remove(header::AUTHORIZATION);
+        return Ok(());
+    }
+    let snapshot = api.store.snapshot();
+    match api
+        .authenticator
+        .authenticate(&ask.headers, certificates, &View(&snapshot))
+    {
+        Ok(Some(found)) => {
+            if let Some(peer) = peer.filter(|_| found.method == Method::Certificate) {
+                peer.remember(&found.user);
+            }
+            ask.user = found.user;
+        }
+        Ok(None) => {}
+        Err(error) => {
+            tracing::info!(%error, path = %ask.info.path, "unauthenticated");
+            return Err(ApiError::unauthorized());
+        }
+    }
+    ask.headers.remove(header::AUTHORIZATION);
+    Ok(())
+}
+
+fn impersonate(api: &ApiServer, ask: &mut Ask, trail: &mut Trail) -> Result<(), ApiError> {
+    let refused = |error: ImpersonationError| match error {
+        ImpersonationError::Forbidden(message) => ApiError::new(403, "Forbidden", message),
+        error @ (ImpersonationError::NoUser(_) | ImpersonationError::Unreadable(_)) => {
+            ApiError::internal(error)
+        }
+    };
+    let Some(wanted) = impersonation::requested(&ask.headers).map_err(refused)? else {
+        return Ok(());
+    };
+    let snapshot = api.store.snapshot();
+    ask.user = impersonation::impersonate(&ask.user, wanted, &View(&snapshot)).map_err(refused)?;
+    trail.impersonates(&ask.user);
+    Ok(())
+}
+
+fn authorize(api: &ApiServer, ask: &Ask, trail: &mut Trail) -> Result<(), ApiError> {
+    let attributes = ask.info.attributes(&ask.user);
+    let decision = decide(api, &attributes);
+    trail.decided(decision.is_allowed(), decision.reason());
+    allowed(&attributes, &decision)
+}
+
+fn negotiate_form(ask: &mut Ask) -> Result<(), ApiError> {
+    let agent = ask.user_agent().unwrap_or_default();
+    let person =
+        agent.starts_with("curl") || agent.starts_with("Wget") || agent.starts_with("Mozilla/");
+    let pretty = ask
+        .query
+        .get("pretty")
+        .map_or(person, |_| ask.query.flag("pretty"));
+    match negotiate::accept(&ask.headers, pretty) {
+        Some(accepted) => ask.accepted = accepted,
+        // What is no API object (metrics, health, OpenAPI, proxies) speaks for itself.
+        None if !ask.info.is_resource
+            || matches!(
+                ask.info.subresource.as_str(),
+                "log" | "proxy" | "exec" | "attach" | "portforward"
+            ) => {}
+        None => return Err(ApiError::not_acceptable(respond::OFFERED)),
+    }
+    Ok(())
+}
+
+fn record(api: &ApiServer, ask: &Ask, response: &Response<Body>, started: Instant) {
+    let info = &ask.info;
+    let catalog = api.store.snapshot().catalog();
+    let row = catalog
+        .by_resource(&info.group, &info.version, &info.resource)
+        .filter(|_| info.is_resource);
+    let known = row.is_some();
+    let verb = match (info.verb.as_str(), info.is_resource) {
+        ("create", true) => "POST",
+        ("update", true) => "PUT",
+        ("patch", true) if is_apply(&ask.headers) => "APPLY",
+        ("patch", true) => "PATCH",
+        ("list", _) => "LIST",
+        ("watch", _) => "WATCH",
+        ("delete", _) => "DELETE",
+        ("deletecollection", _) => "DELETECOLLECTION",
+        ("get", _) => "GET",
+        _ => "OTHER",
+    };
+    let scope = match (known, info.name.is_empty(), info.namespace.is_empty()) {
+        (false, ..) => "",
+        (true, false, _) => "resource",
+        (true, true, false) => "namespace",
+        (true, true, true) => "cluster",
+    };
+    // Names that nobody serves must not make metrics grow without bound.
+    let label = |text: &'_ str| {
+        if known {
+            text.to_owned()
+        } else {
+            String::new()
+        }
+    };
+    let (group, version, resource) = (
+        label(&info.group),
+        label(&info.version),
+        label(&info.resource),
+    );
+    let subresource = row
+        .and_then(|row| row.subresource(&info.subresource))
+        .map_or("", |sub| sub.name);
+    api.metrics.observe(&Observation {
+        verb,
+        group: &group,
+        version: &version,
+        resource: &resource,
+        subresource,
+        scope,
+        code: response.status().as_u16(),
+        dry_run: ask.query.text("dryRun") == Some("All"),
+        took: started.elapsed(),
+    });
+}
+
+fn is_apply(headers: &HeaderMap) -> bool {
+    headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|kind| kind.starts_with("application/apply-patch"))
+}

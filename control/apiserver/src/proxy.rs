@@ -1,0 +1,7 @@
+//! Requests that are forwarded to a node, a pod or a Service.
+
+pub(crate) mod kubelet;
+pub(crate) mod node_proxy;
+pub(crate) mod node_volumes;
+pub(crate) mod pod_network;
+pub(crate) mod pod_proxy;

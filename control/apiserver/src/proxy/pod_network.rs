@@ -1,0 +1,66 @@
+//! The way to pods for a server that has no route to them: a Service's ready endpoints, and a connection through an endpoint's node.
+
+use crate::connection::body::{BoxError, empty};
+use crate::proxy::kubelet;
+use crate::proxy::node_proxy;
+use crate::server::ApiServer;
+use caravel_api::{Kind, ObjectName};
+use caravel_store::Snapshot;
+use http::Request;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use rand::seq::SliceRandom;
+
+pub(crate) struct Address {
+    pub host_port: String,
+    /// None for what is no pod of this cluster.
+    pub node: Option<String>,
+}
+
+/// The ready endpoints of the Service's port that has this name, in random order.
+pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -> Vec<Address> {
+    let slices = snapshot
+        .list(&EndpointSlice::row().prefix(Some(&service.namespace)))
+        .filter(|slice| slice.meta.labels.get("kubernetes.io/service-name") == Some(&service.name));
+    let mut found = Vec::new();
+    for slice in slices.filter_map(|slice| slice.decode::<EndpointSlice>().ok()) {
+        let number = slice
+            .ports
+            .iter()
+            .flatten()
+            .find(|own| own.name.as_deref().unwrap_or_default() == port)
+            .and_then(|own| own.port);
+        let ready = slice
+            .endpoints
+            .iter()
+            .flatten()
+            .filter(|one| one.conditions.as_ref().and_then(|said| said.ready) != Some(false));
+        found.extend(ready.filter_map(|one| {
+            Some(Address {
+                host_port: format!("{}:{}", one.addresses.first()?, number?),
+                node: one.node_name.clone(),
+            })
+        }));
+    }
+    found.shuffle(&mut rand::rng());
+    found
+}
+
+/// A TCP connection that the node makes. It makes none to an address that is not of one of its pods.
+pub(crate) async fn through(
+    server: &ApiServer,
+    node: &str,
+    host_port: &str,
+) -> Result<TokioIo<Upgraded>, BoxError> {
+    let request = Request::connect(host_port)
+        .header("host", host_port)
+        .body(empty())?;
+    let endpoint = node_proxy::node(server, node)?;
+    let response = kubelet::send(server.kubelet_tls.clone(), &endpoint, request).await?;
+    let status = response.status();
+    if !status.is_success() {
+        return Err(format!("node {node} did not reach {host_port}: {status}").into());
+    }
+    Ok(TokioIo::new(hyper::upgrade::on(response).await?))
+}

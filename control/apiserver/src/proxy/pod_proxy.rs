@@ -1,0 +1,229 @@
+//! pods/proxy and services/proxy: HTTP to a port of a pod, named as `[scheme:]name[:port]`.
+//!
+//! Every connection is made by the pod's node, so an endpoint that a user wrote cannot lead the server to other hosts. No
+//! credentials are shown to the pod. Upstream: `ResourceLocation` in pkg/registry/core/{pod,service}.
+
+use crate::connection::body::{Body, BoxError};
+use crate::connection::outbox::Pace;
+use crate::proxy::kubelet::{self, Endpoint};
+use crate::proxy::pod_network;
+use crate::request::ask::Ask;
+use crate::request::target::Target;
+use crate::server::ApiServer;
+use caravel_api::{ApiError, Kind, ObjectName};
+use caravel_auth::{tls, unverified};
+use caravel_store::Snapshot;
+use http::{HeaderValue, Request, Response, header};
+use k8s_openapi::api::core::v1::{Pod, Service};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+const HANDSHAKE: Duration = Duration::from_secs(10);
+
+#[derive(Debug, PartialEq)]
+struct Wanted<'a> {
+    secure: bool,
+    name: &'a str,
+    /// Empty for the only one, or the first.
+    port: &'a str,
+}
+
+/// A port of a pod, and the pod's node.
+type Found = (SocketAddr, String);
+
+pub(crate) async fn proxy(
+    api: &ApiServer,
+    ask: &Ask,
+    target: &Target,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    let wanted = wanted(&target.name).ok_or_else(|| {
+        let (kind, name) = (&target.row.singular, &target.name);
+        ApiError::bad_request(format!("invalid {kind} request {name:?}"))
+    })?;
+    let name = ObjectName::new(target.namespace.as_str(), wanted.name);
+    let (address, node) = match target.row.plural.as_str() {
+        "pods" => of_pod(&api.store.snapshot(), &name, wanted.port)?,
+        _ => of_service(&api.store.snapshot(), &name, wanted.port)?,
+    };
+    let query = request.uri().query().map(|query| format!("?{query}"));
+    let path = format!("/{}{}", ask.info.rest, query.unwrap_or_default());
+    if let Ok(asked) = HeaderValue::from_str(request.uri().path()) {
+        request.headers_mut().insert("x-forwarded-uri", asked);
+    }
+    let sent = Box::pin(send(api, address, &node, wanted.secure, &path, request)).await;
+    let mut response = sent.map_err(|error| {
+        ApiError::unavailable(format!("error trying to reach service: {error}"))
+    })?;
+    let root = format!(
+        "/api/v1/namespaces/{}/{}/{}/proxy",
+        target.namespace, target.row.plural, target.name
+    );
+    if let Some(location) = response.headers_mut().get_mut(header::LOCATION)
+        && let Some(moved) = relocated(location, address, &root)
+    {
+        *location = moved;
+    }
+    response.extensions_mut().insert(Pace::PassedOn);
+    Ok(response)
+}
+
+fn wanted(text: &str) -> Option<Wanted<'_>> {
+    let (secure, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
+        [name] => (false, name, ""),
+        [name, port] | ["" | "http", name, port] => (false, name, port),
+        ["https", name, port] => (true, name, port),
+        _ => return None,
+    };
+    (!name.is_empty()).then_some(Wanted { secure, name, port })
+}
+
+fn stored<K: Kind>(snapshot: &Snapshot, name: &ObjectName) -> Result<Arc<K>, ApiError> {
+    let found = snapshot.get(name).map_err(ApiError::internal)?;
+    found.ok_or_else(|| ApiError::not_found(K::row(), &name.name))
+}
+
+fn of_pod(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<Found, ApiError> {
+    let pod = stored::<Pod>(snapshot, name)?;
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let mut ports = containers.flat_map(|container| container.ports.iter().flatten());
+    let number = match port {
+        "" => Some(ports.next().map_or(80, |first| first.container_port)),
+        _ => port.parse().ok().or_else(|| {
+            let named = ports.find(|own| own.name.as_deref() == Some(port));
+            named.map(|named| named.container_port)
+        }),
+    };
+    let number = number
+        .and_then(|number| u16::try_from(number).ok())
+        .ok_or_else(|| ApiError::bad_request(format!("pod {} has no port {port:?}", name.name)))?;
+    let ip = pod.status.as_ref().and_then(|it| it.pod_ip.as_ref());
+    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+    // A pod that has ended keeps its address in its status, while another may have it now.
+    match (ip.and_then(|ip| ip.parse::<IpAddr>().ok()), node) {
+        (Some(ip), Some(node)) if !caravel_pod::status::is_terminal(&pod) => {
+            Ok((SocketAddr::new(ip, number), node))
+        }
+        _ => Err(ApiError::bad_request(format!(
+            "pod {} is not running",
+            name.name
+        ))),
+    }
+}
+
+fn of_service(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<Found, ApiError> {
+    let service = stored::<Service>(snapshot, name)?;
+    let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref());
+    let chosen = match ports.unwrap_or_default() {
+        [only] if port.is_empty() => Some(only),
+        all => all
+            .iter()
+            .find(|own| own.name.as_deref() == Some(port) || port.parse() == Ok(own.port)),
+    };
+    let name_only = &name.name;
+    let chosen = chosen.ok_or_else(|| {
+        ApiError::unavailable(format!(
+            "no service port {port:?} found for service {name_only:?}"
+        ))
+    })?;
+    let port = chosen.name.as_deref().unwrap_or_default();
+    pod_network::endpoints(snapshot, name, port)
+        .into_iter()
+        .filter_map(|one| Some((one.host_port.parse::<SocketAddr>().ok()?, one.node?)))
+        .find(|(address, node)| is_pod_of(snapshot, &name.namespace, node, address.ip()))
+        .ok_or_else(|| {
+            ApiError::unavailable(format!("no endpoints available for service {name_only:?}"))
+        })
+}
+
+/// Whoever may write endpoints in a namespace must not reach the pods of another by them.
+fn is_pod_of(snapshot: &Snapshot, namespace: &str, node: &str, ip: IpAddr) -> bool {
+    let (pods, ip) = (Pod::row().prefix(None).start, Some(ip.to_string()));
+    snapshot
+        .on_node(node)
+        .filter(|entry| {
+            entry.meta.namespace == namespace && entry.key.kind_prefix() == pods.as_str()
+        })
+        .filter_map(|entry| entry.decode::<Pod>().ok())
+        .filter(|pod| !caravel_pod::status::is_terminal(pod))
+        .any(|pod| pod.status.as_ref().is_some_and(|it| it.pod_ip == ip))
+}
+
+async fn send(
+    api: &ApiServer,
+    address: SocketAddr,
+    node: &str,
+    secure: bool,
+    path: &str,
+    request: Request<Body>,
+) -> Result<Response<Body>, BoxError> {
+    let stream = pod_network::through(api, node, &address.to_string()).await?;
+    let to = Endpoint {
+        host: address.ip().to_string(),
+        port: address.port(),
+    };
+    if !secure {
+        return Ok(kubelet::forward_over(stream, &to, path, request).await?);
+    }
+    // As upstream: no authority vouches for a pod's address.
+    let config = rustls::ClientConfig::builder_with_provider(tls::provider())
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(unverified::Anybody(tls::provider())))
+        .with_no_client_auth();
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+    let stream = timeout(HANDSHAKE, connector.connect(address.ip().into(), stream)).await??;
+    Ok(kubelet::forward_over(stream, &to, path, request).await?)
+}
+
+/// A redirect to the pod itself, as the client can follow it.
+fn relocated(location: &HeaderValue, pod: SocketAddr, root: &str) -> Option<HeaderValue> {
+    let location = location.to_str().ok()?;
+    let path = match location.split_once("://") {
+        _ if location.starts_with('/') && !location.starts_with("//") => location,
+        Some((_, rest)) => {
+            let (host, path) = rest.split_at(rest.find('/')?);
+            (host == pod.to_string() || host == pod.ip().to_string()).then_some(path)?
+        }
+        None => return None,
+    };
+    HeaderValue::from_str(&format!("{root}{path}")).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_may_have_a_scheme_and_a_port() {
+        for (text, expected) in [
+            ("web", Some((false, "web", ""))),
+            ("web:80", Some((false, "web", "80"))),
+            ("https:web:", Some((true, "web", ""))),
+            ("ftp:web:21", None),
+            (":80", None),
+            ("a:b:c:d", None),
+        ] {
+            let expected = expected.map(|(secure, name, port)| Wanted { secure, name, port });
+            assert_eq!(wanted(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn redirects_to_the_pod_stay_behind_the_proxy() {
+        for (location, expected) in [
+            ("/a?to=http://b/", Some("/root/a?to=http://b/")),
+            ("http://10.42.0.2:80/a", Some("/root/a")),
+            ("http://10.42.0.2/a", Some("/root/a")),
+            ("https://example.com/a", None),
+            ("//example.com/a", None),
+            ("a/b", None),
+        ] {
+            let pod = "10.42.0.2:80".parse().unwrap();
+            let got = relocated(&HeaderValue::from_static(location), pod, "/root");
+            assert_eq!(got, expected.map(HeaderValue::from_static), "{location}");
+        }
+    }
+}

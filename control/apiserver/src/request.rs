@@ -1,0 +1,10 @@
+//! A parsed request: its resource and verb, options, selectors and media types.
+
+pub(crate) mod ask;
+pub(crate) mod freshness;
+pub(crate) mod info;
+pub(crate) mod negotiate;
+pub(crate) mod options;
+pub(crate) mod query;
+pub(crate) mod selection;
+pub(crate) mod target;

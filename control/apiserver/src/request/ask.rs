@@ -1,0 +1,75 @@
+//! What is known of one request while it is answered.
+
+use crate::connection::body::Body;
+use crate::request::info::RequestInfo;
+use crate::request::negotiate::Accepted;
+use crate::request::query::Query;
+use caravel_auth::UserInfo;
+use caravel_store::{Epoch, Store};
+use http::{HeaderMap, HeaderValue, Request, header};
+use parking_lot::Mutex;
+use std::sync::OnceLock;
+
+/// What admission adds to a request's audit record.
+pub(crate) type Annotations = Mutex<Vec<(&'static str, String)>>;
+
+/// A request on its way: what is known of it.
+pub(crate) struct Ask {
+    pub method: http::Method,
+    pub info: RequestInfo,
+    pub query: Query,
+    pub headers: HeaderMap,
+    pub user: UserInfo,
+    /// A leader's request writes only under its reign.
+    pub epoch: Option<Epoch>,
+    pub accepted: Accepted,
+    pub audit: HeaderValue,
+    /// The name of what a create made.
+    pub created: OnceLock<String>,
+    pub annotations: Annotations,
+}
+
+impl Ask {
+    pub(crate) fn new(store: &Store, request: &Request<Body>) -> Self {
+        let query = Query::parse(request.uri().query());
+        let catalog = store.snapshot().catalog();
+        let path = request.uri().path();
+        let info = RequestInfo::parse(request.method(), path, &query, &catalog);
+        let id = given_id(request.headers())
+            .map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
+        Self {
+            method: request.method().clone(),
+            accepted: Accepted::default(),
+            headers: request.headers().clone(),
+            user: UserInfo::anonymous(),
+            epoch: None,
+            audit: HeaderValue::from_str(&id).unwrap_or(HeaderValue::from_static("")),
+            info,
+            query,
+            created: OnceLock::new(),
+            annotations: Mutex::default(),
+        }
+    }
+
+    /// Watches, logs and upgraded connections last as long as they last.
+    pub(crate) fn is_long_running(&self) -> bool {
+        self.info.verb == "watch"
+            || matches!(
+                self.info.subresource.as_str(),
+                "exec" | "attach" | "portforward" | "proxy"
+            )
+            || self.info.subresource == "log"
+    }
+
+    pub(crate) fn user_agent(&self) -> Option<&str> {
+        self.headers
+            .get(header::USER_AGENT)
+            .and_then(|value| value.to_str().ok())
+    }
+}
+
+/// A proxy in front may have given the request its id.
+fn given_id(headers: &HeaderMap) -> Option<&str> {
+    let id = headers.get("audit-id")?.to_str().ok()?;
+    (!id.is_empty() && id.len() <= 64).then_some(id)
+}

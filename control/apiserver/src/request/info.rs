@@ -1,0 +1,421 @@
+//! What a request is about, worked out once from its method, path and query. Authorization, audit, routing and the verbs read this
+//! one value, so that what is authorized is what is done. Upstream: apiserver/pkg/endpoints/request/requestinfo.go.
+//!
+//! What nothing serves is authorized all the same, and is not found only then: whoever may not ask does not learn what there is.
+
+use crate::request::query::{Query, unescape};
+use caravel_api::kinds::Subresource;
+use caravel_api::selector::{BadSelector, FieldRequirement, parse_fields};
+use caravel_api::{Catalog, RowRef};
+use caravel_auth::{Attributes, UserInfo};
+use http::Method;
+
+/// A request's attributes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RequestInfo {
+    /// The path, unescaped, without slashes at its end.
+    pub path: String,
+    /// Whether `/api/v1/...` or `/apis/g/v/...` names a resource.
+    pub is_resource: bool,
+    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`, or for other paths the method in lower case.
+    pub verb: String,
+    /// API group, empty for core.
+    pub group: String,
+    /// API version.
+    pub version: String,
+    /// Plural name of the resource.
+    pub resource: String,
+    /// Subresource, empty for the object itself.
+    pub subresource: String,
+    /// Namespace, empty for cluster scope or all namespaces. A Namespace lies in itself.
+    pub namespace: String,
+    /// Object name, empty for collections; of a collection, the one name that is selected.
+    pub name: String,
+    /// What follows the subresource (proxy paths), as it came, without a leading slash.
+    pub rest: String,
+    /// The terms of a collection's field selector.
+    pub fields: Vec<FieldRequirement>,
+    /// Why there are none although some were sent.
+    pub unclear: Option<BadSelector>,
+    /// What answers.
+    pub place: Route,
+    form: Form,
+}
+
+/// What of a path decides on who answers, beside its words.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Form {
+    /// Something in a namespace is meant.
+    below: bool,
+    /// One object is meant, not all.
+    named: bool,
+    /// The old way to watch, and whether more is said than the object.
+    old_watch: bool,
+    deeper: bool,
+    reads: bool,
+    /// Some step of the path means different things to different readers.
+    unclear: bool,
+}
+
+/// What answers a path.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Route {
+    /// A page of the server's own, if anything.
+    #[default]
+    Page,
+    /// Objects of a kind, one of them, or a part of one.
+    Kind(RowRef, Option<&'static Subresource>),
+    /// A resource that the catalog of kinds does not have: of a group that is answered, or newer, if anything.
+    Elsewhere,
+    /// Something, but no request of this method.
+    OtherMethod,
+    /// Nothing.
+    Nowhere,
+}
+
+/// Of the longest form: `apis/GROUP/VERSION/watch/namespaces/NAMESPACE/RESOURCE/NAME/SUBRESOURCE`, and what follows.
+const SEGMENTS: usize = 10;
+
+impl RequestInfo {
+    /// Reads the attributes of one request to a server that serves these kinds.
+    #[must_use]
+    pub fn parse(method: &Method, path: &str, query: &Query, catalog: &Catalog) -> Self {
+        let whole = path.trim_start_matches('/');
+        let path = whole.trim_end_matches('/');
+        let raw: Vec<&str> = path.splitn(SEGMENTS, '/').collect();
+        let parts: Vec<String> = raw.iter().map(|part| unescape(part, false)).collect();
+        let mut info = Self {
+            path: format!("/{}", unescape(path, false)),
+            verb: method.as_str().to_ascii_lowercase(),
+            ..Self::default()
+        };
+        let mut rest = match parts.as_slice() {
+            [api, version, rest @ ..] if api == "api" && !rest.is_empty() => {
+                info.version.clone_from(version);
+                rest
+            }
+            [apis, group, version, rest @ ..] if apis == "apis" && !rest.is_empty() => {
+                info.group.clone_from(group);
+                info.version.clone_from(version);
+                rest
+            }
+            _ => return info,
+        };
+        info.is_resource = true;
+        let old_watch = rest.len() > 1 && rest[0] == "watch";
+        if old_watch {
+            rest = &rest[1..];
+        }
+        let mut below = false;
+        if rest.len() > 1 && rest[0] == "namespaces" {
+            info.namespace.clone_from(&rest[1]);
+            below = rest.len() > 2 && !matches!(rest[2].as_str(), "status" | "finalize");
+            if below {
+                rest = &rest[2..];
+            }
+        }
+        let text = |at: usize| rest.get(at).cloned().unwrap_or_default();
+        (info.resource, info.name, info.subresource) = (text(0), text(1), text(2));
+        let before = parts.len() - rest.len();
+        let used = parts.len().min(before + 3);
+        info.rest = raw[used..].join("/");
+        if !info.rest.is_empty() && whole.len() > path.len() {
+            info.rest.push('/');
+        }
+        let named = rest.len() > 1;
+        info.verb = verb(method, named, old_watch, query).to_owned();
+        if !named {
+            info.select(query);
+        }
+        info.form = Form {
+            below,
+            named,
+            old_watch,
+            deeper: rest.len() > 2,
+            reads: matches!(*method, Method::GET | Method::HEAD),
+            unclear: !parts[..used].iter().all(|part| is_segment(part)),
+        };
+        info.place = info.placed(catalog);
+        info
+    }
+
+    /// What answers if these are the kinds.
+    #[must_use]
+    pub fn placed(&self, catalog: &Catalog) -> Route {
+        let form = self.form;
+        if form.unclear {
+            return Route::Nowhere;
+        }
+        match self.place(catalog) {
+            Route::Kind(..) if form.old_watch && form.deeper => Route::Nowhere,
+            Route::Kind(..) if form.old_watch && !form.reads => Route::OtherMethod,
+            place => place,
+        }
+    }
+
+    /// The selection of a collection. A rule for one name allows to list and to watch that one.
+    fn select(&mut self, query: &Query) {
+        match parse_fields(query.text("fieldSelector").unwrap_or_default()) {
+            Ok(fields) => self.fields = fields,
+            Err(bad) => self.unclear = Some(bad),
+        }
+        let named = |field: &&FieldRequirement| field.equal && field.path == "metadata.name";
+        if matches!(self.verb.as_str(), "list" | "watch")
+            && let Some(field) = self.fields.iter().find(named)
+            && is_segment(&field.value)
+        {
+            self.name.clone_from(&field.value);
+        }
+    }
+
+    /// Kinds that live in namespaces are served there, and all their objects together to who reads; others only outside of them.
+    fn place(&self, catalog: &Catalog) -> Route {
+        let Form { below, named, .. } = self.form;
+        let Some(row) = catalog.by_resource(&self.group, &self.version, &self.resource) else {
+            return match self.rest.is_empty() {
+                true => Route::Elsewhere,
+                false => Route::Nowhere,
+            };
+        };
+        let part = match self.subresource.as_str() {
+            "" => None,
+            name => match row.subresource(name) {
+                None => return Route::Nowhere,
+                found => found,
+            },
+        };
+        let goes_on = part.is_some_and(|part| part.name == "proxy");
+        let kept = row.is_stored();
+        if !self.rest.is_empty() && !goes_on || named && !kept {
+            return Route::Nowhere;
+        }
+        match (row.is_namespaced(), below) {
+            (true, true) | (false, false) => Route::Kind(row.clone(), part),
+            (true, false) if kept && !named => match self.verb.as_str() {
+                "list" | "watch" => Route::Kind(row.clone(), part),
+                _ => Route::OtherMethod,
+            },
+            _ => Route::Nowhere,
+        }
+    }
+
+    /// The group and version whose own server could answer. Not of a path that it might read otherwise than it was authorized here.
+    pub(crate) fn extension(&self) -> Option<(&str, &str)> {
+        let mut steps = self.path.strip_prefix("/apis/")?.split('/');
+        let is_plain = !self.form.unclear
+            && steps.clone().all(is_segment)
+            && (self.is_resource || steps.clone().count() == 2);
+        is_plain.then_some((steps.next()?, steps.next()?))
+    }
+
+    /// As authorizers see it.
+    #[must_use]
+    pub fn attributes<'a>(&'a self, user: &'a UserInfo) -> Attributes<'a> {
+        Attributes {
+            user,
+            verb: &self.verb,
+            group: &self.group,
+            version: &self.version,
+            resource: &self.resource,
+            subresource: &self.subresource,
+            namespace: &self.namespace,
+            name: &self.name,
+            path: &self.path,
+            fields: &self.fields,
+        }
+    }
+}
+
+fn verb(method: &Method, named: bool, old_watch: bool, query: &Query) -> &'static str {
+    match *method {
+        _ if old_watch => "watch",
+        Method::GET | Method::HEAD if named => "get",
+        Method::GET | Method::HEAD if query.flag("watch") => "watch",
+        Method::GET | Method::HEAD => "list",
+        Method::POST => "create",
+        Method::PUT => "update",
+        Method::PATCH => "patch",
+        Method::DELETE if named => "delete",
+        Method::DELETE => "deletecollection",
+        _ => "",
+    }
+}
+
+/// What can be one step of a path: everything else has another meaning to somebody on the way.
+fn is_segment(text: &str) -> bool {
+    !matches!(text, "" | "." | "..")
+        && !text
+            .chars()
+            .any(|character| matches!(character, '/' | '%') || character.is_control())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests() {
+        for (method, target, want) in [
+            ("GET", "/api/v1/namespaces", "list|v1|namespaces|||"),
+            ("GET", "/api/v1/namespaces/a", "get|v1|namespaces||a|a"),
+            (
+                "PUT",
+                "/api/v1/namespaces/a/finalize",
+                "update|v1|namespaces|finalize|a|a",
+            ),
+            ("GET", "/api/v1/namespaces/a/pods", "list|v1|pods||a|"),
+            (
+                "GET",
+                "/api/v1/namespaces/a/pods?watch=1",
+                "watch|v1|pods||a|",
+            ),
+            (
+                "GET",
+                "/api/v1/watch/namespaces/a/pods",
+                "watch|v1|pods||a|",
+            ),
+            (
+                "GET",
+                "/api/v1/pods?fieldSelector=metadata.name%3Dx",
+                "list|v1|pods|||x",
+            ),
+            (
+                "POST",
+                "/api/v1/namespaces/a/pods/b/exec?command=x",
+                "create|v1|pods|exec|a|b",
+            ),
+            (
+                "DELETE",
+                "/apis/apps/v1/namespaces/a/deployments",
+                "deletecollection|apps/v1|deployments||a|",
+            ),
+            (
+                "PATCH",
+                "/apis/apps/v1/namespaces/a/deployments/b/scale",
+                "patch|apps/v1|deployments|scale|a|b",
+            ),
+            (
+                "GET",
+                "/api/v1/nodes/n/proxy/stats/summary",
+                "get|v1|nodes|proxy||n",
+            ),
+            ("GET", "/api/v1", "get|||||"),
+            ("GET", "/healthz", "get|||||"),
+        ] {
+            let (path, query) = target
+                .split_once('?')
+                .map_or((target, None), |(path, query)| (path, Some(query)));
+            let info = RequestInfo::parse(
+                &method.parse().unwrap(),
+                path,
+                &Query::parse(query),
+                &Catalog::built_in(),
+            );
+            let version = if info.group.is_empty() {
+                info.version.clone()
+            } else {
+                format!("{}/{}", info.group, info.version)
+            };
+            let got = [
+                info.verb,
+                version,
+                info.resource,
+                info.subresource,
+                info.namespace,
+                info.name,
+            ]
+            .join("|");
+            assert_eq!(got, want, "{method} {target}");
+        }
+    }
+
+    #[test]
+    fn what_is_served() {
+        for (method, target, want) in [
+            ("GET", "/api/v1/pods", "pods"),
+            ("GET", "/api/v1/namespaces/a/pods/b/log", "pods log"),
+            ("GET", "/api/v1/namespaces/a/status", "namespaces status"),
+            ("GET", "//api/v1/namespaces/a/pods/", "pods"),
+            ("GET", "/api/v1/watch/namespaces/a/pods/b", "pods"),
+            ("POST", "/api/v1/namespaces/a/bindings", "bindings"),
+            ("DELETE", "/api/v1/pods", "other method"),
+            ("POST", "/api/v1/watch/namespaces/a/pods", "other method"),
+            ("GET", "/version", "page"),
+            // Cluster-wide kinds are not in a namespace, and objects of others are in one.
+            ("GET", "/api/v1/namespaces/a/namespaces", "nowhere"),
+            ("DELETE", "/api/v1/namespaces/a/namespaces/b", "nowhere"),
+            ("GET", "/api/v1/namespaces/a/nodes/n", "nowhere"),
+            ("GET", "/api/v1/pods/b", "nowhere"),
+            ("POST", "/api/v1/bindings", "nowhere"),
+            ("POST", "/api/v1/namespaces/a/bindings/b", "nowhere"),
+            ("GET", "/api/v1/namespaces/a/pods/b/nothing", "nowhere"),
+            ("GET", "/api/v1/namespaces/a/pods/b/status/c", "nowhere"),
+            ("GET", "/api/v1/watch/namespaces/a/pods/b/log", "nowhere"),
+            ("GET", "/apis/apps/v1/namespaces/a", "elsewhere"),
+            ("GET", "/apis/a.example/v1/namespaces/a/b/*/c", "elsewhere"),
+            ("GET", "/apis/a.example/v1/namespaces/a/b/c/d/e", "nowhere"),
+            // What one side takes for a step of the path, and the other for two, or for none.
+            ("DELETE", "/api/v1/namespaces//pods", "nowhere"),
+            ("GET", "/api/v1//pods", "nowhere"),
+            ("GET", "/api/v1/namespaces/a%2Fpods", "nowhere"),
+            ("GET", "/api/v1/namespaces/a/pods/..%2F..%2Fb", "nowhere"),
+            ("GET", "/api/v1/namespaces/../pods", "nowhere"),
+            ("GET", "/api/v1/namespaces/a/pods/%2e", "nowhere"),
+            ("GET", "/api/v1/namespaces/a/pods/b%0A", "nowhere"),
+        ] {
+            let info = RequestInfo::parse(
+                &method.parse().unwrap(),
+                target,
+                &Query::default(),
+                &Catalog::built_in(),
+            );
+            let place = match info.place {
+                Route::Page => "page".to_owned(),
+                Route::Elsewhere => "elsewhere".to_owned(),
+                Route::OtherMethod => "other method".to_owned(),
+                Route::Nowhere => "nowhere".to_owned(),
+                Route::Kind(row, None) => row.plural.to_string(),
+                Route::Kind(row, Some(part)) => format!("{} {}", row.plural, part.name),
+            };
+            assert_eq!(place, want, "{method} {target}");
+        }
+    }
+
+    #[test]
+    fn one_name_is_selected_as_it_is_read() {
+        for (selector, name) in [
+            ("metadata.name=x", "x"),
+            ("metadata.name==x,spec.nodeName=n", "x"),
+            ("metadata.name!=x", ""),
+            // One term, whose value only looks like another.
+            (r"metadata.namespace!=a\,metadata.name=x", ""),
+            ("metadata.name=a/b", ""),
+            ("metadata.name", ""),
+        ] {
+            let query = format!("fieldSelector={}", selector.replace('=', "%3D"));
+            let info = RequestInfo::parse(
+                &Method::GET,
+                "/api/v1/pods",
+                &Query::parse(Some(&query)),
+                &Catalog::built_in(),
+            );
+            assert_eq!(info.name, name, "{selector}");
+        }
+    }
+
+    #[test]
+    fn what_a_proxy_is_asked_for_stays_as_it_came() {
+        for (path, rest) in [
+            ("stats/summary", "stats/summary"),
+            ("logs/", "logs/"),
+            ("a%2Fb//c%3Fd", "a%2Fb//c%3Fd"),
+            ("1/2/3/4/5/6/7/8/9/10/11/12", "1/2/3/4/5/6/7/8/9/10/11/12"),
+        ] {
+            let path = format!("/api/v1/nodes/n/proxy/{path}");
+            let info =
+                RequestInfo::parse(&Method::GET, &path, &Query::default(), &Catalog::built_in());
+            assert_eq!(info.rest, rest);
+            assert!(matches!(info.place, Route::Kind(_, Some(_))), "{path}");
+        }
+    }
+}

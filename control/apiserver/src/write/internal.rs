@@ -1,0 +1,324 @@
+//! The verbs for callers in this process: controllers, scheduler, start-up. The same recipes as over HTTP (defaults, admission,
+//! validation, managed fields), without a socket, a body or authorization: who may call is decided by who holds the value.
+
+use crate::connection::body::{Body, empty, full};
+use crate::endpoints::subresource;
+use crate::endpoints::verbs::patch::{Form, Patch};
+use crate::request::options::{Validation, WriteOptions};
+use crate::server::ApiServer;
+use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
+use bytes::Bytes;
+use caravel_api::{ApiError, Row, RowRef};
+use caravel_auth::UserInfo;
+use caravel_registry::Object;
+use caravel_store::Epoch;
+use http::{Method, Request, header};
+use http_body_util::{BodyExt, Limited};
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+/// Of an answer, which may come from an extension server.
+const MOST_BYTES: usize = 256 << 20;
+
+/// In-process verbs under one identity.
+#[derive(Clone)]
+pub struct Internal {
+    api: Arc<ApiServer>,
+    user: UserInfo,
+    epoch: Option<Epoch>,
+    manager: String,
+}
+
+impl Internal {
+    pub(crate) fn new(api: Arc<ApiServer>, user: UserInfo, epoch: Option<Epoch>) -> Self {
+        let manager = match user.as_service_account() {
+            // Upstream's controllers are one process, and one manager.
+            Some(("kube-system", _)) => "kube-controller-manager".to_owned(),
+            _ => user.name.rsplit(':').next().unwrap_or_default().to_owned(),
+        };
+        Self {
+            api,
+            user,
+            epoch,
+            manager,
+        }
+    }
+
+    /// Under another name in managedFields.
+    #[must_use]
+    pub fn manager(mut self, manager: &str) -> Self {
+        manager.clone_into(&mut self.manager);
+        self
+    }
+
+    pub(crate) fn api(&self) -> &ApiServer {
+        &self.api
+    }
+
+    fn writer(&self) -> Writer<'_> {
+        let options = WriteOptions {
+            validation: Validation::Ignore,
+            manager: self.manager.clone(),
+            ..WriteOptions::default()
+        };
+        Writer {
+            api: &self.api,
+            user: &self.user,
+            epoch: self.epoch,
+            annotations: None,
+            options,
+        }
+    }
+
+    fn decode(row: &Row, object: Value) -> Result<Box<dyn Object>, ApiError> {
+        caravel_registry::resource(row)
+            .from_value(object)
+            .map_err(|error| ApiError::bad_request(error.to_string()))
+    }
+
+    /// What a GET of `target` (path and query) answers, as JSON, authorized as this identity: for what is answered and not stored,
+    /// such as `/apis/metrics.k8s.io/v1beta1/nodes`.
+    ///
+    /// # Errors
+    /// The Status that the same request over HTTP is answered with.
+    pub async fn read(&self, target: &str) -> Result<Bytes, ApiError> {
+        self.send(Method::GET, target, empty()).await
+    }
+
+    /// What a PUT at `target` answers, as [`read`](Self::read): for what any kind may have, such as a scale.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read); 503 once the leader's reign is over.
+    pub async fn put(&self, target: &str, object: &Value) -> Result<Bytes, ApiError> {
+        self.send(Method::PUT, target, full(object.to_string()))
+            .await
+    }
+
+    /// A DELETE at `target`. What is gone already is no error.
+    pub(crate) async fn remove(&self, target: &str, preconditions: Value) -> Result<(), ApiError> {
+        let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background", "preconditions": preconditions});
+        unless_gone(
+            self.send(Method::DELETE, target, full(options.to_string()))
+                .await,
+        )
+    }
+
+    /// A JSON merge patch at `target`. What is gone is no error.
+    pub(crate) async fn merge_at(&self, target: &str, patch: &Value) -> Result<(), ApiError> {
+        unless_gone(
+            self.send(Method::PATCH, target, full(patch.to_string()))
+                .await,
+        )
+    }
+
+    async fn send(&self, method: Method, target: &str, body: Body) -> Result<Bytes, ApiError> {
+        let sent = match method {
+            Method::PATCH => "application/merge-patch+json",
+            _ => "application/json",
+        };
+        let mut request = Request::builder()
+            .method(method)
+            .uri(target)
+            .header(header::ACCEPT, "application/json")
+            .header(header::CONTENT_TYPE, sent)
+            .header(header::USER_AGENT, self.manager.as_str())
+            .extension(self.user.clone())
+            .body(body)
+            .map_err(ApiError::internal)?;
+        if let Some(epoch) = self.epoch {
+            request.extensions_mut().insert(epoch);
+        }
+        let response = self.api.handle(request).await;
+        let code = response.status();
+        let body: Body = Limited::new(response.into_body(), MOST_BYTES).boxed_unsync();
+        let body = body.collect().await;
+        let body = body.map_err(ApiError::internal)?.to_bytes();
+        if code.is_success() {
+            return Ok(body);
+        }
+        Err(refusal(code.as_u16(), &body))
+    }
+
+    /// Creates an object; `generateName` works.
+    ///
+    /// # Errors
+    /// Whatever the same request over HTTP would be refused with.
+    pub async fn create(
+        &self,
+        row: impl Into<RowRef>,
+        namespace: &str,
+        object: Value,
+    ) -> Result<Written, ApiError> {
+        let row = row.into();
+        let object = Self::decode(&row, object)?;
+        let target = target(
+            row,
+            namespace,
+            object.meta().name.as_deref().unwrap_or_default(),
+            "",
+        );
+        self.writer().create(target, object, true).await
+    }
+
+    /// Replaces an object; its resourceVersion, where it has one, is the condition.
+    ///
+    /// # Errors
+    /// As [`create`](Self::create); 409 on a stale revision.
+    pub async fn update(
+        &self,
+        row: impl Into<RowRef>,
+        namespace: &str,
+        object: Value,
+    ) -> Result<Written, ApiError> {
+        self.replace(row, namespace, object, "", Part::Main).await
+    }
+
+    /// Replaces an object's status.
+    ///
+    /// # Errors
+    /// As [`update`](Self::update).
+    pub async fn update_status(
+        &self,
+        row: impl Into<RowRef>,
+        namespace: &str,
+        object: Value,
+    ) -> Result<Written, ApiError> {
+        self.replace(row, namespace, object, "status", Part::Status)
+            .await
+    }
+
+    async fn replace(
+        &self,
+        row: impl Into<RowRef>,
+        namespace: &str,
+        object: Value,
+        subresource: &'static str,
+        part: Part,
+    ) -> Result<Written, ApiError> {
+        let row = row.into();
+        let object = Self::decode(&row, object)?;
+        let target = target(
+            row,
+            namespace,
+            object.meta().name.as_deref().unwrap_or_default(),
+            subresource,
+        );
+        self.writer()
+            .update(&target, part, |_: &Current<'_>| Ok(object.clone_object()))
+            .await
+    }
+
+    /// Applies a JSON merge patch to an object (`subresource` empty) or its status.
+    ///
+    /// # Errors
+    /// As [`update`](Self::update).
+    pub async fn merge(
+        &self,
+        row: impl Into<RowRef>,
+        namespace: &str,
+        name: &str,
+        subresource: &str,
+        patch: &Value,
+    ) -> Result<Written, ApiError> {
+        let (subresource, part) = if subresource == "status" {
+            ("status", Part::Status)
+        } else {
+            ("", Part::Main)
+        };
+        let patch = Patch::parse(Form::Merge, patch.to_string().into())?;
+        let row = row.into();
+        let target = target(row.clone(), namespace, name, subresource);
+        self.writer()
+            .update(&target, part, |current: &Current<'_>| {
+                Self::decode(
+                    &row,
+                    patch.apply(&current.old.to_value(), caravel_registry::types(&row))?,
+                )
+            })
+            .await
+    }
+
+    /// Deletes an object, or begins to.
+    ///
+    /// # Errors
+    /// 404, or 409 where a precondition does not hold.
+    pub async fn delete(
+        &self,
+        row: impl Into<RowRef>,
+        namespace: &str,
+        name: &str,
+        options: &DeleteOptions,
+    ) -> Result<Written, ApiError> {
+        let mut writer = self.writer();
+        writer.options.dry_run = options.dry_run;
+        writer
+            .delete(&target(row.into(), namespace, name, ""), options)
+            .await
+    }
+
+    /// Binds a pod to a node. `uid`, where given, is a condition.
+    ///
+    /// # Errors
+    /// 409 when it is bound already or going.
+    pub async fn bind(
+        &self,
+        namespace: &str,
+        pod: &str,
+        uid: Option<&str>,
+        node: &str,
+    ) -> Result<Written, ApiError> {
+        let target = target(subresource::pods().into(), namespace, pod, "binding");
+        subresource::bind(&self.writer(), &target, &subresource::binding_to(node, uid)).await
+    }
+
+    /// Replaces a namespace's `spec.finalizers`.
+    ///
+    /// # Errors
+    /// 404, 409.
+    pub async fn finalize(&self, namespace: &Namespace) -> Result<Written, ApiError> {
+        let name = namespace.metadata.name.as_deref().unwrap_or_default();
+        let target = target(
+            <Namespace as caravel_api::Kind>::row().into(),
+            "",
+            name,
+            "finalize",
+        );
+        subresource::finalize_to(&self.writer(), &target, namespace).await
+    }
+}
+
+fn unless_gone(answer: Result<Bytes, ApiError>) -> Result<(), ApiError> {
+    match answer {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// The error that an answer came from.
+fn refusal(code: u16, body: &[u8]) -> ApiError {
+    let Ok(status) = serde_json::from_slice::<Status>(body) else {
+        return ApiError::no_such_resource();
+    };
+    let reason = match code {
+        400 => "BadRequest",
+        401 => "Unauthorized",
+        403 => "Forbidden",
+        404 => "NotFound",
+        405 => "MethodNotAllowed",
+        409 => "Conflict",
+        429 => "TooManyRequests",
+        503 => "ServiceUnavailable",
+        504 => "Timeout",
+        _ => "InternalError",
+    };
+    let mut error = ApiError::new(code, reason, status.message.unwrap_or_default());
+    error.details = status.details.map(Box::new);
+    error
+}
+
+fn target(row: RowRef, namespace: &str, name: &str, subresource: &'static str) -> Target {
+    let namespace = if row.is_namespaced() { namespace } else { "" };
+    Target::new(&row, namespace, name, subresource)
+}
