@@ -2,6 +2,17 @@
 //!
 //! CPUs, memory and disks can be resized while the daemon runs, so whoever reports them reads them again. An unreadable fact is empty, as the kubelet reports it.
 
+pub(crate) mod closed;
+pub(crate) mod drain;
+pub(crate) mod health;
+pub(crate) mod lease;
+pub(crate) mod network;
+pub(crate) mod node;
+pub(crate) mod node_status;
+pub(crate) mod reload;
+pub mod rotation;
+pub(crate) mod shutdown;
+
 use std::fs;
 
 #[derive(Clone, Debug, Default)]

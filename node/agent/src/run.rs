@@ -11,20 +11,26 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::api::Api;
-use crate::bound::Bound;
-use crate::events::{Events, Recorder};
-use crate::health::{self, Health, Part};
+use crate::NodeConfig;
+use crate::Pods;
 use crate::machine::Machine;
-use crate::network::{self, rules::Cluster};
-use crate::objects::ObjectCache;
+use crate::machine::health::{self, Health, Part};
+use crate::machine::lease;
+use crate::machine::network::{self, rules::Cluster};
+use crate::machine::node;
+use crate::machine::reload;
+use crate::machine::rotation;
+use crate::pressure::eviction;
+use crate::pressure::image_collection;
 use crate::scraping::{self, Scraped};
 use crate::server::{self, Certificates};
+use crate::sources::api::Api;
+use crate::sources::bound::Bound;
+use crate::sources::objects::ObjectCache;
+use crate::sources::static_pods;
+use crate::status::events::{Events, Recorder};
 use crate::tasks::{Tasks, blocking};
 use crate::world::World;
-use crate::{
-    NodeConfig, Pods, eviction, image_collection, lease, node, reload, rotation, static_pods,
-};
 
 /// Runs a node until `shutdown`. Its containers go on after that.
 ///
@@ -53,7 +59,7 @@ async fn limit_all_pods(runtime: Arc<Shims>, config: NodeConfig) -> std::convert
     let mut applied = None;
     loop {
         let machine = Machine::read(&config.kubelet_dir);
-        let allocatable = crate::qos::node(
+        let allocatable = crate::container::qos::node(
             machine.cpu_milli - config.reserved_cpu_milli,
             machine.memory - config.reserved_memory,
         );
@@ -219,7 +225,7 @@ pub async fn run_with(
         mirrors,
     ));
     tasks.start(eviction::keep(world.clone(), collector, registered.clone()));
-    tasks.start(crate::shutdown::drain_on_request(world.clone()));
+    tasks.start(crate::machine::shutdown::drain_on_request(world.clone()));
     let bound = Bound::open(world.clone(), nodes, registered, statics, listed)
         .await
         .context("read what the container runtime has")?;

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::PodView;
-use crate::events::Kind;
+use crate::status::events::Kind;
 use crate::tasks;
 use crate::world::World;
 use schedule::Schedule;

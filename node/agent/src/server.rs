@@ -4,6 +4,9 @@
 //! are answered. Answers about pods come from [`Pods`] and the runtime; nothing is changed here but the directories of volumes.
 //! Paths, parameters and sentences follow `pkg/kubelet/server`.
 
+pub(crate) mod service_health;
+mod stats;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,23 +29,15 @@ pub(crate) mod access;
 #[cfg(test)]
 mod admission_tests;
 mod attributes;
-mod cadvisor;
 mod commands;
 mod connect;
 mod forwarding;
 mod identity;
 mod log_reading;
-mod network_use;
-mod probes;
 mod query;
-mod resource_metrics;
 pub(crate) mod running;
-mod scraped;
-mod summary;
 mod tasks;
 mod tls;
-mod usage;
-mod volume_stats;
 mod volumes;
 
 pub(crate) use access::Access;
@@ -64,7 +59,7 @@ pub(crate) struct State {
     pub access: Arc<dyn Access>,
     pub metrics: Registry,
     pub scraped: Arc<Scraped>,
-    pub rates: usage::Rates,
+    pub rates: stats::usage::Rates,
     pub places: Places,
 }
 
@@ -93,7 +88,7 @@ impl State {
             access,
             metrics,
             scraped,
-            rates: usage::Rates::default(),
+            rates: stats::usage::Rates::default(),
             places,
         }
     }
@@ -145,15 +140,17 @@ pub(crate) async fn handle(
         ["healthz", "ping" | "syncloop" | "log"] if read_only => text(StatusCode::OK, "ok"),
         ["pods"] if read_only => pods(&state),
         ["metrics"] if read_only => metrics(&state).await,
-        ["metrics", "resource"] if read_only => resource_metrics::answer(&state).await,
-        ["metrics", "cadvisor"] if read_only => cadvisor::answer(&state).await,
+        ["metrics", "resource"] if read_only => stats::resource_metrics::answer(&state).await,
+        ["metrics", "cadvisor"] if read_only => stats::cadvisor::answer(&state).await,
         ["metrics", "probes"] if read_only => answer(
             StatusCode::OK,
             caravel_exporter::TEXT,
-            probes::render(&state.pods),
+            stats::probes::render(&state.pods),
         ),
-        ["metrics", "pods"] if method == Method::POST => scraped::answer(&state, request).await,
-        ["stats", "summary"] if read_only => summary::answer(&state).await,
+        ["metrics", "pods"] if method == Method::POST => {
+            stats::scraped::answer(&state, request).await
+        }
+        ["stats", "summary"] if read_only => stats::summary::answer(&state).await,
         ["containerLogs", namespace, pod, container] if read_only => {
             log_reading::answer(&state, namespace, pod, container, &query).await
         }
@@ -227,7 +224,7 @@ fn pods(state: &State) -> Response<Body> {
 async fn metrics(state: &State) -> Response<Body> {
     match state.metrics.text() {
         Ok(own) => {
-            let volumes = volume_stats::page(&state.pods).await;
+            let volumes = stats::volume_stats::page(&state.pods).await;
             answer(
                 StatusCode::OK,
                 caravel_exporter::TEXT,

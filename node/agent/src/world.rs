@@ -15,13 +15,13 @@ use kube::runtime::reflector::Store;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::Api;
-use crate::events::Events;
-use crate::health::Health;
-use crate::hosts::Surroundings;
+use crate::container::hosts::Surroundings;
 use crate::machine::Machine;
-use crate::objects::ObjectCache;
-use crate::termination::Demand;
+use crate::machine::health::Health;
+use crate::sources::api::Api;
+use crate::sources::objects::ObjectCache;
+use crate::status::events::Events;
+use crate::status::termination::Demand;
 use crate::{NodeConfig, Pods};
 
 pub(crate) struct World {
@@ -74,7 +74,7 @@ impl World {
     pub fn machine_files(&self) -> MachineFiles {
         let read = |path: &std::path::Path| std::fs::read_to_string(path).unwrap_or_default();
         let mut resolv = read(&self.config.resolv_conf);
-        if crate::hosts::is_stub(&resolv)
+        if crate::container::hosts::is_stub(&resolv)
             && let Ok(real) = std::fs::read_to_string("/run/systemd/resolve/resolv.conf")
         {
             resolv = real;

@@ -31,9 +31,9 @@ use super::start;
 use super::status::{self, SHOW_PULL_ERROR, status};
 use super::steps;
 use crate::admission::Refusal;
-use crate::api::code;
-use crate::events::Kind;
-use crate::static_pods::is_static;
+use crate::sources::api::code;
+use crate::sources::static_pods::is_static;
+use crate::status::events::Kind;
 use crate::tasks;
 use crate::world::World;
 

@@ -9,7 +9,7 @@ use caravel_runtime::{ContainerState, Exit};
 use jiff::Timestamp;
 
 use crate::admission::Refusal;
-use crate::termination::Termination;
+use crate::status::termination::Termination;
 
 /// Labels on the runtime's containers, by which a new daemon knows them again.
 pub(crate) mod label {

@@ -11,7 +11,7 @@ use super::observed::{Attempt, ImageState, Observed, Stage};
 use super::order::{self, Role};
 use super::phase::{self, restarts};
 use super::status;
-use crate::termination::Cause;
+use crate::status::termination::Cause;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {

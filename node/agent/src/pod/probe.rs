@@ -9,8 +9,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use tokio::sync::{mpsc, watch};
 
-use crate::events::Kind as EventKind;
-use crate::handler;
+use crate::probes::handler;
+use crate::status::events::Kind as EventKind;
 use crate::world::World;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,7 +171,7 @@ async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), 
     let container = &watched.container;
     if let Some(exec) = &probe.exec {
         let command = exec.command.as_deref().unwrap_or_default();
-        let command = crate::expand::probe_command(container, command)?;
+        let command = crate::container::expand::probe_command(container, command)?;
         let shown = command.join(" ");
         return match watched
             .world
@@ -208,7 +208,7 @@ async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), 
         .map(drop);
     }
     if let Some(grpc) = &probe.grpc {
-        return crate::grpc_health::check(container, watched.ip, grpc, timeout).await;
+        return crate::probes::grpc_health::check(container, watched.ip, grpc, timeout).await;
     }
     Err("missing probe handler".into())
 }

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
 
 use super::observed::{Attempt, Observed, Probes, Stage, label};
-use crate::termination::Termination;
+use crate::status::termination::Termination;
 
 const SCHEME: &str = "caravel://";
 

@@ -17,11 +17,11 @@ use super::logs::{links, log_path};
 use super::observed::label;
 use super::steps::pod_directory;
 use crate::admission::confinement;
-use crate::env;
-use crate::events::Kind;
-use crate::expand::expand_text;
-use crate::hosts;
-use crate::spec::{self, Parts, SpecError};
+use crate::container::env;
+use crate::container::expand::expand_text;
+use crate::container::hosts;
+use crate::container::spec::{self, Parts, SpecError};
+use crate::status::events::Kind;
 use crate::tasks::blocking;
 use crate::world::World;
 

@@ -17,7 +17,7 @@ use super::observed::{Attempt, ImageState, Observed, Stage};
 use super::order::{self, Role};
 use super::phase::{self, Phase};
 use super::plan::image;
-use crate::conditions::{self, Facts};
+use crate::status::conditions::{self, Facts};
 
 /// How long a failed pull is shown as such before it is shown as waiting for the next.
 pub(crate) const SHOW_PULL_ERROR: SignedDuration = SignedDuration::from_secs(3);

@@ -17,12 +17,14 @@ use kube::api::{DeleteParams, Preconditions};
 use tokio::time::Instant;
 
 use super::plan::PullPolicy;
-use crate::api::{code, told};
-use crate::events::Kind;
-use crate::spec;
+use crate::container::hosts;
+use crate::container::spec;
+use crate::sources::api::{code, told};
+use crate::sources::claims;
+use crate::sources::credentials;
+use crate::status::events::Kind;
 use crate::tasks::blocking;
 use crate::world::World;
-use crate::{claims, credentials, hosts};
 
 /// A pod waits this long for the node's network before it says why it does.
 const NETWORK: Duration = Duration::from_secs(20);

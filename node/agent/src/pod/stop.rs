@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::events::Kind;
-use crate::handler;
+use crate::probes::handler;
+use crate::status::events::Kind;
 use crate::world::World;
 
 /// The least that a container gets between SIGTERM and SIGKILL after its hook has used the time up.

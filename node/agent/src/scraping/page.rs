@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 
-use crate::handler::plain;
+use crate::probes::handler::plain;
 
 /// From the first packet to the last byte.
 const WITHIN: Duration = Duration::from_secs(5);
@@ -57,7 +57,9 @@ async fn get(target: &Target, path: &str) -> Result<Reply, String> {
         Scheme::Http => ask(stream, target, path).await,
         Scheme::Https => {
             let name = ServerName::IpAddress(target.ip.into());
-            let stream = crate::trusting::connector().connect(name, stream).await;
+            let stream = crate::probes::trusting::connector()
+                .connect(name, stream)
+                .await;
             ask(stream.map_err(|error| error.to_string())?, target, path).await
         }
     }

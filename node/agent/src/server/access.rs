@@ -12,7 +12,7 @@ use kube::api::PostParams;
 
 use super::attributes::Attributes;
 use super::identity::Caller;
-use crate::api::Api;
+use crate::sources::api::Api;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AccessError {

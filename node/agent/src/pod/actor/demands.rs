@@ -7,10 +7,10 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 use super::Actor;
-use crate::events::Kind;
 use crate::pod::observed::{Attempt, Stage};
 use crate::pod::{marker, phase, plan};
-use crate::termination::{Cause, Demand};
+use crate::status::events::Kind;
+use crate::status::termination::{Cause, Demand};
 
 impl Actor {
     /// Following the same demand again changes nothing.

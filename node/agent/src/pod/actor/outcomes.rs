@@ -12,9 +12,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Actor, Done, REFRESH};
-use crate::api::code;
-use crate::events::Kind;
-use crate::handler;
 use crate::pod::backoff;
 use crate::pod::observed::{Attempt, Condemned, ImageState, Probes, Stage, StartFailure};
 use crate::pod::order;
@@ -26,9 +23,12 @@ use crate::pod::status;
 use crate::pod::steps;
 use crate::pod::stop::{self, signal_number};
 use crate::pod::storage;
-use crate::static_pods::{is_static, mirror};
+use crate::probes::handler;
+use crate::sources::api::code;
+use crate::sources::static_pods::{is_static, mirror};
+use crate::status::events::Kind;
+use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
 use crate::tasks;
-use crate::termination::{Cause, Demand, IMMEDIATE, Termination};
 use crate::world::World;
 
 /// Seconds before a sandbox or a volume is tried again: doubled from the first to the last.
@@ -528,7 +528,7 @@ pub(super) fn same(written: &PodStatus, new: &PodStatus) -> bool {
     let own = |status: &PodStatus| {
         let mut status = status.clone();
         if let Some(conditions) = &mut status.conditions {
-            conditions.retain(|c| crate::conditions::OWN.contains(&c.type_.as_str()));
+            conditions.retain(|c| crate::status::conditions::OWN.contains(&c.type_.as_str()));
             conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
             for condition in conditions {
                 condition.last_probe_time = None;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::Actor;
 use crate::pod::logs;
-use crate::pods::{ContainerView, PodView};
+use crate::status::pods::{ContainerView, PodView};
 
 impl Actor {
     /// Before the actor runs: the host ports of a pod that was taken up again must not close meanwhile.

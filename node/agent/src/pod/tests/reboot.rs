@@ -5,7 +5,7 @@ use caravel_runtime::{Container as Found, ContainerSpec};
 use super::*;
 use crate::pod::observed::label;
 use crate::pod::recovery::recover;
-use crate::termination::{Cause, Termination};
+use crate::status::termination::{Cause, Termination};
 
 fn with_init(policy: &str) -> Pod {
     let container = |name: &str| json!([{"name": name, "image": "a:1"}]);

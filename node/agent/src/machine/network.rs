@@ -1,0 +1,87 @@
+//! Keeps the machine's network at what the cluster says: `links` the pod range and routes, `rules` Services and host ports.
+//!
+//! Watches Services, EndpointSlices and Nodes once for everybody.
+
+mod kernel;
+pub(crate) mod links;
+pub(crate) mod rules;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use kube::runtime::reflector::{self, Lookup, Store, store::Writer};
+use kube::runtime::watcher;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::sources::api::Api;
+
+const AGAIN: Duration = Duration::from_millis(500);
+
+/// Fills a store until the daemon ends; a broken watch is begun again, on another server if need be.
+pub(crate) async fn follow<K>(
+    api: Api,
+    mut writer: Writer<K>,
+    changed: Vec<Arc<Notify>>,
+    known: Option<watch::Sender<bool>>,
+    shutdown: CancellationToken,
+) where
+    K: kube::Resource
+        + Lookup
+        + Clone
+        + std::fmt::Debug
+        + serde::de::DeserializeOwned
+        + Send
+        + Sync
+        + 'static,
+    <K as kube::Resource>::DynamicType: Default + Clone,
+    <K as Lookup>::DynamicType: Eq + std::hash::Hash + Clone + Default,
+{
+    loop {
+        let mut events = watcher::watcher(
+            kube::Api::<K>::all(api.client()),
+            watcher::Config::default(),
+        )
+        .boxed();
+        loop {
+            let event = tokio::select! {
+                () = shutdown.cancelled() => return,
+                event = events.next() => event,
+            };
+            match event {
+                Some(Ok(event)) => {
+                    let done = matches!(event, watcher::Event::InitDone);
+                    let quiet =
+                        matches!(event, watcher::Event::Init | watcher::Event::InitApply(_));
+                    writer.apply_watcher_event(&event);
+                    if done && let Some(known) = &known {
+                        known.send_replace(true);
+                    }
+                    if !quiet {
+                        changed.iter().for_each(|one| one.notify_one());
+                    }
+                }
+                Some(Err(error)) => {
+                    tracing::warn!(%error, "watch interrupted");
+                    let probe = api.client();
+                    let _ = api.request(probe.apiserver_version()).await;
+                    break;
+                }
+                None => break,
+            }
+        }
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = tokio::time::sleep(AGAIN) => {}
+        }
+    }
+}
+
+pub(crate) fn store<K>() -> (Store<K>, Writer<K>)
+where
+    K: Lookup + Clone + 'static,
+    K::DynamicType: Eq + std::hash::Hash + Clone + Default,
+{
+    reflector::store()
+}

@@ -1,0 +1,181 @@
+//! Reconciles the packet rules for Services and host ports: when the cluster changes, when another process changes them, and on a timer.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use caravel_network::services::{HostPort, Nft, compile};
+use caravel_network::{Monitor, ServiceProxy, ServiceSet};
+use futures::FutureExt;
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use kube::runtime::reflector::{self, Store};
+use tokio::sync::Notify;
+
+use super::kernel::Events;
+use crate::machine::health::{self, Part};
+use crate::server::service_health::HealthPorts;
+use crate::tasks::blocking;
+use crate::world::World;
+
+/// Changes within this time are one.
+const REST: Duration = Duration::from_millis(15);
+/// Limits the rate at which another process can make the node rebuild its table.
+const SETTLE: Duration = Duration::from_millis(250);
+const RETRY: Duration = Duration::from_secs(2);
+const PERIOD: Duration = Duration::from_secs(60);
+
+/// Stores filled by watches, and what tells of changes.
+pub(crate) struct Cluster {
+    pub services: Store<Service>,
+    pub slices: Store<EndpointSlice>,
+    pub nodes: Store<Node>,
+    pub ranges: Store<ServiceCIDR>,
+    pub changed: Arc<Notify>,
+}
+
+/// Until the daemon stops.
+pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
+    let events = Events::new(Monitor::rules());
+    let mut proxy = ServiceProxy::new(Nft);
+    let mut ports = HealthPorts::default();
+    let mut timer = tokio::time::interval(PERIOD);
+    let mut failures = 0u32;
+    loop {
+        if let Some(set) = wanted(&world, &cluster) {
+            ports.serve(set.health_checks()).await;
+            if events.drain() {
+                proxy.invalidate();
+            }
+            let (result, has_table);
+            (proxy, result, has_table) = blocking(move || {
+                let result = proxy.sync(compile(&set));
+                let has_table = result.is_ok() || proxy.check().unwrap_or(false);
+                (proxy, result, has_table)
+            })
+            .await;
+            if matches!(result, Ok(true)) {
+                // These are the node's own changes.
+                events.drain();
+            }
+            failures = result.as_ref().map_or(failures.saturating_add(1), |_| 0);
+            let problem = result
+                .err()
+                .map(|error| format!("Service rules cannot be applied: {error}"));
+            if let Some(problem) = &problem {
+                tracing::warn!("{problem}");
+            }
+            // With the previous rules in force the node still works, and one bad Service must not make every node NotReady.
+            health::report(
+                &world.health,
+                Part::Rules,
+                problem.filter(|_| !has_table && failures > 1),
+            );
+        }
+        tokio::select! {
+            () = world.shutdown.cancelled() => return,
+            () = cluster.changed.notified() => tokio::time::sleep(REST).await,
+            () = events.changed() => {
+                tracing::warn!("another process changed the nftables table `ip caravel`: restoring it");
+                proxy.invalidate();
+                tokio::time::sleep(SETTLE).await;
+            }
+            () = tokio::time::sleep(RETRY * failures.min(5)), if failures > 0 => {}
+            _ = timer.tick() => proxy = check(proxy, world.config.cluster_cidr).await,
+        }
+    }
+}
+
+/// `None` until everything is known: the previous daemon's rules stay until the new ones can be as complete.
+fn wanted(world: &World, cluster: &Cluster) -> Option<ServiceSet> {
+    let has_slices = cluster.slices.wait_until_ready().now_or_never().is_some();
+    let known = *world.services_known.borrow() && world.pods_known.load(Ordering::Acquire);
+    (known && has_slices).then(|| ServiceSet {
+        services: cluster.services.state(),
+        slices: cluster.slices.state(),
+        host_ports: host_ports(world),
+        ranges: service_ranges(&cluster.ranges),
+        zone: zone(&cluster.nodes, &world.config.name),
+        node: world.config.name.clone(),
+        cluster_cidr: world.config.cluster_cidr,
+        dns_ip: world.config.cluster_dns,
+        api: world.config.api_for_pods,
+    })
+}
+
+async fn check(mut proxy: ServiceProxy<Nft>, pods: ipnet::Ipv4Net) -> ServiceProxy<Nft> {
+    blocking(move || {
+        if let Err(error) = caravel_network::forward::allow(pods) {
+            tracing::error!(%error, "the FORWARD policy of iptables drops pods' packets");
+        }
+        if let Err(error) = proxy.check() {
+            tracing::warn!(%error, "service rules not checked");
+        }
+        proxy
+    })
+    .await
+}
+
+/// Host ports of the pods that have an address and have not ended.
+fn host_ports(world: &World) -> Vec<HostPort> {
+    let mut ports = BTreeSet::new();
+    for view in world.pods.list() {
+        let Some(IpAddr::V4(ip)) = view.ip else {
+            continue;
+        };
+        let over = view
+            .pod
+            .status
+            .as_ref()
+            .and_then(|s| s.phase.as_deref())
+            .is_some_and(|p| matches!(p, "Succeeded" | "Failed"));
+        let spec = view.pod.spec.as_ref();
+        if over || spec.and_then(|s| s.host_network) == Some(true) {
+            continue;
+        }
+        ports.extend(of_pod(&view.pod, ip));
+    }
+    ports.into_iter().collect()
+}
+
+fn of_pod(pod: &Pod, pod_ip: Ipv4Addr) -> Vec<HostPort> {
+    let containers = pod.spec.iter().flat_map(caravel_pod::spec::long_running);
+    let ports = containers.flat_map(|c| c.ports.iter().flatten());
+    ports
+        .filter_map(|port| {
+            Some(HostPort {
+                protocol: port.protocol.clone().unwrap_or_else(|| "TCP".into()),
+                host_ip: match port.host_ip.as_deref().and_then(|ip| ip.parse().ok()) {
+                    Some(IpAddr::V4(ip)) => Some(ip).filter(|ip| !ip.is_unspecified()),
+                    // The pod has no IPv6 address to lead to, and all IPv4 addresses are not what was meant.
+                    Some(IpAddr::V6(ip)) if !ip.is_unspecified() => return None,
+                    _ => None,
+                },
+                host_port: u16::try_from(port.host_port?).ok().filter(|p| *p > 0)?,
+                pod_ip,
+                container_port: u16::try_from(port.container_port).ok()?,
+            })
+        })
+        .collect()
+}
+
+fn service_ranges(ranges: &Store<ServiceCIDR>) -> BTreeSet<ipnet::Ipv4Net> {
+    let all = ranges.state();
+    let written = all
+        .iter()
+        .flat_map(|range| &range.spec)
+        .flat_map(|spec| spec.cidrs.iter().flatten());
+    written.filter_map(|cidr| cidr.parse().ok()).collect()
+}
+
+fn zone(nodes: &Store<Node>, own: &str) -> Option<String> {
+    let node = nodes.get(&reflector::ObjectRef::new(own))?;
+    node.metadata
+        .labels
+        .as_ref()?
+        .get("topology.kubernetes.io/zone")
+        .cloned()
+}

@@ -1,0 +1,218 @@
+//! This machine's Node object: registered at the start, its status written when something changed (here, or
+//! there by others) or at long intervals.
+//!
+//! Never removes a label, taint or condition that somebody else set. Upstream: pkg/kubelet/kubelet_node_status.go.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_images::Image;
+use k8s_openapi::api::core::v1::{Node, NodeSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::{Patch, PatchParams, PostParams};
+use kube::runtime::reflector::{ObjectRef, Store};
+use tokio::time::Instant;
+
+use crate::machine::Machine;
+use crate::machine::health::Health;
+use crate::machine::node_status;
+use crate::sources::api::code;
+use crate::status::events::Kind;
+use crate::tasks::blocking;
+use crate::world::World;
+
+const RETRY: Duration = Duration::from_secs(1);
+/// How often the machine is looked at.
+const LOOK: Duration = Duration::from_secs(10);
+/// How often the watched Node is, which costs no request.
+const GLANCE: Duration = Duration::from_secs(1);
+
+/// Creates the Node, or brings a known one's labels up to date. Goes on until it is done.
+pub(crate) async fn register(world: &World) -> Option<Node> {
+    loop {
+        match register_once(world).await {
+            Ok(node) => return Some(node),
+            Err(error) => {
+                tracing::warn!(%error, node = world.config.name, "node not registered yet")
+            }
+        }
+        tokio::select! {
+            () = world.shutdown.cancelled() => return None,
+            () = tokio::time::sleep(RETRY) => {}
+        }
+    }
+}
+
+async fn register_once(world: &World) -> kube::Result<Node> {
+    let nodes = kube::Api::<Node>::all(world.api.client());
+    let name = &world.config.name;
+    let labels = node_status::labels(&world.config);
+    let node = match world.api.request(nodes.get(name)).await {
+        Ok(node) => node,
+        Err(error) if code(&error) == Some(404) => {
+            let taints = Some(world.config.taints.clone()).filter(|t| !t.is_empty());
+            let health = world.health.borrow().clone();
+            let mut node = Node {
+                metadata: ObjectMeta {
+                    name: Some(name.clone()),
+                    labels: Some(labels.clone()),
+                    ..ObjectMeta::default()
+                },
+                spec: Some(NodeSpec {
+                    taints,
+                    ..NodeSpec::default()
+                }),
+                status: None,
+            };
+            node.status = Some(node_status::status(
+                &world.config,
+                &world.machine,
+                &[],
+                &health,
+                &node,
+                caravel_api::time::now(),
+            ));
+            match world
+                .api
+                .request(nodes.create(&PostParams::default(), &node))
+                .await
+            {
+                Err(error) if code(&error) == Some(409) => {
+                    world.api.request(nodes.get(name)).await?
+                }
+                other => other?,
+            }
+        }
+        Err(error) => return Err(error),
+    };
+    let known = node.metadata.labels.clone().unwrap_or_default();
+    if labels
+        .iter()
+        .all(|(name, value)| known.get(name) == Some(value))
+    {
+        return Ok(node);
+    }
+    let patch = serde_json::json!({"metadata": {"labels": labels}});
+    world
+        .api
+        .request(nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
+        .await
+}
+
+/// Keeps the status true until the daemon ends. `nodes` tells what others made of it: a node that was cut off is called unknown.
+pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>) {
+    let mut changes = world.health.subscribe();
+    if node_status::is_ready(&node) {
+        // A restart of the daemon must not make the node NotReady for a moment: its pods would leave their Services.
+        let ready = tokio::time::timeout(LOOK, changes.wait_for(Health::is_ready));
+        world.shutdown.run_until_cancelled(ready).await;
+    }
+    announce_reboot(&world, &node);
+    let mut last: Option<(Health, Vec<Image>, _)> = None;
+    let mut due = Instant::now();
+    let mut listed = false;
+    world
+        .events
+        .node(&node, Kind::Normal, "Starting", "Starting kubelet.");
+    loop {
+        let health = changes.borrow_and_update().clone();
+        let machine = Machine::read(&world.config.kubelet_dir);
+        let store = world.images.clone();
+        let images = blocking(move || store.list()).await.unwrap_or_default();
+        let changed = last
+            .as_ref()
+            .is_none_or(|(h, i, size)| *h != health || *i != images || *size != machine.size());
+        let own = nodes.get(&ObjectRef::new(&world.config.name));
+        // Somebody deleted it: a write finds that out, and registers this machine anew.
+        let gone = std::mem::replace(&mut listed, own.is_some()) && !listed;
+        if let Some(newer) = own
+            && revision(&newer) > revision(&node)
+        {
+            node = (*newer).clone();
+        }
+        let denied = gone || !node_status::says(&node, &health);
+        if changed || denied || Instant::now() >= due {
+            let became_ready = health.is_ready() && !node_status::is_ready(&node);
+            let status = node_status::status(
+                &world.config,
+                &machine,
+                &images,
+                &health,
+                &node,
+                caravel_api::time::now(),
+            );
+            let nodes = kube::Api::<Node>::all(world.api.client());
+            let patch = serde_json::json!({"status": status});
+            match world
+                .api
+                .request(nodes.patch_status(
+                    &world.config.name,
+                    &PatchParams::default(),
+                    &Patch::Strategic(&patch),
+                ))
+                .await
+            {
+                Ok(written) => {
+                    node = written;
+                    due = Instant::now() + world.config.status_report;
+                    world.reported_health.send_replace(health.clone());
+                    last = Some((health, images, machine.size()));
+                    if became_ready {
+                        world.events.node(
+                            &node,
+                            Kind::Normal,
+                            "NodeReady",
+                            format!("Node {} status is now: NodeReady", world.config.name),
+                        );
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "node status not written");
+                    if code(&error) == Some(404) {
+                        match register(&world).await {
+                            Some(again) => node = again,
+                            None => return,
+                        }
+                        last = None;
+                    }
+                    tokio::select! {
+                        () = world.shutdown.cancelled() => return,
+                        () = tokio::time::sleep(RETRY) => continue,
+                    }
+                }
+            }
+        }
+        tokio::select! {
+            () = world.shutdown.cancelled() => return,
+            _ = changes.changed() => {}
+            () = called_unready(&world, &nodes, &node) => {}
+            () = tokio::time::sleep(LOOK) => {}
+        }
+    }
+}
+
+fn announce_reboot(world: &World, node: &Node) {
+    let info = node.status.as_ref().and_then(|it| it.node_info.as_ref());
+    let boot_id = &world.machine.boot_id;
+    if info.is_some_and(|info| !info.boot_id.is_empty() && info.boot_id != *boot_id) {
+        let name = &world.config.name;
+        let message = format!("Node {name} has been rebooted, boot id: {boot_id}");
+        world.events.node(node, Kind::Warning, "Rebooted", message);
+    }
+}
+
+/// Until a newer Node than `known` says that this one is not ready any more. Its pods are evicted while that stands.
+async fn called_unready(world: &World, nodes: &Store<Node>, known: &Node) {
+    let name = ObjectRef::new(&world.config.name);
+    let denies = |own: Arc<Node>| revision(&own) > revision(known) && !node_status::is_ready(&own);
+    loop {
+        tokio::time::sleep(GLANCE).await;
+        if nodes.get(&name).is_some_and(denies) {
+            return;
+        }
+    }
+}
+
+fn revision(node: &Node) -> Option<u64> {
+    node.metadata.resource_version.as_ref()?.parse().ok()
+}

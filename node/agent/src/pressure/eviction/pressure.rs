@@ -1,0 +1,161 @@
+//! Compares what is available with the thresholds over time. Pure; follows `synchronize` of `pkg/kubelet/eviction`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::policy::{EvictionPolicy, Signal};
+use crate::machine::health::Pressures;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Level {
+    pub available: i64,
+    pub capacity: i64,
+}
+
+/// A signal that cannot be read is absent, and is no pressure.
+pub(super) type Levels = BTreeMap<Signal, Level>;
+
+/// A threshold for which a pod is to be evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Shortage {
+    pub signal: Signal,
+    pub soft: bool,
+    pub threshold: i64,
+    pub available: i64,
+}
+
+#[derive(Default)]
+pub(super) struct History {
+    /// Since when a threshold, soft or not, has been met without a break.
+    met_since: BTreeMap<(Signal, bool), Instant>,
+    last_met: BTreeMap<Signal, Instant>,
+}
+
+impl History {
+    /// The shortages that are due, the most urgent first.
+    pub fn observe(
+        &mut self,
+        policy: &EvictionPolicy,
+        levels: &Levels,
+        now: Instant,
+    ) -> Vec<Shortage> {
+        let hard =
+            (policy.hard.iter()).map(|(signal, amount)| (*signal, false, *amount, Duration::ZERO));
+        let soft =
+            (policy.soft.iter()).map(|(signal, (amount, grace))| (*signal, true, *amount, *grace));
+        let before = std::mem::take(&mut self.met_since);
+        let mut due = Vec::new();
+        for (signal, soft, amount, grace) in hard.chain(soft) {
+            let Some(level) = levels.get(&signal) else {
+                continue;
+            };
+            let since = before.get(&(signal, soft)).copied();
+            let reclaim = since.and(policy.minimum_reclaim.get(&signal));
+            let threshold = amount.of(level.capacity);
+            if level.available
+                >= threshold.saturating_add(reclaim.map_or(0, |it| it.of(level.capacity)))
+            {
+                continue;
+            }
+            let since = since.unwrap_or(now);
+            self.met_since.insert((signal, soft), since);
+            self.last_met.insert(signal, now);
+            if now.duration_since(since) >= grace {
+                due.push(Shortage {
+                    signal,
+                    soft,
+                    threshold,
+                    available: level.available,
+                });
+            }
+        }
+        due
+    }
+
+    /// The node's conditions as of the last `observe`, which was at `now`.
+    pub fn pressures(&self, transition: Duration, now: Instant) -> Pressures {
+        let any = |of: fn(Signal) -> bool| {
+            let mut all = self.last_met.iter();
+            all.any(|(signal, at)| of(*signal) && now.duration_since(*at) <= transition)
+        };
+        Pressures {
+            memory: any(|signal| signal == Signal::Memory),
+            disk: any(Signal::is_disk),
+            pids: any(|signal| signal == Signal::Pids),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::policy::Amount;
+    use super::*;
+
+    fn levels(signal: Signal, available: i64, capacity: i64) -> Levels {
+        Levels::from([(
+            signal,
+            Level {
+                available,
+                capacity,
+            },
+        )])
+    }
+
+    #[test]
+    fn default_thresholds() {
+        const GIB: i64 = 1 << 30;
+        for (signal, available, capacity, short) in [
+            (Signal::Memory, (100 << 20) - 1, GIB, true),
+            (Signal::Memory, 100 << 20, GIB, false),
+            (Signal::NodeFs, 7 * GIB, 80 * GIB, true),
+            (Signal::NodeFs, 9 * GIB, 80 * GIB, false),
+            (Signal::NodeFs, 11 * GIB, 1000 * GIB, false),
+            (Signal::ImageFs, 8 * GIB, 60 * GIB, true),
+            (Signal::NodeFsInodes, 49, 1000, true),
+            (Signal::ImageFsInodes, 0, 0, false),
+            (Signal::Pids, 49, 1000, true),
+            (Signal::Pids, 50, 1000, false),
+        ] {
+            let levels = levels(signal, available, capacity);
+            let due =
+                History::default().observe(&EvictionPolicy::default(), &levels, Instant::now());
+            assert_eq!(!due.is_empty(), short, "{levels:?}");
+        }
+    }
+
+    #[test]
+    fn a_soft_threshold_waits_and_the_condition_outlasts_it() {
+        let seconds = Duration::from_secs;
+        let policy = EvictionPolicy {
+            hard: [(Signal::NodeFs, Amount::Absolute(10))].into(),
+            soft: [(Signal::NodeFs, (Amount::Absolute(50), seconds(30)))].into(),
+            minimum_reclaim: [(Signal::NodeFs, Amount::Absolute(5))].into(),
+            transition: seconds(100),
+            ..EvictionPolicy::default()
+        };
+        let (mut history, start) = (History::default(), Instant::now());
+        let (hard, soft) = (Some(false), Some(true));
+        for (at, available, expected, condition) in [
+            (0, 52, None, false),
+            (10, 40, None, true),
+            (20, 60, None, true),
+            (30, 40, None, true),
+            (50, 9, hard, true),
+            (55, 14, hard, true),
+            (60, 52, soft, true),
+            (70, 55, None, true),
+            (161, 52, None, false),
+        ] {
+            let now = start + seconds(at);
+            let due = history.observe(&policy, &levels(Signal::NodeFs, available, 100), now);
+            let pressures = history.pressures(policy.transition, now);
+            assert_eq!(
+                (due.first().map(|it| it.soft), pressures.disk),
+                (expected, condition),
+                "at {at}"
+            );
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! `/metrics/probes`: how often each probe succeeded and failed, under the kubelet's name.
+
+use std::fmt::Write;
+
+use crate::Pods;
+
+pub(crate) fn render(pods: &Pods) -> String {
+    let mut out = String::from(
+        "# HELP prober_probe_total Probes of a container, by type and result.\n# TYPE prober_probe_total counter\n",
+    );
+    for view in pods.list() {
+        let (meta, uid) = (&view.pod.metadata, &view.uid);
+        let namespace = meta.namespace.as_deref().unwrap_or_default();
+        let pod = meta.name.as_deref().unwrap_or_default();
+        for ((container, kind, good), count) in pods.probes(uid) {
+            let result = if good { "successful" } else { "failed" };
+            let _ = writeln!(
+                out,
+                "prober_probe_total{{container=\"{container}\",namespace=\"{namespace}\",pod=\"{pod}\",pod_uid=\"{uid}\",probe_type=\"{kind}\",result=\"{result}\"}} {count}"
+            );
+        }
+    }
+    out
+}

@@ -1,0 +1,9 @@
+//! Where pods and the objects that they use come from: the API server and static manifests.
+
+pub(crate) mod api;
+pub(crate) mod bound;
+pub(crate) mod claims;
+pub(crate) mod credentials;
+pub(crate) mod followed;
+pub(crate) mod objects;
+pub(crate) mod static_pods;

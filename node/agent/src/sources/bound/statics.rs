@@ -1,0 +1,105 @@
+//! The actors of static pods.
+
+use std::sync::Arc;
+
+use caravel_pod::status::is_terminal;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+
+use super::Bound;
+use crate::pod::actor::Handed;
+use crate::sources::static_pods::{is_static, mirror};
+
+impl Bound {
+    pub(super) async fn mirrored(&mut self, pod: Pod, exists: bool) {
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        self.mirrors.send_modify(|known| {
+            let known = known.get_or_insert_default();
+            match exists {
+                true => known.insert(uid, Arc::new(pod)),
+                false => known.remove(&uid),
+            };
+        });
+        self.follow_statics().await;
+    }
+
+    /// Begins and ends actors as the manifests say. Waits for the first list, so that the API's pods count for the room.
+    pub(super) async fn follow_statics(&mut self) {
+        let wanted = self.statics.borrow_and_update().clone();
+        let Some(mirrors) = self.mirrors.borrow().clone() else {
+            return;
+        };
+        for (uid, actor) in &self.actors {
+            if is_static(uid) && !wanted.pods.contains_key(uid) {
+                actor.send_if_modified(|handed| !std::mem::replace(&mut handed.gone, true));
+            }
+        }
+        self.end_orphans(|uid| is_static(uid) && wanted.lacks(uid));
+        for (uid, pod) in &wanted.pods {
+            if self.has_ending(pod) {
+                continue;
+            }
+            let mut pod = (**pod).clone();
+            let mirror = mirrors.values().find(|one| mirror::shows(one) == Some(uid));
+            pod.status = mirror.and_then(|mirror| remembered(mirror));
+            self.apply(pod).await;
+        }
+    }
+
+    /// An earlier pod of the same name ends first: it may hold the same ports and files.
+    fn has_ending(&self, pod: &Pod) -> bool {
+        let is_namesake = |handed: &Handed| {
+            let other = &handed.pod.metadata;
+            (&other.namespace, &other.name) == (&pod.metadata.namespace, &pod.metadata.name)
+        };
+        self.actors.values().any(|actor| {
+            let handed = actor.borrow();
+            handed.gone && is_namesake(&handed)
+        })
+    }
+}
+
+/// What a mirror remembers of its pod, as far as it still counts.
+fn remembered(mirror: &Pod) -> Option<PodStatus> {
+    let mut status = mirror.status.clone()?;
+    let lists = [&status.init_container_statuses, &status.container_statuses];
+    let containers = || lists.into_iter().flatten().flatten();
+    let runs = containers().any(|one| one.state.as_ref().is_some_and(|it| it.running.is_some()));
+    let ran = containers().any(|one| one.container_id.is_some());
+    if !is_terminal(mirror) || runs {
+        // A pod that runs is not ended through the API, whatever is written there.
+        status.phase = None;
+    } else if !ran {
+        // It was refused, and is judged again.
+        return None;
+    }
+    Some(status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_a_pod_that_has_ended_by_itself_stays_ended() {
+        let containers = |state: &str| json!([{"name": "c", "containerID": "c", "state": {state: {"exitCode": 0}}}]);
+        for (status, expected) in [
+            (
+                json!({"phase": "Succeeded", "containerStatuses": containers("terminated")}),
+                Some(Some("Succeeded")),
+            ),
+            (
+                json!({"phase": "Failed", "containerStatuses": containers("running")}),
+                Some(None),
+            ),
+            (json!({"phase": "Failed", "reason": "NodeAffinity"}), None),
+        ] {
+            let kept = remembered(&serde_json::from_value(json!({"status": status})).unwrap());
+            assert_eq!(
+                kept.as_ref().map(|it| it.phase.as_deref()),
+                expected,
+                "{status}"
+            );
+        }
+    }
+}
