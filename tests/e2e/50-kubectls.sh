@@ -52,7 +52,7 @@ everyday() { # KUBECTL
   "${kc[@]}" create ingress x --rule=/=web:80 > /dev/null
   "${kc[@]}" delete ingress x > /dev/null
   # What is not offered yet says so: no panic of kubectl's, no success.
-  refused "${kc[@]}" get networkpolicies
+  refused "${kc[@]}" get podgroups
   is "$("${kc[@]}" get --raw /version | grep -c gitVersion)" 1
   has "$("${kc[@]}" get endpoints web 2>&1)" 'v1 Endpoints is deprecated in v1.33+'
   has "$("${kc[@]}" explain deployment.spec.replicas)" 'replicas'

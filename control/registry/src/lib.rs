@@ -5,6 +5,7 @@
 //! tables. Rules, field paths and messages follow upstream's `pkg/apis/*/validation`, `pkg/apis/*/v1/defaults.go` and
 //! `pkg/registry/*/strategy.go`. Adding a kind: one strategy file and one line in its neighbourhood's list.
 
+pub mod admissionregistration;
 pub mod aggregation;
 mod decode;
 mod difference;
@@ -20,6 +21,7 @@ mod resource;
 mod strategy;
 pub mod support;
 mod table;
+mod unserved;
 
 pub mod apps;
 pub mod autoscaling;

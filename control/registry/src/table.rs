@@ -23,6 +23,8 @@ static PARTS: &[&[&dyn Resource]] = &[
     policy::RESOURCES,
     extension::RESOURCES,
     aggregation::RESOURCES,
+    crate::admissionregistration::RESOURCES,
+    crate::unserved::RESOURCES,
 ];
 
 /// The rules of a stored kind, in any of its versions. Every stored row of the table of kinds has some (a test keeps it so).

@@ -3,9 +3,14 @@
 use crate::printer::Printers;
 
 mod access;
+mod admission;
 mod autoscaling;
 mod batch;
+mod certificates;
 mod cluster;
+mod control_plane;
+mod csi;
+mod devices;
 mod endpoints;
 mod extension;
 mod ingress;
@@ -26,4 +31,9 @@ pub(crate) const PRINTERS: &[Printers] = &[
     storage::PRINTERS,
     policy::PRINTERS,
     extension::PRINTERS,
+    control_plane::PRINTERS,
+    devices::PRINTERS,
+    csi::PRINTERS,
+    certificates::PRINTERS,
+    admission::PRINTERS,
 ];

@@ -2,7 +2,9 @@
 //!
 //! Derived from the catalog of kinds, nothing else. Follows `k8s.io/apiserver/pkg/endpoints/discovery`.
 
+use base64::Engine as _;
 use serde_json::{Map, Value, json};
+use sha2::{Digest as _, Sha256};
 
 use crate::catalog::Catalog;
 use crate::kinds::{Row, RowRef, Scope};
@@ -115,6 +117,9 @@ fn resources(row: &Row) -> Vec<Value> {
     if !row.categories.is_empty() {
         own["categories"] = json!(row.categories);
     }
+    if row.is_stored() {
+        own["storageVersionHash"] = storage_version_hash(row).into();
+    }
     let mut all = vec![own];
     let mut subresources: Vec<_> = row.subresources.iter().collect();
     subresources.sort_by_key(|sub| sub.name);
@@ -130,6 +135,17 @@ fn resources(row: &Row) -> Vec<Value> {
         all.push(entry);
     }
     all
+}
+
+/// Changes when the storage version does, which tells a migrator to rewrite the objects.
+fn storage_version_hash(row: &Row) -> String {
+    let stored = row.storage_row();
+    let version = match &row.made {
+        Some(made) => made.storage_version(),
+        None => stored.version.as_str(),
+    };
+    let digest = Sha256::digest(format!("{}/{version}/{}", stored.group, stored.kind));
+    base64::engine::general_purpose::STANDARD.encode(&digest[..8])
 }
 
 /// `/api` and `/apis` in the aggregated form; `version` is `v2` or `v2beta1`.
@@ -190,6 +206,24 @@ fn aggregated_resource(row: &Row) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_version_of_a_kind_has_the_hash_of_its_storage_version() {
+        for (group, version, plural, hash) in [
+            ("", "v1", "pods", json!("xPOwRZ+Yhw8=")),
+            ("apps", "v1", "deployments", json!("8aSe+NMegvE=")),
+            (
+                "extensions",
+                "v1beta1",
+                "deployments",
+                json!("8aSe+NMegvE="),
+            ),
+            ("", "v1", "bindings", Value::Null),
+        ] {
+            let row = crate::kinds::by_resource(group, version, plural).unwrap();
+            assert_eq!(resources(row)[0]["storageVersionHash"], hash, "{plural}");
+        }
+    }
 
     #[test]
     fn documents_follow_the_table() {

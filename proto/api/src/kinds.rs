@@ -15,9 +15,11 @@ use crate::definition::Made;
 use crate::key::{Key, KeyRange, ROOT};
 
 mod access;
+mod admission;
 mod autoscaling;
 mod batch;
 mod core;
+mod devices;
 mod extension;
 mod handle;
 mod line;
@@ -34,6 +36,7 @@ pub use text::{Text, Words};
 /// The neighbourhoods of the table, in discovery's order of groups.
 const PARTS: &[&[Row]] = &[
     core::ROWS,
+    core::COMPONENT_STATUS,
     workload::ROWS,
     batch::ROWS,
     autoscaling::ROWS,
@@ -41,6 +44,8 @@ const PARTS: &[&[Row]] = &[
     network::ROWS,
     storage::ROWS,
     policy::ROWS,
+    admission::ROWS,
+    devices::ROWS,
     extension::ROWS,
     older::ROWS,
 ];

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use crate::selector::Selector;
 use crate::time;
 
 /// One column of a Table.
@@ -35,6 +36,13 @@ impl Column {
             format: "",
             description,
             priority: 0,
+        }
+    }
+
+    pub(crate) const fn flag(name: &'static str, description: &'static str) -> Column {
+        Column {
+            kind: "boolean",
+            ..Column::text(name, description)
         }
     }
 
@@ -92,6 +100,27 @@ pub(crate) fn or_none(text: &str) -> Value {
     Value::from(if text.is_empty() { "<none>" } else { text })
 }
 
+/// The text at `path`, or `<unset>`.
+pub(crate) fn or_unset(object: &Value, path: &str) -> Value {
+    at(object, path).as_str().unwrap_or("<unset>").into()
+}
+
+/// A label selector as kubectl takes it, or `<none>`.
+pub(crate) fn selector(written: &Value) -> Value {
+    Selector::from_written(written).map_or_else(
+        |_| "<error>".into(),
+        |selector| or_none(&selector.to_string()),
+    )
+}
+
+/// The condition of this type in the list at `path`; null if there is none.
+pub(crate) fn condition<'a>(object: &'a Value, path: &str, kind: &str) -> &'a Value {
+    let mut conditions = list(object, path).iter();
+    conditions
+        .find(|condition| condition["type"] == kind)
+        .unwrap_or(&Value::Null)
+}
+
 pub(crate) fn number(object: &Value, path: &str) -> i64 {
     at(object, path).as_i64().unwrap_or_default()
 }
@@ -129,5 +158,17 @@ pub(crate) fn labels(map: &Value) -> String {
         "<none>".to_owned()
     } else {
         pairs.join(",")
+    }
+}
+
+/// Checks the cells of objects that are named `a` and are one minute old.
+#[cfg(test)]
+pub(crate) fn assert_cells(cases: &[(&Printer, Value, Value)]) {
+    let now = "2026-01-01T00:01:00Z".parse().unwrap();
+    for (printer, object, expected) in cases {
+        let mut object = object.clone();
+        object["metadata"]["name"] = "a".into();
+        object["metadata"]["creationTimestamp"] = "2026-01-01T00:00:00Z".into();
+        assert_eq!(&Value::from((printer.cells)(&object, now)), expected);
     }
 }

@@ -22,7 +22,7 @@ pub(crate) fn definitions() -> Map<String, Value> {
     roots!(generator, k8s_openapi::api::autoscaling::v1 => HorizontalPodAutoscaler, Scale);
     roots!(generator, k8s_openapi::api::autoscaling::v2 => HorizontalPodAutoscaler);
     roots!(generator, k8s_openapi::api::batch::v1 => CronJob, Job);
-    roots!(generator, k8s_openapi::api::certificates::v1 => CertificateSigningRequest);
+    roots!(generator, k8s_openapi::api::certificates::v1 => CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest);
     roots!(generator, k8s_openapi::api::coordination::v1 => Lease);
     roots!(generator, k8s_openapi::api::core::v1 => Binding, ComponentStatus, ConfigMap, Endpoints, Event, LimitRange, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, PodTemplate, ReplicationController, ResourceQuota, Secret, Service, ServiceAccount);
     roots!(generator, k8s_openapi::api::discovery::v1 => EndpointSlice);
@@ -32,8 +32,10 @@ pub(crate) fn definitions() -> Map<String, Value> {
     roots!(generator, k8s_openapi::api::node::v1 => RuntimeClass);
     roots!(generator, k8s_openapi::api::policy::v1 => Eviction, PodDisruptionBudget);
     roots!(generator, k8s_openapi::api::rbac::v1 => ClusterRole, ClusterRoleBinding, Role, RoleBinding);
+    roots!(generator, k8s_openapi::api::resource::v1 => DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice);
     roots!(generator, k8s_openapi::api::scheduling::v1 => PriorityClass);
     roots!(generator, k8s_openapi::api::storage::v1 => CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment, VolumeAttributesClass);
+    roots!(generator, k8s_openapi::api::storagemigration::v1 => StorageVersionMigration);
     roots!(generator, k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 => CustomResourceDefinition);
     roots!(generator, k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1 => APIService);
     roots!(generator, k8s_openapi::apimachinery::pkg::apis::meta::v1 => APIGroup, APIGroupList, APIResourceList, APIVersions, DeleteOptions, ListMeta, ObjectMeta, Patch, Status);

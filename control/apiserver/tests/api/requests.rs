@@ -111,7 +111,7 @@ async fn statuses() {
         ("PATCH", format!("strategic:{one}"), "5".into(), 400, "/message", "json: cannot unmarshal number into Go value of type map[string]interface {}"),
         ("PATCH", format!("strategic:{one}"), r#"{"data":{"a":5}}"#.into(), 422, "/details/causes/0/message",
             "Invalid value: \"map[data:map[a:5]]\": ConfigMap in version \"v1\" cannot be handled as a ConfigMap: json: cannot unmarshal number into Go struct field ConfigMap.data.a of type string"),
-        ("PATCH", format!("{PODS}/none/resize"), "{}".into(), 404, "", "404 page not found\n"),
+        ("PATCH", format!("{PODS}/none/unknown"), "{}".into(), 404, "", "404 page not found\n"),
         ("POST", PODS.into(), pod("q").replace("\"image\"", "\"resources\":{\"limits\":{\"cpu\":\"x\"}},\"image\""), 400, "/message",
             "Pod in version \"v1\" cannot be handled as a Pod: quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"),
         ("GET", format!("{CM}?labelSelector=,"), String::new(), 400, "/message", "found ',', expected: !, identifier, or 'end of string'"),

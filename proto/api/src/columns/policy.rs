@@ -1,12 +1,13 @@
-//! Columns of quotas, budgets, runtimes and priorities.
+//! Columns of quotas, budgets, network policies, runtimes and priorities.
 
 use serde_json::Value;
 
-use crate::printer::{AGE, Column, NAME, Printer, Printers, age, at, name, number, text};
+use crate::printer::{AGE, Column, NAME, Printer, Printers, age, at, name, number, selector, text};
 
 pub(crate) const PRINTERS: Printers = &[
     ("", "ResourceQuota", &QUOTA),
     ("policy", "PodDisruptionBudget", &BUDGET),
+    ("networking.k8s.io", "NetworkPolicy", &NETWORK),
     ("node.k8s.io", "RuntimeClass", &RUNTIME),
     ("scheduling.k8s.io", "PriorityClass", &PRIORITY),
 ];
@@ -59,6 +60,21 @@ const BUDGET: Printer = Printer {
             amount("spec.maxUnavailable"),
             number(budget, "status.disruptionsAllowed").into(),
             age(budget, now),
+        ]
+    },
+};
+
+const NETWORK: Printer = Printer {
+    columns: &[
+        NAME,
+        Column::text("Pod-Selector", "The pods that the policy applies to."),
+        AGE,
+    ],
+    cells: |object, now| {
+        vec![
+            name(object),
+            selector(at(object, "spec.podSelector")),
+            age(object, now),
         ]
     },
 };

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::printer::{AGE, Column, NAME, Printer, Printers, age, at, list, name, text};
+use crate::printer::{AGE, Column, NAME, Printer, Printers, age, at, list, name, or_unset, text};
 use crate::storage::OLD_CLASS;
 
 pub(crate) const PRINTERS: Printers = &[
@@ -208,13 +208,6 @@ fn storage_class(object: &Value) -> Value {
     match &at(object, "metadata.annotations")[OLD_CLASS] {
         Value::String(class) => class.as_str().into(),
         _ => text(object, "spec.storageClassName").into(),
-    }
-}
-
-fn or_unset(object: &Value, path: &str) -> Value {
-    match at(object, path) {
-        Value::String(value) => value.as_str().into(),
-        _ => "<unset>".into(),
     }
 }
 

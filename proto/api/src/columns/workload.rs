@@ -6,7 +6,6 @@ use serde_json::Value;
 use crate::printer::{
     AGE, Column, NAME, Printer, Printers, age, at, labels, list, name, number, text,
 };
-use crate::selector::Selector;
 
 pub(crate) const PRINTERS: Printers = &[
     ("", "PodTemplate", &POD_TEMPLATE),
@@ -248,16 +247,10 @@ pub(super) fn pods(spec: &Value) -> [Value; 3] {
             .collect::<Vec<_>>()
             .join(",")
     };
-    let selector = Selector::from_written(&spec["selector"])
-        .map_or_else(|_| "<error>".to_owned(), |selector| selector.to_string());
     [
         joined("name").into(),
         joined("image").into(),
-        if selector.is_empty() {
-            "<none>".into()
-        } else {
-            selector.into()
-        },
+        crate::printer::selector(&spec["selector"]),
     ]
 }
 

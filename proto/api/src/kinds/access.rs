@@ -14,6 +14,11 @@ kinds! {
         review SelfSubjectRulesReview "selfsubjectrulesreviews" "selfsubjectrulesreview" Cluster
         review SubjectAccessReview "subjectaccessreviews" "subjectaccessreview" Cluster
     }
+    certificates v1 "certificates.k8s.io" in "certificates.k8s.io" {
+        kind CertificateSigningRequest "certificatesigningrequests" "certificatesigningrequest" Cluster ["csr"] [] ALL stored("certificates.k8s.io", "certificatesigningrequests") { own "approval" GPU own "status" GPU }
+        kind ClusterTrustBundle "clustertrustbundles" "clustertrustbundle" Cluster [] [] ALL stored("certificates.k8s.io", "clustertrustbundles") {}
+        kind PodCertificateRequest "podcertificaterequests" "podcertificaterequest" Namespaced [] [] ALL stored("certificates.k8s.io", "podcertificaterequests") { own "status" GPU }
+    }
     rbac v1 "rbac.authorization.k8s.io" in "rbac.authorization.k8s.io" {
         kind ClusterRoleBinding "clusterrolebindings" "clusterrolebinding" Cluster [] [] ALL stored("rbac.authorization.k8s.io", "clusterrolebindings") {}
         kind ClusterRole "clusterroles" "clusterrole" Cluster [] [] ALL stored("rbac.authorization.k8s.io", "clusterroles") {}

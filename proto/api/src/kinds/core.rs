@@ -3,6 +3,24 @@
 use super::line::*;
 use super::*;
 
+/// Computed on request, never stored.
+pub(super) const COMPONENT_STATUS: &[Row] = &[Row {
+    group: Text::new(""),
+    version: Text::new("v1"),
+    kind: Text::new("ComponentStatus"),
+    plural: Text::new("componentstatuses"),
+    singular: Text::new("componentstatus"),
+    short_names: Words::Fixed(&["cs"]),
+    categories: Words::Fixed(&[]),
+    scope: Scope::Cluster,
+    verbs: &["get", "list"],
+    subresources: &[],
+    storage: Storage::new("", ""),
+    definition: Text::new("io.k8s.api.core.v1.ComponentStatus"),
+    conversion: None,
+    made: None,
+}];
+
 kinds! {
     core v1 "" in "core" {
         kind ConfigMap "configmaps" "configmap" Namespaced ["cm"] [] ALL stored("core", "configmaps") {}
@@ -16,7 +34,7 @@ kinds! {
             other "proxy" PROXY ("", "v1", "NodeProxyOptions");
         }
         kind Pod "pods" "pod" Namespaced ["po"] ["all"] ALL stored("core", "pods") {
-            own "ephemeralcontainers" GPU own "log" GET own "status" GPU
+            own "ephemeralcontainers" GPU own "log" GET own "resize" GPU own "status" GPU
             other "attach" CONNECT ("", "v1", "PodAttachOptions");
             other "binding" CREATE ("", "v1", "Binding");
             other "eviction" CREATE ("policy", "v1", "Eviction");

@@ -8,6 +8,7 @@ kinds! {
         kind Ingress "ingresses" "ingress" Namespaced ["ing"] [] ALL stored("networking.k8s.io", "ingresses") { own "status" GPU }
         kind IngressClass "ingressclasses" "ingressclass" Cluster [] [] ALL stored("networking.k8s.io", "ingressclasses") {}
         kind IPAddress "ipaddresses" "ipaddress" Cluster ["ip"] [] ALL stored("networking.k8s.io", "ipaddresses") {}
+        kind NetworkPolicy "networkpolicies" "networkpolicy" Namespaced ["netpol"] [] ALL stored("networking.k8s.io", "networkpolicies") {}
         kind ServiceCIDR "servicecidrs" "servicecidr" Cluster [] [] ALL stored("networking.k8s.io", "servicecidrs") {
             own "status" GPU
         }

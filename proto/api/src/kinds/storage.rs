@@ -13,6 +13,14 @@ kinds! {
         }
     }
     storage v1 "storage.k8s.io" in "storage.k8s.io" {
+        kind CSIDriver "csidrivers" "csidriver" Cluster [] [] ALL stored("storage.k8s.io", "csidrivers") {}
+        kind CSINode "csinodes" "csinode" Cluster [] [] ALL stored("storage.k8s.io", "csinodes") {}
+        kind CSIStorageCapacity "csistoragecapacities" "csistoragecapacity" Namespaced [] [] ALL stored("storage.k8s.io", "csistoragecapacities") {}
         kind StorageClass "storageclasses" "storageclass" Cluster ["sc"] [] ALL stored("storage.k8s.io", "storageclasses") {}
+        kind VolumeAttachment "volumeattachments" "volumeattachment" Cluster [] [] ALL stored("storage.k8s.io", "volumeattachments") { own "status" GPU }
+        kind VolumeAttributesClass "volumeattributesclasses" "volumeattributesclass" Cluster ["vac"] [] ALL stored("storage.k8s.io", "volumeattributesclasses") {}
+    }
+    storagemigration v1 "storagemigration.k8s.io" in "storagemigration.k8s.io" {
+        kind StorageVersionMigration "storageversionmigrations" "storageversionmigration" Cluster [] [] ALL stored("storagemigration.k8s.io", "storageversionmigrations") { own "status" GPU }
     }
 }
