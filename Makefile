@@ -8,7 +8,7 @@ LAB := /var/lib/caravel-lab/default
 IMAGES := /var/lib/caravel-lab/images
 export CARAVEL LAB IMAGES
 
-.PHONY: help build up down test test-release sim fuzz lint bench chaos vm deps images package
+.PHONY: help build up down test test-release sim fuzz lint conformance bench chaos vm deps images package
 
 help:
 	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer"
@@ -18,6 +18,7 @@ help:
 	@echo "make sim    the quorum on simulated time, SEEDS=500 seeds of faults (minutes)"
 	@echo "make fuzz   mutated input for every parser, FUZZ_SECONDS=10 each"
 	@echo "make lint   formatting, lints, licences"
+	@echo "make conformance  Kubernetes' own suite: E2E_TEST=program E2E_IMAGES=directory FOCUS=pattern"
 	@echo "make bench  speed beside a peer measured in the same run"
 	@echo "make chaos  every fault under load, at length; ARGS='--kills 1000' for more"
 	@echo "make vm     a pod under systemd and cgroup v2, in an emulated machine (minutes)"
@@ -66,6 +67,9 @@ package: build
 lint:
 	@deploy/setup/install-packages lint
 	@tests/lint
+
+conformance: build
+	@tests/conformance/run
 
 bench: build images
 	@tests/bench/run
