@@ -23,7 +23,7 @@ help:
 	@echo "make chaos  every fault under load, at length; ARGS='--kills 1000' for more"
 	@echo "make vm     a pod under systemd and cgroup v2, in an emulated machine (minutes)"
 	@echo "make build  the release program: $(CARAVEL)"
-	@echo "make package  a Debian package of it, in $(TARGET)/package"
+	@echo "make package  a Debian package of a size-optimized build, in $(TARGET)/package"
 
 deps:
 	@deploy/setup/install-packages build lab
@@ -61,8 +61,9 @@ FUZZ_SEED ?= $(shell date +%s)
 fuzz: deps
 	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_SEED=$(FUZZ_SEED) cargo test --workspace --locked --test fuzz -- --nocapture $(ONLY)
 
-package: build
-	@deploy/package/make-deb $(CARAVEL) $(TARGET)/package
+package: deps
+	cargo build --profile dist --locked -p caravel
+	@deploy/package/make-deb $(TARGET)/dist/caravel $(TARGET)/package
 
 lint:
 	@deploy/setup/install-packages lint

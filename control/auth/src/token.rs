@@ -3,6 +3,8 @@
 //! A signature alone proves little: [`crate::authn`] also asks whether the account and the bound object still
 //! exist with the same uid. Claims are upstream's (`pkg/serviceaccount/claims.go`), so any OIDC client can read them.
 
+mod es256;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
@@ -142,6 +144,7 @@ impl Tokens {
         if public.len() != 65 {
             return Err(TokenError::Key("not a P-256 key".into()));
         }
+        es256::install();
         let encoding = EncodingKey::from_ec_der(key.serialized_der());
         let decoding = DecodingKey::from_ec_components(
             &URL_SAFE_NO_PAD.encode(&public[1..33]),
