@@ -193,7 +193,7 @@ impl Action {
 
 /// An object as it goes to the API, `apiVersion` and `kind` included.
 fn value<K: Kind>(object: &K) -> Value {
-    serde_json::to_value(object).expect("typed objects have string keys only")
+    caravel_codec::to_value(object)
 }
 
 pub fn name_of<K: Kind>(object: &K) -> ObjectName {

@@ -124,7 +124,7 @@ fn finalize(namespace: &Namespace, name: &str) -> Option<Action> {
     finalizers.retain(|finalizer| finalizer != FINALIZER);
     Some(Action::Finalize {
         namespace: name.to_owned(),
-        object: serde_json::to_value(object).ok()?,
+        object: caravel_codec::to_value(&object),
     })
 }
 

@@ -58,7 +58,7 @@ pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
     // The usual body needs no second pass.
     if !lenient::has_empties(json)
         && footprint::is_small(json)
-        && let Ok(object) = serde_json::from_slice(json)
+        && let Ok(object) = caravel_codec::from_slice(json)
     {
         return checked(object);
     }
@@ -90,11 +90,8 @@ pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
     if !K::KEEPS_EMPTIES {
         lenient::drop_empties(&mut value, ty);
     }
-    checked(K::deserialize(&value).or_else(|_| {
-        // The value has no offsets; its text has, and they lead to the field. Only the failing request pays.
-        let json = serde_json::to_vec(&value).unwrap_or_default();
-        serde_json::from_slice(&json).map_err(|cause| explain(K::row(), &json, &cause))
-    })?)
+    let json = value.to_string().into_bytes();
+    checked(caravel_codec::from_slice(&json).map_err(|cause| explain(K::row(), &json, &cause))?)
 }
 
 fn explain(row: &Row, json: &[u8], cause: &serde_json::Error) -> DecodeError {

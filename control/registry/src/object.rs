@@ -44,19 +44,15 @@ impl<K: Strategy> Object for K {
     }
 
     fn to_vec(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect(
-            "Kubernetes types have string keys and no failing serialiser for times in range",
-        )
+        caravel_codec::to_vec(self)
     }
 
     fn to_value(&self) -> Value {
-        serde_json::to_value(self).expect(
-            "Kubernetes types have string keys and no failing serialiser for times in range",
-        )
+        caravel_codec::to_value(self)
     }
 
     fn clone_object(&self) -> Box<dyn Object> {
-        Box::new(self.clone())
+        Box::new(caravel_codec::clone(self))
     }
 
     fn as_any(&self) -> &dyn Any {

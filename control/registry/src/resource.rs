@@ -233,7 +233,7 @@ impl<K: Strategy> Resource for Typed<K> {
         if !meta::same(a.metadata(), b.metadata()) {
             return false;
         }
-        let mut a = a.clone();
+        let mut a = caravel_codec::clone(a);
         *a.metadata_mut() = b.metadata().clone();
         a == *b
     }

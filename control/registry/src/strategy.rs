@@ -130,13 +130,11 @@ pub trait Strategy: Kind {
 
     /// This object from the JSON that is stored (which is in the storage version).
     fn from_stored(json: &[u8]) -> Result<Self, serde_json::Error> {
-        serde_json::from_slice(json)
+        caravel_codec::from_slice(json)
     }
 
     /// The JSON to store, in the storage version.
     fn to_stored(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect(
-            "Kubernetes types have string keys and no failing serialiser for times in range",
-        )
+        caravel_codec::to_vec(self)
     }
 }

@@ -206,7 +206,7 @@ async fn restore<K: Kind>(
     let outcome: Result<_, ApiError> = match found {
         None => {
             verbs
-                .create(row, &name.namespace, serde_json::to_value(wanted)?)
+                .create(row, &name.namespace, caravel_codec::to_value(wanted))
                 .await
         }
         Some(found) => {
@@ -221,7 +221,7 @@ async fn restore<K: Kind>(
                 return Ok(());
             }
             verbs
-                .update(row, &name.namespace, serde_json::to_value(&found)?)
+                .update(row, &name.namespace, caravel_codec::to_value(&found))
                 .await
         }
     };

@@ -89,7 +89,7 @@ impl Hand for ApiHand {
                     .await?
             }
             Action::Finalize { object, .. } => {
-                let namespace = serde_json::from_value(object).map_err(ApiError::internal)?;
+                let namespace = caravel_codec::from_value(&object).map_err(ApiError::internal)?;
                 verbs.finalize(&namespace).await?
             }
             Action::Bind { pod, uid, node } => {

@@ -95,7 +95,7 @@ impl Tokens {
     }
 
     async fn add(&self, stored: &StoredToken) -> Result<()> {
-        let secret = serde_json::to_value(stored.to_secret()?)?;
+        let secret = caravel_codec::to_value(&stored.to_secret()?);
         ensure(&self.verbs, "", "secrets", SECRET_NAMESPACE, secret).await
     }
 

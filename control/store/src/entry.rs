@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use caravel_api::{Encoded, Key, Kind, Meta, Revision};
+use caravel_codec::splice::without_managed_fields;
 use parking_lot::Mutex;
 
 /// Bytes of all objects in memory, present and past, and of the frames made of them; whoever keeps them.
@@ -114,7 +115,8 @@ impl Entry {
         self.slot.0 as usize..self.slot.1 as usize
     }
 
-    /// The object as its type. Decoded once while the cache has room.
+    /// The object as its type, without `managedFields`: an update that omits them keeps the stored ones.
+    /// Decoded once while the cache has room.
     pub fn decode<K: Kind>(self: &Arc<Self>) -> Result<Arc<K>, Undecodable> {
         self.used.store(true, Ordering::Relaxed);
         if let Some(typed) = self.typed.lock().clone()
@@ -122,15 +124,16 @@ impl Entry {
         {
             return Ok(typed);
         }
-        let decoded: Arc<K> =
-            Arc::new(
-                serde_json::from_slice(&self.json).map_err(|cause| Undecodable {
+        let decoded: Arc<K> = Arc::new(
+            caravel_codec::from_slice(&without_managed_fields(&self.json)).map_err(|cause| {
+                Undecodable {
                     key: self.key.clone(),
                     revision: self.revision,
                     kind: &K::row().kind,
                     cause: Arc::new(cause),
-                })?,
-            );
+                }
+            })?,
+        );
         if self.typed.lock().replace(decoded.clone()).is_none() {
             DECODED.lock().add(self);
         }

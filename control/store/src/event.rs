@@ -42,6 +42,7 @@ pub struct Event {
     /// When this replica saw it; only for letting old events go.
     pub(crate) seen: Instant,
     frame: OnceLock<Bytes>,
+    protobuf_frame: OnceLock<Option<Bytes>>,
 }
 
 impl Event {
@@ -58,6 +59,7 @@ impl Event {
             previous,
             seen,
             frame: OnceLock::new(),
+            protobuf_frame: OnceLock::new(),
         }
     }
 
@@ -66,6 +68,14 @@ impl Event {
         self.frame
             .get_or_init(|| Held::bytes(frame(self.kind, &self.entry.json)))
             .clone()
+    }
+
+    /// The frame for protobuf watchers. The first of them encodes it.
+    pub fn protobuf_frame(&self, encode: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
+        let frame = self
+            .protobuf_frame
+            .get_or_init(|| encode().map(Held::bytes));
+        frame.clone()
     }
 
     /// Memory that keeping this event may cost.

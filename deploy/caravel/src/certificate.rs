@@ -3,6 +3,7 @@
 use crate::cli::{CertificateCommand, Output};
 use crate::member;
 use anyhow::{Context as _, bail};
+use caravel_client::Api;
 use caravel_client::connect::Credential;
 use caravel_client::{Kubeconfig, connect};
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
@@ -11,7 +12,7 @@ use caravel_rpc::cluster::v1::{
 };
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Api, ListParams};
+use kube::api::ListParams;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde_json::json;

@@ -5,6 +5,7 @@ use crate::member;
 use crate::plain::plain;
 use anyhow::{Context as _, Result, anyhow};
 use caravel_api::{Kind, ObjectName};
+use caravel_client::Api;
 use caravel_client::connect::connect;
 use caravel_scheduler::Config;
 use caravel_scheduler::lookup::{Listed, Lookup as _};
@@ -14,7 +15,7 @@ use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Service,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::api::{Api, ListParams};
+use kube::api::ListParams;
 use std::io::{ErrorKind, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -58,10 +59,7 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
     }
 }
 
-async fn list<K>(client: &kube::Client, objects: &mut Listed) -> Result<()>
-where
-    K: Kind + kube::Resource<DynamicType = ()> + Clone + std::fmt::Debug,
-{
+async fn list<K: Kind>(client: &kube::Client, objects: &mut Listed) -> Result<()> {
     let api = Api::<K>::all(client.clone());
     let mut params = ListParams::default().limit(PAGE);
     loop {
@@ -72,7 +70,7 @@ where
         };
         let page = page.with_context(|| format!("list {}", K::row().plural))?;
         for mut object in page.items {
-            object.meta_mut().managed_fields = None;
+            object.metadata_mut().managed_fields = None;
             objects.add(object);
         }
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());

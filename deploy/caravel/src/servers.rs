@@ -6,10 +6,10 @@
 //! a server that is not ready costs nothing. As k3s' agent load balancer.
 
 use anyhow::Context as _;
+use caravel_client::Api;
 use caravel_client::{Config, connect};
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::api::Api;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -80,7 +80,8 @@ impl Servers {
         };
         let slices: Api<EndpointSlice> = Api::namespaced(client, "default");
         let only = watcher::Config::default().fields("metadata.name=kubernetes");
-        let mut changes = watcher(slices, only)
+        let mut changes = slices
+            .watcher(only)
             .default_backoff()
             .applied_objects()
             .into_stream()

@@ -4,9 +4,10 @@ use crate::cli::{AdminArgs, TokenCommand, TokenRole};
 use crate::plain::plain;
 use anyhow::{Context as _, bail, ensure};
 use caravel_auth::join::{self, DESCRIPTION, SECRET_NAMESPACE, SECRET_TYPE, Scope, StoredToken};
+use caravel_client::Api;
 use caravel_client::{Kubeconfig, connect, grpc};
 use k8s_openapi::api::core::v1::Secret;
-use kube::api::{Api, DeleteParams, ListParams, PostParams};
+use kube::api::{DeleteParams, ListParams, PostParams};
 use std::time::{Duration, SystemTime};
 
 /// An election takes a second or two.
@@ -33,7 +34,7 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
                 .await?
                 .context("list join tokens")?;
             println!("{:<14} {:<7} {:<20} DESCRIPTION", "ID", "ROLE", "EXPIRES");
-            for token in all.iter().filter_map(StoredToken::from_secret) {
+            for token in all.items.iter().filter_map(StoredToken::from_secret) {
                 let expires = token.expires.map_or_else(
                     || "never".to_owned(),
                     |at| format!("in {} min", remaining(at) / 60),
@@ -53,7 +54,7 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
                 Err(kube::Error::Api(status)) if status.code == 404 => {
                     bail!("there is no join token {id:?}; `caravel token list` shows them")
                 }
-                done => drop(done.with_context(|| format!("revoke the join token {id:?}"))?),
+                done => done.with_context(|| format!("revoke the join token {id:?}"))?,
             }
             println!("revoked the join token {id}");
         }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_client::Api;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::Api;
-use kube::runtime::watcher::{self, watcher};
+use kube::runtime::watcher;
 use kube::runtime::{WatchStreamExt, reflector};
 use parking_lot::RwLock;
 use tokio::time::sleep;
@@ -32,11 +32,13 @@ pub(crate) async fn follow(client: kube::Client, domain: String, current: Curren
     let (services, service_writer) = reflector::store::<Service>();
     let (slices, slice_writer) = reflector::store::<EndpointSlice>();
     let watch = || watcher::Config::default();
-    let mut service_events = watcher(Api::all(client.clone()), watch())
+    let mut service_events = Api::all(client.clone())
+        .watcher(watch())
         .default_backoff()
         .reflect(service_writer)
         .boxed();
-    let mut slice_events = watcher(Api::all(client), watch())
+    let mut slice_events = Api::all(client)
+        .watcher(watch())
         .default_backoff()
         .reflect(slice_writer)
         .boxed();

@@ -175,7 +175,7 @@ fn empty_dir(
 
 /// The volume's source as a manifest names it.
 fn kind_name(volume: &Volume) -> String {
-    let written = serde_json::to_value(volume).unwrap_or_default();
+    let written = caravel_codec::to_value(volume);
     let mut fields = written
         .as_object()
         .into_iter()

@@ -7,8 +7,6 @@ use std::fmt::Debug;
 
 use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::conversion::Conversion;
 use crate::definition::Made;
@@ -263,8 +261,7 @@ fn join_group(name: &str, group: &str) -> String {
 pub trait Kind:
     k8s_openapi::Resource
     + Metadata<Ty = ObjectMeta>
-    + Serialize
-    + DeserializeOwned
+    + caravel_codec::Codec
     + Clone
     + PartialEq
     + Debug

@@ -19,7 +19,6 @@ pub mod key;
 pub mod kinds;
 pub mod meta;
 pub mod names;
-pub mod pod_preset;
 mod printer;
 pub mod quantity;
 pub mod selector;
@@ -29,6 +28,7 @@ pub mod table;
 pub mod time;
 pub mod versions;
 
+pub use caravel_codec::pod_preset;
 pub use catalog::Catalog;
 pub use field::{FieldError, FieldErrors, Path};
 pub use key::{Key, KeyRange, NodeName, ObjectName, Revision, Uid};

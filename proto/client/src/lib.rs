@@ -2,13 +2,17 @@
 //!
 //! Connecting is all it does; retries of requests and caching belong to the callers.
 
+mod api;
 pub mod balance;
 pub mod connect;
 pub mod grpc;
 pub mod join;
 pub mod kubeconfig;
+mod raw;
 mod tasks;
 
+pub use api::{Api, List};
 pub use connect::{Config, ConnectError, Credential, connect};
 pub use join::{JoinError, JoinTarget, join, join_server, renew};
 pub use kubeconfig::Kubeconfig;
+pub use raw::Raw;

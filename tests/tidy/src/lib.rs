@@ -1,6 +1,7 @@
 //! The house rules that a machine can check (see `STYLE.md`), as pure functions over a file's text.
 
 pub mod circles;
+pub mod codec;
 pub mod paths;
 
 /// What a file does against the rules: line (from 1) and a sentence that says what to do.

@@ -16,38 +16,48 @@ use crate::server::ApiServer;
 use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
 use bytes::Bytes;
 use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path, Row, time};
+use caravel_codec::Codec;
 use http::{Response, StatusCode};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Pod, PodCondition};
 use k8s_openapi::schemars::JsonSchema;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 /// Decodes a body that is no stored kind.
-pub(crate) async fn decoded<T: DeserializeOwned + JsonSchema>(
+pub(crate) async fn decoded<T: Codec + JsonSchema>(
     ask: &Ask,
     body: Body,
     kind: &str,
 ) -> Result<T, ApiError> {
-    let ty = caravel_schema::Schema::get().of(&T::schema_name());
+    let value = untyped(ask, body, kind, &T::schema_name()).await?;
+    caravel_codec::from_value(&value).map_err(|error| unrecognized(kind, &error))
+}
+
+/// The body as a value, for kinds whose versions share one handler.
+pub(crate) async fn untyped(
+    ask: &Ask,
+    body: Body,
+    kind: &str,
+    definition: &str,
+) -> Result<Value, ApiError> {
+    let ty = caravel_schema::Schema::get().of(definition);
     let bytes = json_body(ask, body, ty).await?;
     check_depth(&bytes)?;
-    let decoded = serde_json::from_slice(&bytes).and_then(|mut value| {
-        caravel_registry::lenient::fill(&mut value, ty);
-        serde_json::from_value(value)
-    });
-    decoded.map_err(|error| {
-        ApiError::bad_request(format!(
-            "the object provided is unrecognized (must be of type {kind}): {error}"
-        ))
-    })
+    let mut value = serde_json::from_slice(&bytes).map_err(|error| unrecognized(kind, &error))?;
+    caravel_registry::lenient::fill(&mut value, ty);
+    Ok(value)
+}
+
+fn unrecognized(kind: &str, error: &serde_json::Error) -> ApiError {
+    ApiError::bad_request(format!(
+        "the object provided is unrecognized (must be of type {kind}): {error}"
+    ))
 }
 
 /// Answers with an object that is not stored, and so has no columns: who takes nothing but a Table gets 406.
 pub(crate) fn shown(
     ask: &Ask,
     status: StatusCode,
-    object: &impl Serialize,
+    object: &impl serde::Serialize,
 ) -> Result<Response<Body>, ApiError> {
     let has = |shape| shape != Shape::Table;
     let accepted = negotiate::accept_if(&ask.headers, ask.accepted.pretty, has)
@@ -269,7 +279,7 @@ pub(crate) async fn evict(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let mut writer = writer(api, ask, "CreateOptions")?;
-    let eviction: Value = decoded(ask, body, "Eviction").await?;
+    let eviction = untyped(ask, body, "Eviction", "").await?;
     same_value(target, "Eviction", &eviction)?;
     let options = eviction
         .get("deleteOptions")

@@ -125,7 +125,7 @@ fn api_reference(spec: &PodSpec) -> Option<&'static str> {
 }
 
 fn volume_reference(volume: &Volume) -> Option<&'static str> {
-    let Ok(Value::Object(sources)) = serde_json::to_value(volume) else {
+    let Value::Object(sources) = caravel_codec::to_value(volume) else {
         return Some("an unknown volume type");
     };
     sources

@@ -78,8 +78,7 @@ pub fn has_template(set: &ReplicaSet, deployment: &Deployment) -> bool {
 
 /// The hash that names a new set: of the template and how often a name was taken.
 pub fn template_hash(template: &PodTemplateSpec, collisions: i32) -> String {
-    let text = serde_json::to_string(template).expect("a template has string keys only");
-    let bytes = text.bytes().chain(
+    let bytes = caravel_codec::to_vec(template).into_iter().chain(
         collisions
             .to_le_bytes()
             .into_iter()

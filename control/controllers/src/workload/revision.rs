@@ -95,7 +95,7 @@ pub fn number(revision: &ControllerRevision) -> i64 {
 
 /// The patch that restores the template.
 fn patch(template: &PodTemplateSpec) -> Value {
-    let mut template = json!(template);
+    let mut template = caravel_codec::to_value(template);
     template["$patch"] = "replace".into();
     json!({"spec": {"template": template}})
 }
@@ -103,7 +103,7 @@ fn patch(template: &PodTemplateSpec) -> Value {
 /// The template that a revision restores.
 pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     let template = revision.data.0.pointer("/spec/template")?;
-    serde_json::from_value(template.clone()).ok()
+    caravel_codec::from_value(template).ok()
 }
 
 fn new<O: Kind>(owner: &O, wanted: &Wanted<'_>, number: i64) -> ControllerRevision {

@@ -131,13 +131,11 @@ impl Strategy for Event {
     }
 
     fn from_stored(json: &[u8]) -> Result<Self, serde_json::Error> {
-        serde_json::from_slice(json).map(from_core)
+        caravel_codec::from_slice(json).map(from_core)
     }
 
     fn to_stored(&self) -> Vec<u8> {
-        serde_json::to_vec(&to_core(self.clone())).expect(
-            "Kubernetes types have string keys and no failing serialiser for times in range",
-        )
+        caravel_codec::to_vec(&to_core(self.clone()))
     }
 }
 

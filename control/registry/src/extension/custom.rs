@@ -33,8 +33,7 @@ impl Custom {
     /// The whole object.
     pub fn value(&self) -> Value {
         let mut members = self.members.clone();
-        // Metadata has string keys and times in range, so it can always be written.
-        let meta = serde_json::to_value(&self.meta).unwrap_or_default();
+        let meta = caravel_codec::to_value(&self.meta);
         members.insert("metadata".to_owned(), meta);
         Value::Object(members)
     }

@@ -51,7 +51,7 @@ impl Tokens {
         let expires = Some(expires(super::now(), asked.ttl_seconds));
         let (token, stored) = join::create(&self.api.ca_hash(), scope, expires, &asked.description);
         let failed = |error: serde_json::Error| Status::internal(error.to_string());
-        let secret = serde_json::to_value(stored.to_secret().map_err(failed)?).map_err(failed)?;
+        let secret = caravel_codec::to_value(&stored.to_secret().map_err(failed)?);
         self.verbs
             .create(Secret::row(), SECRET_NAMESPACE, secret)
             .await
@@ -68,7 +68,7 @@ impl Tokens {
         let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
         let secrets = snapshot.list(&KeyRange::prefix(PREFIX));
         let stored = secrets.filter_map(|entry| {
-            let secret: Secret = serde_json::from_slice(&entry.json).ok()?;
+            let secret: Secret = caravel_codec::from_slice(&entry.json).ok()?;
             StoredToken::from_secret(&secret)
         });
         Ok(stored.map(told).collect())

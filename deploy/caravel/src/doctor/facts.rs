@@ -4,6 +4,7 @@
 
 use crate::certificate::{self, Shown, Span};
 use crate::{check, member};
+use caravel_client::Api;
 use caravel_client::{Kubeconfig, connect, grpc};
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
 use caravel_rpc::cluster::v1::{HealthRequest, HealthResponse, Member, MembersRequest};
@@ -11,7 +12,7 @@ use futures::future::join_all;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Api, ListParams};
+use kube::api::ListParams;
 use std::time::Duration;
 use tokio::time::timeout;
 

@@ -74,7 +74,7 @@ async fn renew(world: &World) -> kube::Result<Lease> {
     {
         Err(error) if code(&error) == Some(404) => {
             // Of the Node as it is now: with one that was deleted its Lease goes, too.
-            let nodes = kube::Api::<Node>::all(world.api.client());
+            let nodes = caravel_client::Api::<Node>::all(world.api.client());
             let Some(node) = world.api.request(nodes.get_opt(name)).await? else {
                 return Ok(Lease::default());
             };

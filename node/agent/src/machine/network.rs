@@ -27,23 +27,12 @@ pub(crate) async fn follow<K>(
     known: Option<watch::Sender<bool>>,
     shutdown: CancellationToken,
 ) where
-    K: kube::Resource
-        + Lookup
-        + Clone
-        + std::fmt::Debug
-        + serde::de::DeserializeOwned
-        + Send
-        + Sync
-        + 'static,
-    <K as kube::Resource>::DynamicType: Default + Clone,
+    K: k8s_openapi::Resource + caravel_codec::Codec + Lookup + Clone + Send + Sync + 'static,
     <K as Lookup>::DynamicType: Eq + std::hash::Hash + Clone + Default,
 {
     loop {
-        let mut events = watcher::watcher(
-            kube::Api::<K>::all(api.client()),
-            watcher::Config::default(),
-        )
-        .boxed();
+        let mut events =
+            caravel_client::Api::<K>::all(api.client()).watcher(watcher::Config::default());
         loop {
             let event = tokio::select! {
                 () = shutdown.cancelled() => return,

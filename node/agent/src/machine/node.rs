@@ -44,7 +44,7 @@ pub(crate) async fn register(world: &World) -> Option<Node> {
 }
 
 async fn register_once(world: &World) -> kube::Result<Node> {
-    let nodes = kube::Api::<Node>::all(world.api.client());
+    let nodes = caravel_client::Api::<Node>::all(world.api.client());
     let name = &world.config.name;
     let labels = node_status::labels(&world.config);
     let node = match world.api.request(nodes.get(name)).await {
@@ -141,8 +141,8 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
                 &node,
                 caravel_api::time::now(),
             );
-            let nodes = kube::Api::<Node>::all(world.api.client());
-            let patch = serde_json::json!({"status": status});
+            let nodes = caravel_client::Api::<Node>::all(world.api.client());
+            let patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
             match world
                 .api
                 .request(nodes.patch_status(

@@ -14,8 +14,8 @@ const CLEARED: [&str; 5] = [
     "podIP",
 ];
 
-pub(crate) fn patch(pod: &Pod, status: &PodStatus) -> Result<Value, serde_json::Error> {
-    let mut value = serde_json::to_value(status)?;
+pub(crate) fn patch(pod: &Pod, status: &PodStatus) -> Value {
+    let mut value = caravel_codec::to_value(status);
     if let Value::Object(fields) = &mut value {
         for name in CLEARED {
             fields.entry(name).or_insert(Value::Null);
@@ -46,5 +46,5 @@ pub(crate) fn patch(pod: &Pod, status: &PodStatus) -> Result<Value, serde_json::
             }
         }
     }
-    Ok(json!({"metadata": {"uid": pod.metadata.uid}, "status": value}))
+    json!({"metadata": {"uid": pod.metadata.uid}, "status": value})
 }

@@ -92,7 +92,7 @@ async fn has_runtime(world: &World, pod: &Pod) -> Result<(), String> {
     let Some(name) = name.filter(|name| !name.is_empty()) else {
         return Ok(());
     };
-    let classes = kube::Api::<RuntimeClass>::all(world.api.client());
+    let classes = caravel_client::Api::<RuntimeClass>::all(world.api.client());
     let class = world.api.request(classes.get(name)).await;
     let handler = class
         .map_err(|error| format!("read RuntimeClass {name:?}: {}", told(&error)))?

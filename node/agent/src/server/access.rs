@@ -45,7 +45,7 @@ impl Access for Api {
             },
             ..TokenReview::default()
         };
-        let reviews = kube::Api::<TokenReview>::all(self.client());
+        let reviews = caravel_client::Api::<TokenReview>::all(self.client());
         let answer = self
             .request(reviews.create(&PostParams::default(), &review))
             .await
@@ -88,7 +88,7 @@ impl Access for Api {
             },
             ..SubjectAccessReview::default()
         };
-        let reviews = kube::Api::<SubjectAccessReview>::all(self.client());
+        let reviews = caravel_client::Api::<SubjectAccessReview>::all(self.client());
         let answer = self
             .request(reviews.create(&PostParams::default(), &review))
             .await

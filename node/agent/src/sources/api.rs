@@ -9,8 +9,6 @@ use k8s_openapi::NamespaceResourceScope;
 use kube::Client;
 use kube::api::{Patch, PatchParams};
 use parking_lot::RwLock;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 const DEADLINE: Duration = Duration::from_secs(10);
 /// Another server is sought at most this often.
@@ -47,12 +45,11 @@ impl Api {
         self.0.client.read().clone()
     }
 
-    pub fn namespaced<K>(&self, namespace: &str) -> kube::Api<K>
+    pub fn namespaced<K>(&self, namespace: &str) -> caravel_client::Api<K>
     where
-        K: kube::Resource<Scope = NamespaceResourceScope>,
-        K::DynamicType: Default,
+        K: k8s_openapi::Resource<Scope = NamespaceResourceScope> + caravel_codec::Codec,
     {
-        kube::Api::namespaced(self.client(), namespace)
+        caravel_client::Api::namespaced(self.client(), namespace)
     }
 
     /// Runs one request under the deadline; moves to another server where this one cannot be reached.
@@ -99,14 +96,10 @@ impl Api {
         &self,
         namespace: &str,
         name: &str,
-        patch: &(impl Serialize + std::fmt::Debug),
+        patch: &serde_json::Value,
     ) -> kube::Result<K>
     where
-        K: kube::Resource<Scope = NamespaceResourceScope>
-            + Clone
-            + DeserializeOwned
-            + std::fmt::Debug,
-        K::DynamicType: Default,
+        K: k8s_openapi::Resource<Scope = NamespaceResourceScope> + caravel_codec::Codec,
     {
         let api = self.namespaced::<K>(namespace);
         self.request(api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)))

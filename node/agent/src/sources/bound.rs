@@ -101,10 +101,10 @@ impl Bound {
     pub async fn run(mut self) {
         let shutdown = self.world.shutdown.clone();
         loop {
-            let pods = kube::Api::<Pod>::all(self.world.api.client());
+            let pods = caravel_client::Api::<Pod>::all(self.world.api.client());
             let config = watcher::Config::default()
                 .fields(&format!("spec.nodeName={}", self.world.config.name));
-            let mut events = watcher::watcher(pods, config).boxed();
+            let mut events = pods.watcher(config);
             let mut listed = BTreeMap::new();
             loop {
                 tokio::select! {
@@ -231,7 +231,7 @@ impl Bound {
             .err()?;
         if refusal.depends_on_node() {
             // Somebody may just have changed the Node, and this watch not have told it yet.
-            let nodes = kube::Api::<Node>::all(self.world.api.client());
+            let nodes = caravel_client::Api::<Node>::all(self.world.api.client());
             match self.world.api.request(nodes.get(name)).await {
                 Ok(newest) => refusal = admission::admit(pod, &newest, &others, sysctls).err()?,
                 Err(error) => tracing::warn!(%error, "the node's own object not read"),

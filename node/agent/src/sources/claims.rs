@@ -31,7 +31,7 @@ pub(crate) async fn of_pod(api: &Api, pod: &Pod) -> Result<BTreeMap<String, Clai
             .filter(|volume| !volume.is_empty());
         let volume = match bound {
             Some(volume) => {
-                let volumes = kube::Api::<PersistentVolume>::all(api.client());
+                let volumes = caravel_client::Api::<PersistentVolume>::all(api.client());
                 there(
                     "persistentvolume",
                     &volume,
@@ -61,7 +61,7 @@ pub(crate) async fn check_node_affinity(
     if pinned.is_empty() {
         return Ok(());
     }
-    let nodes = kube::Api::<Node>::all(api.client());
+    let nodes = caravel_client::Api::<Node>::all(api.client());
     let own = api.request(nodes.get(node)).await;
     let own = own.map_err(|error| format!("read Node {node:?}: {}", told(&error)))?;
     match pinned.into_iter().find(|volume| !allows(volume, &own)) {

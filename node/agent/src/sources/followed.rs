@@ -4,16 +4,14 @@
 //! anew. Follows pkg/kubelet/util/manager (WatchChangeDetectionStrategy).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::api::{PartialObjectMeta, WatchEvent, WatchParams};
+use kube::api::{WatchEvent, WatchParams};
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -174,8 +172,7 @@ impl Followed {
 /// Until nobody holds the object.
 async fn follow<K>(api: &Api, known: &Mutex<Known>, key: &Key)
 where
-    K: kube::Resource<Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
-    K::DynamicType: Default,
+    K: k8s_openapi::Resource<Scope = NamespaceResourceScope> + caravel_codec::Codec,
 {
     let mut version = String::new();
     let mut pause = AGAIN.0;
@@ -201,8 +198,7 @@ async fn once<K>(
     version: &mut String,
 ) -> kube::Result<()>
 where
-    K: kube::Resource<Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
-    K::DynamicType: Default,
+    K: k8s_openapi::Resource<Scope = NamespaceResourceScope> + caravel_codec::Codec,
 {
     let objects = api.namespaced::<K>(&key.namespace);
     let params = WatchParams::default()
@@ -213,8 +209,7 @@ where
     } else {
         version.as_str()
     };
-    let events = api.request(objects.watch_metadata(&params, from)).await?;
-    let mut events = std::pin::pin!(events);
+    let mut events = api.request(objects.watch_metadata(&params, from)).await?;
     while let Some(event) = events.next().await {
         let (revision, gone) = match event? {
             WatchEvent::Added(object) | WatchEvent::Modified(object) => (revision(&object), false),
@@ -237,7 +232,7 @@ where
     Ok(())
 }
 
-fn revision<K>(object: &PartialObjectMeta<K>) -> u64 {
+fn revision(object: &caravel_client::Raw) -> u64 {
     number(object.metadata.resource_version.as_deref())
 }
 

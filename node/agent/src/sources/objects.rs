@@ -152,7 +152,7 @@ impl ObjectCache {
         let accounts =
             api.namespaced::<ServiceAccount>(pod.metadata.namespace.as_deref().unwrap_or_default());
         let result = match api
-            .request(accounts.create_token_request(&account, &PostParams::default(), &body))
+            .request(accounts.create_subresource("token", &account, &PostParams::default(), &body))
             .await
         {
             Ok(answer) => match answer
@@ -242,11 +242,7 @@ async fn get<K>(
     kind: &'static str,
 ) -> Result<Named<K>, FetchError>
 where
-    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope>
-        + Clone
-        + serde::de::DeserializeOwned
-        + std::fmt::Debug,
-    K::DynamicType: Default,
+    K: k8s_openapi::Resource<Scope = k8s_openapi::NamespaceResourceScope> + caravel_codec::Codec,
 {
     match api.request(api.namespaced::<K>(namespace).get(&name)).await {
         Ok(object) => Ok((name, Some(Arc::new(object)))),

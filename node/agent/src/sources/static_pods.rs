@@ -55,7 +55,11 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, String> {
     if annotation(&pod.metadata, MIRROR).is_some() {
         return Err(format!("remove the annotation {}", MIRROR));
     }
-    let spec = serde_json::to_value(&pod.spec).map_err(|error| error.to_string())?;
+    let spec = pod
+        .spec
+        .as_ref()
+        .map(caravel_codec::to_value)
+        .unwrap_or_default();
     if let Some(field) = reference(&spec) {
         return Err(format!(
             "a static pod may not refer to objects of the API, as {field} does"

@@ -1,6 +1,6 @@
 //! The scale of a workload or a custom resource. Upstream: pkg/registry/apps/deployment/storage.
 
-use super::{decoded, same_value, shown};
+use super::{same_value, shown, untyped};
 use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::endpoints::verbs::patch::{self, Form, Patch};
@@ -114,7 +114,7 @@ pub(crate) async fn scale(
         let ty = api.schema.of("io.k8s.api.autoscaling.v1.Scale");
         Box::new(move |old| patch.apply(old, ty))
     } else {
-        let wanted: Value = decoded(ask, body, "Scale").await?;
+        let wanted = untyped(ask, body, "Scale", "").await?;
         same_value(target, "Scale", &wanted)?;
         Box::new(move |_| Ok(wanted.clone()))
     };

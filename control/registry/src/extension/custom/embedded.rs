@@ -5,7 +5,6 @@
 use caravel_api::{FieldError, Path, names};
 use caravel_schema::Structural;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::Deserialize;
 use serde_json::Value;
 
 use crate::meta::{self, NameRule};
@@ -74,7 +73,7 @@ fn object(value: &Value, path: &Path, found: &mut Vec<FieldError>) {
         return;
     };
     let path = path.child("metadata");
-    match ObjectMeta::deserialize(crate::lenient::metadata(given.clone())) {
+    match caravel_codec::from_value::<ObjectMeta>(&crate::lenient::metadata(given.clone())) {
         Err(why) => found.push(FieldError::invalid(&path, given.clone(), why.to_string())),
         Ok(mut given) => {
             given.name.get_or_insert_with(|| "fakename".to_owned());

@@ -5,7 +5,6 @@
 use caravel_schema::Structural;
 use caravel_schema::structural::MAX_DEFAULTED;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::Custom;
@@ -58,7 +57,7 @@ impl Identity {
         }
         let meta = match members.remove("metadata") {
             None | Some(Value::Null) => ObjectMeta::default(),
-            Some(meta) => ObjectMeta::deserialize(crate::lenient::metadata(meta))
+            Some(meta) => caravel_codec::from_value::<ObjectMeta>(&crate::lenient::metadata(meta))
                 .map_err(|cause| self.refuse(format!("metadata: {cause}")))?,
         };
         Ok(Custom {
@@ -79,7 +78,7 @@ impl Identity {
         let meta = members
             .remove("metadata")
             .map_or(json!({}), crate::lenient::metadata);
-        let mut meta = match ObjectMeta::deserialize(&meta) {
+        let mut meta = match caravel_codec::from_value::<ObjectMeta>(&meta) {
             Ok(meta) => meta,
             Err(_) => salvaged(meta),
         };
@@ -126,9 +125,9 @@ fn salvaged(meta: Value) -> ObjectMeta {
     };
     let good = members.into_iter().filter(|(name, value)| {
         let alone = Value::Object(Map::from_iter([(name.clone(), value.clone())]));
-        ObjectMeta::deserialize(alone).is_ok()
+        caravel_codec::from_value::<ObjectMeta>(&alone).is_ok()
     });
-    ObjectMeta::deserialize(Value::Object(good.collect())).unwrap_or_default()
+    caravel_codec::from_value::<ObjectMeta>(&Value::Object(good.collect())).unwrap_or_default()
 }
 
 fn kind_of(value: &Value) -> &'static str {

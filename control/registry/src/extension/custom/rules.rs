@@ -209,7 +209,8 @@ fn schema_of(made: &Made, version: usize) -> Structural {
     let read = || -> Option<Structural> {
         let stored: Stored = serde_json::from_slice(&made.source.json).ok()?;
         let schema = stored.spec.versions.into_iter().nth(version)?.schema?;
-        let schema: CustomResourceValidation = serde_json::from_str(schema.get()).ok()?;
+        let schema: CustomResourceValidation =
+            caravel_codec::from_slice(schema.get().as_bytes()).ok()?;
         Structural::read(schema.open_api_v3_schema.as_ref()?).ok()
     };
     // Without a schema everything is kept: what nobody can judge is not to be lost.

@@ -503,7 +503,7 @@ impl Actor {
 }
 
 pub(super) async fn write(world: &Arc<World>, pod: &Pod, status: &PodStatus) -> kube::Result<()> {
-    let mut body = patch(pod, status).map_err(kube::Error::SerdeError)?;
+    let mut body = patch(pod, status);
     let meta = &pod.metadata;
     if meta.uid.as_deref().is_some_and(is_static) {
         // Without a mirror there is nobody to tell; a new one is told when the watch shows it.

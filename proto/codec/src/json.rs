@@ -1,0 +1,58 @@
+//! The entry points. They are generic only to select a type's compiled functions.
+
+use serde_json::{Error, Value};
+
+/// A type whose codec is compiled in this crate; `kinds.rs` lists them. Callers use the functions below.
+pub trait Codec: Sized {
+    #[doc(hidden)]
+    const COMPILED: Compiled<Self>;
+}
+
+/// The compiled functions of one type.
+#[doc(hidden)]
+pub struct Compiled<T> {
+    pub(crate) from_slice: fn(&[u8]) -> Result<T, Error>,
+    pub(crate) to_vec: fn(&T) -> Result<Vec<u8>, Error>,
+    pub(crate) to_value: fn(&T) -> Result<Value, Error>,
+    pub(crate) clone: fn(&T) -> T,
+}
+
+const ENCODABLE: &str = "Kubernetes types have string keys, and their times are in range";
+
+/// Decodes JSON bytes.
+pub fn from_slice<T: Codec>(json: &[u8]) -> Result<T, Error> {
+    (T::COMPILED.from_slice)(json)
+}
+
+/// Decodes a value by way of its bytes, which costs a little time and saves a second decoder.
+pub fn from_value<T: Codec>(value: &Value) -> Result<T, Error> {
+    from_slice(&bytes_of(value)?).map_err(without_position)
+}
+
+fn bytes_of(value: &Value) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(value)
+}
+
+/// Offsets in the temporary bytes mean nothing to the caller.
+fn without_position(error: Error) -> Error {
+    let text = error.to_string();
+    let text = text
+        .rsplit_once(" at line ")
+        .map_or(&*text, |(text, _)| text);
+    Error::io(std::io::Error::other(text))
+}
+
+/// Encodes as compact JSON. A whole object begins with its `apiVersion` and `kind`.
+pub fn to_vec<T: Codec>(object: &T) -> Vec<u8> {
+    (T::COMPILED.to_vec)(object).expect(ENCODABLE)
+}
+
+/// Encodes as a value.
+pub fn to_value<T: Codec>(object: &T) -> Value {
+    (T::COMPILED.to_value)(object).expect(ENCODABLE)
+}
+
+/// `Clone::clone`, for generic code: a derived `clone` is inlined, and so compiled again by each caller.
+pub fn clone<T: Codec>(object: &T) -> T {
+    (T::COMPILED.clone)(object)
+}

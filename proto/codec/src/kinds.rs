@@ -1,0 +1,68 @@
+//! The types that have a codec: every kind, and the parts of objects that are encoded on their own.
+
+use crate::json::{Codec, Compiled};
+
+macro_rules! codecs {
+    ($( $($module:ident)::+ : $($Type:ident)+ ; )*) => {$(
+        const _: () = {
+            use k8s_openapi::$($module)::+ as module;
+            $( codecs!(@one module::$Type); )+
+        };
+    )*};
+    // `inline(never)` keeps rustc from offering such small functions to other crates for inlining.
+    (@one $Type:ty) => {
+        const _: () = {
+            #[inline(never)]
+            fn from_slice(json: &[u8]) -> serde_json::Result<$Type> {
+                serde_json::from_slice(json)
+            }
+            #[inline(never)]
+            fn to_vec(object: &$Type) -> serde_json::Result<Vec<u8>> {
+                serde_json::to_vec(object)
+            }
+            #[inline(never)]
+            fn to_value(object: &$Type) -> serde_json::Result<serde_json::Value> {
+                serde_json::to_value(object)
+            }
+            #[inline(never)]
+            fn clone(object: &$Type) -> $Type {
+                object.clone()
+            }
+            impl Codec for $Type {
+                const COMPILED: Compiled<Self> = Compiled { from_slice, to_vec, to_value, clone };
+            }
+        };
+    };
+}
+
+codecs! {
+    api::admissionregistration::v1: MutatingAdmissionPolicy MutatingAdmissionPolicyBinding MutatingWebhookConfiguration
+        ValidatingAdmissionPolicy ValidatingAdmissionPolicyBinding ValidatingWebhookConfiguration;
+    api::apps::v1: ControllerRevision DaemonSet Deployment ReplicaSet StatefulSet;
+    api::authentication::v1: SelfSubjectReview TokenRequest TokenReview;
+    api::authorization::v1: LocalSubjectAccessReview SelfSubjectAccessReview SelfSubjectRulesReview SubjectAccessReview;
+    api::autoscaling::v1: Scale;
+    api::autoscaling::v2: HorizontalPodAutoscaler;
+    api::batch::v1: CronJob Job;
+    api::certificates::v1: CertificateSigningRequest ClusterTrustBundle PodCertificateRequest;
+    api::coordination::v1: Lease;
+    api::core::v1: Binding ComponentStatus ConfigMap Endpoints Event LimitRange Namespace Node NodeStatus
+        PersistentVolume PersistentVolumeClaim Pod PodSpec PodStatus PodTemplate PodTemplateSpec
+        ReplicationController ResourceQuota Secret Service ServiceAccount Volume;
+    api::discovery::v1: EndpointSlice;
+    api::events::v1: Event;
+    api::flowcontrol::v1: FlowSchema PriorityLevelConfiguration;
+    api::networking::v1: IPAddress Ingress IngressClass NetworkPolicy ServiceCIDR;
+    api::node::v1: RuntimeClass;
+    api::policy::v1: Eviction PodDisruptionBudget;
+    api::rbac::v1: ClusterRole ClusterRoleBinding Role RoleBinding;
+    api::resource::v1: DeviceClass DeviceTaintRule ResourceClaim ResourceClaimTemplate ResourceSlice;
+    api::scheduling::v1: PriorityClass;
+    api::storage::v1: CSIDriver CSINode CSIStorageCapacity StorageClass VolumeAttachment VolumeAttributesClass;
+    api::storagemigration::v1: StorageVersionMigration;
+    apiextensions_apiserver::pkg::apis::apiextensions::v1: CustomResourceDefinition CustomResourceValidation;
+    apimachinery::pkg::apis::meta::v1: DeleteOptions LabelSelector ObjectMeta;
+    kube_aggregator::pkg::apis::apiregistration::v1: APIService;
+}
+
+codecs!(@one crate::pod_preset::PodPreset);

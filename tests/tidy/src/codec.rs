@@ -1,0 +1,55 @@
+//! One codec: the program holds one JSON decoder for each Kubernetes type, and one encoder each for bytes and for values.
+//!
+//! Source text does not show which types a call to serde is compiled for, so this reads the symbols of an unoptimized build.
+
+use std::collections::BTreeMap;
+
+/// The function that each instance of a decoder or an encoder has exactly once, and how many instances are allowed.
+const INSTANCES: [(&str, &str, usize); 2] = [
+    (
+        "decoders",
+        "::Visitor as serde_core::de::Visitor>::visit_map",
+        1,
+    ),
+    ("encoders", " as serde_core::ser::Serialize>::serialize", 2),
+];
+
+/// Every type with surplus copies, from demangled symbol names. Also complains when it recognizes no symbol at all.
+pub fn surplus<'a>(symbols: impl Iterator<Item = &'a str> + Clone) -> Vec<String> {
+    let mut found = Vec::new();
+    for (what, suffix, allowed) in INSTANCES {
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for symbol in symbols.clone().filter(|symbol| symbol.ends_with(suffix)) {
+            let ty = symbol.trim_start_matches('<').split(' ').next();
+            if let Some(ty) = ty.filter(|ty| ty.starts_with("k8s_openapi::api::")) {
+                *counts.entry(ty).or_default() += 1;
+            }
+        }
+        if counts.is_empty() {
+            found.push(format!(
+                "no {what} found: is the program stripped or optimized?"
+            ));
+        }
+        let copies = counts.into_iter().filter(|(_, count)| *count > allowed);
+        found.extend(copies.map(|(ty, count)| format!("{ty} has {count} {what}")));
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_decoder_is_reported() {
+        let decoder = "<<k8s_openapi::api::Pod as serde_core::de::Deserialize>::deserialize::Visitor as serde_core::de::Visitor>::visit_map";
+        let encoder = "<k8s_openapi::api::Pod as serde_core::ser::Serialize>::serialize";
+        let of = |symbols: &[&str]| surplus(symbols.iter().copied());
+        assert_eq!(of(&[decoder, encoder, encoder]), [""; 0]);
+        assert_eq!(
+            of(&[decoder, decoder, encoder]),
+            ["k8s_openapi::api::Pod has 2 decoders"]
+        );
+        assert_eq!(of(&[]).len(), 2);
+    }
+}
