@@ -1,7 +1,8 @@
 //! Request and response encodings: JSON, YAML, protobuf, Table and older API versions.
 
+pub(crate) mod frame;
 pub(crate) mod indent;
-pub(crate) mod protobuf;
+pub(crate) mod list;
 pub(crate) mod respond;
 pub(crate) mod shape;
 pub(crate) mod version;

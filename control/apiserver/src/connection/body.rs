@@ -176,7 +176,7 @@ async fn collect(body: &mut Body) -> Result<Bytes, ReadError> {
     Ok(all.freeze())
 }
 
-/// Stored objects between a head and a tail, separated by commas, copied out in pieces.
+/// The parts of a list, which share the stored objects' bytes, copied out in pieces.
 pub struct Listing {
     parts: VecDeque<Bytes>,
     left: u64,
@@ -184,19 +184,9 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// `head` item `,` item ... `tail`.
     #[must_use]
-    pub fn new(head: Bytes, items: Vec<Bytes>, tail: Bytes) -> Self {
-        let comma = Bytes::from_static(b",");
-        let mut parts = VecDeque::with_capacity(items.len() * 2 + 2);
-        parts.push_back(head);
-        for (index, item) in items.into_iter().enumerate() {
-            if index > 0 {
-                parts.push_back(comma.clone());
-            }
-            parts.push_back(item);
-        }
-        parts.push_back(tail);
+    pub fn new(parts: Vec<Bytes>) -> Self {
+        let parts = VecDeque::from(parts);
         let left = parts.iter().map(|part| part.len() as u64).sum();
         Self {
             parts,
@@ -263,11 +253,16 @@ mod tests {
     #[tokio::test]
     async fn listing_is_joined_in_pieces() {
         let item = Bytes::from(vec![b'x'; 50_000]);
-        let list = Listing::new(
-            Bytes::from_static(b"["),
-            vec![item.clone(), item.clone(), item],
-            Bytes::from_static(b"]"),
-        );
+        let [open, comma, close] = ["[", ",", "]"].map(Bytes::from);
+        let list = Listing::new(vec![
+            open,
+            item.clone(),
+            comma.clone(),
+            item.clone(),
+            comma,
+            item,
+            close,
+        ]);
         assert_eq!(list.size_hint().exact(), Some(150_004));
         let all = list.collect().await.unwrap().to_bytes();
         assert_eq!(all.len(), 150_004);

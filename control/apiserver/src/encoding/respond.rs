@@ -1,4 +1,4 @@
-//! Answers: JSON as it lies, YAML made of it, error Statuses, warnings, and gzip for what is large.
+//! Answers: JSON as it lies, YAML and protobuf made of it, error Statuses, warnings, and gzip for what is large.
 //!
 //! It never looks into an object; shapes other than the object itself are made in `shape`.
 
@@ -32,7 +32,12 @@ pub(crate) fn document(status: StatusCode, json: Bytes, accepted: Accepted) -> R
         Encoding::Json if accepted.pretty => {
             plain(status, "application/json", indent(&json).into())
         }
-        Encoding::Json | Encoding::Protobuf => plain(status, "application/json", json),
+        Encoding::Json => plain(status, "application/json", json),
+        Encoding::Protobuf => match caravel_protobuf::from_json(&json) {
+            Ok(bytes) => plain(status, caravel_protobuf::MEDIA_TYPE, bytes.into()),
+            // Such as /version, which is no kind. Clients decode by the content type.
+            Err(_) => plain(status, "application/json", json),
+        },
         Encoding::Yaml => match yaml(&json) {
             Ok(text) => plain(status, "application/yaml", text.into()),
             Err(error) => self::error(

@@ -84,11 +84,7 @@ pub(crate) fn table(
     include: Include,
     columns: bool,
 ) -> Result<Bytes, ApiError> {
-    let columns: Vec<Value> = if columns {
-        table::columns(row.typed_row())
-    } else {
-        Vec::new()
-    };
+    let columns = columns.then(|| table::columns(row.typed_row()));
     let now = caravel_api::time::now();
     let rows = objects
         .iter()

@@ -59,7 +59,7 @@ pub(crate) fn shown(
     status: StatusCode,
     object: &impl serde::Serialize,
 ) -> Result<Response<Body>, ApiError> {
-    let has = |shape| shape != Shape::Table;
+    let has = |_, shape| shape != Shape::Table;
     let accepted = negotiate::accept_if(&ask.headers, ask.accepted.pretty, has)
         .ok_or_else(|| ApiError::not_acceptable(respond::OFFERED))?;
     let json = serde_json::to_vec(object).map_err(ApiError::internal)?;

@@ -55,13 +55,11 @@ pub(crate) async fn json_body(ask: &Ask, body: Body, ty: TypeRef<'_>) -> Result<
 
 /// A protobuf body as JSON bytes.
 pub fn protobuf_to_json(bytes: &[u8]) -> Result<Bytes, ApiError> {
-    let bad = |error: &dyn std::fmt::Display| {
+    // Field names and Go's zero values make the JSON longer than the body.
+    let json = caravel_protobuf::to_json(bytes, 4 * body::MAX_BODY).map_err(|error| {
         ApiError::bad_request(format!("the object provided is unrecognized: {error}"))
-    };
-    let value = crate::encoding::protobuf::to_json(bytes).map_err(|error| bad(&error))?;
-    serde_json::to_vec(&value)
-        .map(Bytes::from)
-        .map_err(|error| bad(&error))
+    })?;
+    Ok(json.into())
 }
 
 /// Reads a body's bytes.

@@ -12,6 +12,7 @@ use crate::filters::audit::{Outcome, Trail};
 use crate::filters::rights::{allowed, decide};
 use crate::filters::views::View;
 use crate::request::ask::Ask;
+use crate::request::info::Route;
 use crate::request::negotiate::{self};
 use crate::server::ApiServer;
 use caravel_api::ApiError;
@@ -215,7 +216,14 @@ fn negotiate_form(ask: &mut Ask) -> Result<(), ApiError> {
         .query
         .get("pretty")
         .map_or(person, |_| ask.query.flag("pretty"));
-    match negotiate::accept(&ask.headers, pretty) {
+    let has_protobuf = || match &ask.info.place {
+        Route::Kind(row, _) => {
+            row.made.is_none() && caravel_protobuf::is_known(&row.api_version(), &row.kind)
+        }
+        Route::Elsewhere => false,
+        Route::Nowhere | Route::Page | Route::OtherMethod => true,
+    };
+    match negotiate::accept(&ask.headers, pretty, has_protobuf) {
         Some(accepted) => ask.accepted = accepted,
         // What is no API object (metrics, health, OpenAPI, proxies) speaks for itself.
         None if !ask.info.is_resource

@@ -1,6 +1,5 @@
 //! Which form a response takes and which form a body has: the `Accept` and `Content-Type` headers.
-//! Upstream: apiserver/pkg/endpoints/handlers/negotiation. Protobuf is not sent yet; a client that
-//! accepts nothing else gets 406. Bodies may come in it.
+//! Upstream: apiserver/pkg/endpoints/handlers/negotiation.
 
 use http::HeaderMap;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE};
@@ -13,7 +12,7 @@ pub enum Encoding {
     Json,
     /// `application/yaml`.
     Yaml,
-    /// `application/vnd.kubernetes.protobuf`, for request bodies only.
+    /// `application/vnd.kubernetes.protobuf`.
     Protobuf,
 }
 
@@ -90,18 +89,24 @@ fn clauses(header: &str) -> Vec<Clause<'_>> {
     found
 }
 
-/// Chooses the response form; `None` is 406.
+/// Chooses the response form; `None` is 406. `has_protobuf` says whether the objects themselves have a protobuf encoding.
 #[must_use]
-pub fn accept(headers: &HeaderMap, pretty: bool) -> Option<Accepted> {
-    accept_if(headers, pretty, |_| true)
+pub fn accept(
+    headers: &HeaderMap,
+    pretty: bool,
+    has_protobuf: impl Fn() -> bool,
+) -> Option<Accepted> {
+    accept_if(headers, pretty, |encoding, shape| {
+        (encoding, shape) != (Encoding::Protobuf, Shape::Object) || has_protobuf()
+    })
 }
 
-/// The same among the shapes that an answer can be given.
+/// The same among the forms that an answer can be given.
 #[must_use]
 pub fn accept_if(
     headers: &HeaderMap,
     pretty: bool,
-    has: impl Fn(Shape) -> bool,
+    has: impl Fn(Encoding, Shape) -> bool,
 ) -> Option<Accepted> {
     let header = headers
         .get(ACCEPT)
@@ -120,6 +125,7 @@ pub fn accept_if(
             let encoding = match clause.media {
                 "application/json" | "*/*" | "application/*" | "text/html" => Encoding::Json,
                 "application/yaml" | "application/x-yaml" | "text/yaml" => Encoding::Yaml,
+                caravel_protobuf::MEDIA_TYPE => Encoding::Protobuf,
                 _ => return None,
             };
             let shape = match (clause.r#as, clause.group, clause.version) {
@@ -133,7 +139,9 @@ pub fn accept_if(
                 ("APIGroupDiscoveryList", "apidiscovery.k8s.io", "v2beta1") => Shape::DiscoveryBeta,
                 _ => return None,
             };
-            has(shape).then_some(Accepted {
+            let encodable = encoding != Encoding::Protobuf
+                || matches!(shape, Shape::Object | Shape::Metadata | Shape::MetadataList);
+            (encodable && has(encoding, shape)).then_some(Accepted {
                 encoding,
                 shape,
                 pretty,
@@ -206,12 +214,20 @@ mod tests {
                 "application/json;q=0.5, application/yaml;q=0.9",
                 Some((Encoding::Yaml, Shape::Object)),
             ),
+            (
+                "application/vnd.kubernetes.protobuf;as=PartialObjectMetadata;v=v1;g=meta.k8s.io",
+                Some((Encoding::Protobuf, Shape::Metadata)),
+            ),
+            (
+                "application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io",
+                None,
+            ),
             ("text/plain", None),
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, header.parse().unwrap());
             assert_eq!(
-                accept(&headers, false).map(|it| (it.encoding, it.shape)),
+                accept(&headers, false, || false).map(|it| (it.encoding, it.shape)),
                 want,
                 "{header}"
             );

@@ -2,15 +2,15 @@
 
 use super::Answer;
 use crate::connection::body::Body;
+use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
-use crate::endpoints::verbs::list::joined;
+use crate::endpoints::verbs::list::metadata_list;
 use crate::request::ask::Ask;
-use crate::request::negotiate::{Encoding, Shape};
+use crate::request::negotiate::Shape;
 use bytes::Bytes;
 use caravel_api::{ApiError, table::Column};
 use http::{Response, StatusCode};
-use http_body_util::BodyExt;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
@@ -29,18 +29,8 @@ pub(super) fn show(ask: &Ask, answer: Answer) -> Result<Response<Body>, ApiError
         }
         Shape::Metadata if !answer.list => return ok(shape::metadata(&only(answer)?)?),
         Shape::Metadata | Shape::MetadataList if answer.list => {
-            let items = answer
-                .items
-                .iter()
-                .map(|item| shape::metadata(&item.object));
-            let items = items.collect::<Result<_, _>>()?;
-            let list = joined(
-                "PartialObjectMetadataList",
-                "meta.k8s.io/v1",
-                &json!({}),
-                items,
-            );
-            return ok(list.into_bytes());
+            let objects = answer.items.iter().map(|item| &item.object[..]);
+            return metadata_list(&json!({}), objects)?.respond(ask.accepted);
         }
         _ => {}
     }
@@ -49,15 +39,14 @@ pub(super) fn show(ask: &Ask, answer: Answer) -> Result<Response<Body>, ApiError
         return ok(named(&only(answer)?, kind, &api_version));
     }
     let objects = answer.items.into_iter().map(|item| item.object.into());
-    let list = joined(answer.kind, &api_version, &json!({}), objects.collect());
-    if ask.accepted.encoding == Encoding::Json && !ask.accepted.pretty {
-        return Ok(respond::stream(
-            StatusCode::OK,
-            "application/json",
-            list.boxed_unsync(),
-        ));
-    }
-    ok(list.into_bytes())
+    let list = List {
+        api_version: &api_version,
+        kind: answer.kind,
+        metadata: &json!({}),
+        items: objects.collect(),
+        built_in: None,
+    };
+    list.respond(ask.accepted)
 }
 
 fn only(answer: Answer) -> Result<Vec<u8>, ApiError> {

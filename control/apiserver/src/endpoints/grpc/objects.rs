@@ -7,6 +7,7 @@ use super::{Caller, server};
 use crate::connection::body::{self, Body};
 use crate::server::ApiServer;
 use bytes::{Buf as _, Bytes, BytesMut};
+use caravel_codec::splice;
 use caravel_rpc::cluster::v1::objects_server::Objects;
 use caravel_rpc::cluster::v1::{
     ApplyObjectRequest, ApplyObjectResponse, GetObjectRequest, GetObjectResponse,
@@ -17,6 +18,7 @@ use futures::stream::{self, BoxStream};
 use http::{Method, StatusCode, header};
 use http_body_util::BodyExt as _;
 use serde::Deserialize;
+use serde_json::json;
 use serde_json::value::RawValue;
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -293,6 +295,19 @@ fn event(line: &[u8]) -> Result<WatchObjectsResponse, Status> {
     ))
 }
 
+/// Over gRPC every object names its kind; the items of a built-in list over HTTP do not.
+fn with_type(item: &str, api_version: &str, list_kind: &str) -> Vec<u8> {
+    match (item.strip_prefix('{'), list_kind.strip_suffix("List")) {
+        (Some(members), Some(kind))
+            if members != "}" && splice::find(item.as_bytes(), &["kind"]).is_none() =>
+        {
+            let (api_version, kind) = (json!(api_version), json!(kind));
+            format!(r#"{{"apiVersion":{api_version},"kind":{kind},{members}"#).into()
+        }
+        _ => item.into(),
+    }
+}
+
 #[tonic::async_trait]
 impl Objects for ObjectsService {
     async fn get_object(
@@ -332,7 +347,7 @@ impl Objects for ObjectsService {
         let objects = list.items.unwrap_or_default().into_iter();
         Ok(Response::new(ListObjectsResponse {
             objects: objects
-                .map(|object| object.get().as_bytes().to_vec())
+                .map(|item| with_type(item.get(), &list.api_version, &list.kind))
                 .collect(),
             api_version: list.api_version,
             kind: list.kind,

@@ -205,6 +205,5 @@ pub(crate) async fn delete_collection(
         .try_filter_map(|found| async move { Ok(found) })
         .try_collect()
         .await?;
-    let body = list::of(row, api.store.snapshot().revision(), deleted);
-    Ok(respond::document(StatusCode::OK, body, ask.accepted))
+    list::deleted(ask, row, api.store.snapshot().revision(), deleted)
 }

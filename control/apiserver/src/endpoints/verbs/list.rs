@@ -1,7 +1,8 @@
 //! list: what a selection holds at one revision, a page at a time. The body is the stored objects joined by commas.
 //! Upstream: apiserver/pkg/registry/generic/registry/store.go (`ListPredicate`), apiserver/pkg/storage/continue.go.
 
-use crate::connection::body::{Body, Listing};
+use crate::connection::body::Body;
+use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::request::ask::Ask;
@@ -17,7 +18,6 @@ use bytes::Bytes;
 use caravel_api::{ApiError, FieldError, Key, KeyRange, Path, Revision, Row, RowRef};
 use caravel_store::{Entry, Snapshot};
 use http::{Response, StatusCode};
-use http_body_util::BodyExt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
@@ -124,53 +124,39 @@ pub(crate) async fn list(
 fn answer(
     ask: &Ask,
     row: &Row,
-    objects: Vec<Bytes>,
+    items: Vec<Bytes>,
     meta: Value,
 ) -> Result<Response<Body>, ApiError> {
-    let plain =
-        ask.accepted.encoding == crate::request::negotiate::Encoding::Json && !ask.accepted.pretty;
-    let listing = match ask.accepted.shape {
-        Shape::Table => {
-            let include = Include::parse(ask.query.get("includeObject"))?;
-            let table = shape::table(row, &objects, meta, include, true)?;
-            return Ok(respond::document(StatusCode::OK, table, ask.accepted));
-        }
-        Shape::Metadata | Shape::MetadataList => {
-            let objects = objects
-                .iter()
-                .map(|object| shape::metadata(object))
-                .collect::<Result<Vec<_>, _>>()?;
-            joined(
-                "PartialObjectMetadataList",
-                "meta.k8s.io/v1",
-                &meta,
-                objects,
-            )
-        }
-        Shape::Object | Shape::Discovery | Shape::DiscoveryBeta => {
-            joined(&row.list_kind(), &row.api_version(), &meta, objects)
-        }
-    };
-    if plain {
-        return Ok(respond::stream(
-            StatusCode::OK,
-            "application/json",
-            listing.boxed_unsync(),
-        ));
+    if ask.accepted.shape == Shape::Table {
+        let include = Include::parse(ask.query.get("includeObject"))?;
+        let table = shape::table(row, &items, meta, include, true)?;
+        return Ok(respond::document(StatusCode::OK, table, ask.accepted));
     }
-    Ok(respond::document(
-        StatusCode::OK,
-        listing.into_bytes(),
-        ask.accepted,
-    ))
+    if matches!(ask.accepted.shape, Shape::Metadata | Shape::MetadataList) {
+        return metadata_list(&meta, items.iter().map(|item| &item[..]))?.respond(ask.accepted);
+    }
+    let list = List {
+        api_version: &row.api_version(),
+        kind: &row.list_kind(),
+        metadata: &meta,
+        items,
+        built_in: row.made.is_none().then_some(&row.kind),
+    };
+    list.respond(ask.accepted)
 }
 
-/// A list document around objects.
-pub(crate) fn joined(kind: &str, api_version: &str, meta: &Value, objects: Vec<Bytes>) -> Listing {
-    let head = format!(
-        "{{\"kind\":\"{kind}\",\"apiVersion\":\"{api_version}\",\"metadata\":{meta},\"items\":["
-    );
-    Listing::new(head.into(), objects, Bytes::from_static(b"]}\n"))
+/// A PartialObjectMetadataList. Its items keep their kind, as upstream's.
+pub(crate) fn metadata_list<'a, 'b>(
+    metadata: &'a Value,
+    objects: impl Iterator<Item = &'b [u8]>,
+) -> Result<List<'a>, ApiError> {
+    Ok(List {
+        api_version: "meta.k8s.io/v1",
+        kind: "PartialObjectMetadataList",
+        metadata,
+        items: objects.map(shape::metadata).collect::<Result<_, _>>()?,
+        built_in: None,
+    })
 }
 
 fn limit(query: &Query) -> Result<Option<usize>, ApiError> {
@@ -292,15 +278,19 @@ fn expired(start: &str) -> ApiError {
     }
 }
 
-/// The body of an answer that lists what was deleted.
-pub(crate) fn of(row: &Row, revision: Revision, objects: Vec<Bytes>) -> Bytes {
-    joined(
-        &row.list_kind(),
-        &row.api_version(),
-        &json!({ "resourceVersion": revision.to_string() }),
+/// The response that lists what was deleted.
+pub(crate) fn deleted(
+    ask: &Ask,
+    row: &Row,
+    revision: Revision,
+    objects: Vec<Bytes>,
+) -> Result<Response<Body>, ApiError> {
+    answer(
+        ask,
+        row,
         objects,
+        json!({ "resourceVersion": revision.to_string() }),
     )
-    .into_bytes()
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@
 
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
-use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
+use crate::encoding::{frame, respond};
 use crate::endpoints::verbs::list;
 use crate::request::ask::Ask;
 use crate::request::freshness;
-use crate::request::negotiate::Shape;
+use crate::request::negotiate::{Encoding, Shape};
 use crate::request::options::refuse;
 use crate::request::query::Query;
 use crate::request::selection::Selection;
@@ -63,6 +63,7 @@ pub(crate) async fn watch(
     let range = list::range(row, &ask.info.namespace, &selection);
     let form = Form {
         row: row.clone(),
+        encoding: ask.accepted.encoding,
         shape: ask.accepted.shape,
         include: Include::parse(ask.query.get("includeObject"))?,
         columns_sent: false,
@@ -87,7 +88,7 @@ pub(crate) async fn watch(
         Ok(source) => stream.source = Some(source),
         Err(WatchError::Gone) => {
             let oldest = api.store.snapshot().revision();
-            stream.push(error_frame(&ApiError::too_old(start.after, oldest)));
+            stream.push_made(Err(ApiError::too_old(start.after, oldest)));
             return Ok(stream.response());
         }
         Err(WatchError::NotYet) => {
@@ -216,6 +217,7 @@ async fn start(api: &ApiServer, query: &Query, bookmarks: bool) -> Result<Start,
 /// How events of this watch look.
 struct Form {
     row: RowRef,
+    encoding: Encoding,
     shape: Shape,
     include: Include,
     columns_sent: bool,
@@ -244,14 +246,14 @@ impl Form {
             Shape::Metadata | Shape::MetadataList => shape::metadata(&json)?,
             Shape::Object | Shape::Discovery | Shape::DiscoveryBeta => json,
         };
-        Ok(caravel_store::frame(kind, &shown))
+        frame::of(self.encoding, kind.as_str(), &shown)
     }
 
     /// The frame of an event that is shown as it happened; shared by all watchers where the form allows.
     fn shared(&mut self, event: &Event) -> Result<Bytes, ApiError> {
         let written = event.entry.revision;
         if self.shape == Shape::Object && self.row.shows_as_it_lies(written) {
-            return Ok(event.frame());
+            return frame::shared(self.encoding, event);
         }
         self.frame(event.kind, &event.entry.json, written)
     }
@@ -281,18 +283,8 @@ impl Form {
                 json!({ "kind": self.row.kind, "apiVersion": self.row.api_version(), "metadata": metadata })
             }
         };
-        Ok(Bytes::from(format!(
-            "{{\"type\":\"BOOKMARK\",\"object\":{object}}}\n"
-        )))
+        frame::of(self.encoding, "BOOKMARK", object.to_string().as_bytes())
     }
-}
-
-fn error_frame(error: &ApiError) -> Bytes {
-    let mut frame = BytesMut::new();
-    frame.put_slice(b"{\"type\":\"ERROR\",\"object\":");
-    frame.put_slice(&error.to_json());
-    frame.put_slice(b"}\n");
-    frame.freeze()
 }
 
 /// What an event is for this selection: an object may enter or leave it.
@@ -338,13 +330,14 @@ struct Stream {
 
 impl Stream {
     fn response(self) -> Response<Body> {
+        let media_type = frame::media_type(self.form.encoding);
         let frames = futures::stream::unfold(self, |mut stream| async move {
             let piece = stream.next().await?;
             Some((Ok::<_, BoxError>(Frame::data(piece)), stream))
         });
         let mut response = respond::stream(
             StatusCode::OK,
-            "application/json",
+            media_type,
             StreamBody::new(frames).boxed_unsync(),
         );
         response.extensions_mut().insert(Pace::Lasting);
@@ -361,7 +354,7 @@ impl Stream {
             self.source = None;
             self.initial.clear();
             self.end_mark = None;
-            error_frame(&error)
+            frame::error(self.form.encoding, &error)
         });
         self.push(frame);
     }
@@ -481,12 +474,7 @@ impl Stream {
                 self.form.bookmark(revision, false)
             }
             Ok(WatchItem::Progress(_)) => return,
-            Err(gone) => {
-                self.source = None;
-                Ok(error_frame(&ApiError::gone(format!(
-                    "too old resource version: {gone}"
-                ))))
-            }
+            Err(gone) => Err(ApiError::gone(format!("too old resource version: {gone}"))),
         };
         self.push_made(frame);
     }

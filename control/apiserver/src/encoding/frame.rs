@@ -1,0 +1,49 @@
+//! The frames of a watch: a line of JSON, or length-prefixed protobuf.
+
+use bytes::Bytes;
+use caravel_api::ApiError;
+use caravel_store::Event;
+
+use crate::request::negotiate::Encoding;
+
+/// Watches that accept YAML get JSON.
+pub(crate) fn media_type(encoding: Encoding) -> &'static str {
+    match encoding {
+        Encoding::Protobuf => caravel_protobuf::WATCH_MEDIA_TYPE,
+        Encoding::Json | Encoding::Yaml => "application/json",
+    }
+}
+
+/// An event of a type, such as `ADDED`, around an object's JSON.
+pub(crate) fn of(encoding: Encoding, event: &str, object: &[u8]) -> Result<Bytes, ApiError> {
+    let frame = match encoding {
+        Encoding::Protobuf => {
+            caravel_protobuf::watch_frame(event, object).map_err(ApiError::internal)?
+        }
+        Encoding::Json | Encoding::Yaml => [
+            br#"{"type":""#,
+            event.as_bytes(),
+            br#"","object":"#,
+            object,
+            b"}\n",
+        ]
+        .concat(),
+    };
+    Ok(frame.into())
+}
+
+/// A stored change, encoded once for all watchers.
+pub(crate) fn shared(encoding: Encoding, event: &Event) -> Result<Bytes, ApiError> {
+    if encoding != Encoding::Protobuf {
+        return Ok(event.frame());
+    }
+    let encode = || of(encoding, event.kind.as_str(), &event.entry.json);
+    event
+        .protobuf_frame(|| encode().ok())
+        .map_or_else(encode, Ok)
+}
+
+/// The last frame of a watch that failed.
+pub(crate) fn error(encoding: Encoding, error: &ApiError) -> Bytes {
+    of(encoding, "ERROR", &error.to_json()).unwrap_or_default()
+}

@@ -1,0 +1,205 @@
+//! Protobuf to JSON, written straight into bytes. Unknown fields are skipped; depth and output are bounded.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::Serialize;
+use serde::de::IgnoredAny;
+
+use crate::Error;
+use crate::descriptor::{Field, Form, Message, Type};
+use crate::wire::{Reader, Wire};
+
+/// JSON bodies may nest 120 levels, and a level is at most one message.
+const MAX_DEPTH: usize = 128;
+
+pub(crate) struct Decoder {
+    pub json: Vec<u8>,
+    limit: usize,
+    depth: usize,
+}
+
+impl Decoder {
+    /// Fails once its JSON is longer than `limit`.
+    pub(crate) fn new(limit: usize) -> Self {
+        Self {
+            json: Vec::new(),
+            limit,
+            depth: 0,
+        }
+    }
+
+    pub(crate) fn scalar(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        Ok(serde_json::to_writer(&mut self.json, value)?)
+    }
+
+    /// Begins a member or an item.
+    fn separate(&mut self) -> Result<(), Error> {
+        if self.json.len() > self.limit {
+            return Err(Error::TooLarge);
+        }
+        if !matches!(self.json.last(), Some(b'{' | b'[')) {
+            self.json.push(b',');
+        }
+        Ok(())
+    }
+
+    pub(crate) fn key(&mut self, name: &str) -> Result<(), Error> {
+        self.separate()?;
+        self.scalar(name)?;
+        self.json.push(b':');
+        Ok(())
+    }
+
+    /// Writes a message's fields as members of the open JSON object.
+    pub(crate) fn members(&mut self, message: Message, bytes: &[u8]) -> Result<(), Error> {
+        if self.depth == MAX_DEPTH {
+            return Err(Error::TooDeep);
+        }
+        self.depth += 1;
+        // A repeated field's items may lie anywhere in the message; JSON needs them together.
+        let (fields, mut reader, mut found) = (message.fields(), Reader(bytes), Vec::new());
+        while let Some((number, value)) = reader.next()? {
+            if let Ok(at) = fields.binary_search_by_key(&number, |field| field.number) {
+                found.push((at, value));
+            }
+        }
+        found.sort_by_key(|(at, _)| *at);
+        for run in found.chunk_by(|a, b| a.0 == b.0) {
+            self.field(&fields[run[0].0], run.iter().map(|(_, value)| *value))?;
+        }
+        self.depth -= 1;
+        Ok(())
+    }
+
+    fn field<'a>(
+        &mut self,
+        field: &Field,
+        mut values: impl DoubleEndedIterator<Item = Wire<'a>>,
+    ) -> Result<(), Error> {
+        match (field.form, field.ty) {
+            (Form::Inline, Type::Message(inner)) => {
+                values.try_for_each(|value| self.members(inner, value.bytes()?))
+            }
+            (Form::Repeated, ty) => {
+                self.key(field.name)?;
+                self.list(ty, values)
+            }
+            (Form::Map, ty) => {
+                self.key(field.name)?;
+                self.json.push(b'{');
+                for entry in values {
+                    self.key(entry.text_field(1)?)?;
+                    self.value(ty, entry.field(2)?.unwrap_or(zero(ty)))?;
+                }
+                self.json.push(b'}');
+                Ok(())
+            }
+            (form, ty) => match values.next_back() {
+                Some(Wire::Number(0) | Wire::Bytes([])) if form == Form::OmitEmpty => Ok(()),
+                // Go's zero time and an absent raw value.
+                Some(Wire::Bytes([])) if matches!(ty, Type::Time | Type::MicroTime | Type::Raw) => {
+                    Ok(())
+                }
+                Some(value) => {
+                    self.key(field.name)?;
+                    self.value(ty, value)
+                }
+                None => Ok(()),
+            },
+        }
+    }
+
+    fn list<'a>(&mut self, ty: Type, values: impl Iterator<Item = Wire<'a>>) -> Result<(), Error> {
+        self.json.push(b'[');
+        for value in values {
+            if let (Type::Integer, Wire::Bytes(packed)) = (ty, value) {
+                let mut reader = Reader(packed);
+                while !reader.0.is_empty() {
+                    self.separate()?;
+                    self.scalar(&reader.varint()?.cast_signed())?;
+                }
+            } else {
+                self.separate()?;
+                self.value(ty, value)?;
+            }
+        }
+        self.json.push(b']');
+        Ok(())
+    }
+
+    /// The list that field `number` of a wrapper message holds.
+    fn wrapped_list(&mut self, ty: Type, wrapper: Wire<'_>, number: u32) -> Result<(), Error> {
+        // The caller has checked the framing by looking for a field.
+        let mut reader = Reader(wrapper.bytes()?);
+        let fields = std::iter::from_fn(|| reader.next().ok().flatten());
+        self.list(
+            ty,
+            fields
+                .filter(|field| field.0 == number)
+                .map(|field| field.1),
+        )
+    }
+
+    fn value(&mut self, ty: Type, value: Wire<'_>) -> Result<(), Error> {
+        let schema = || Type::Message(Message::schema());
+        match ty {
+            Type::String => self.scalar(value.text()?),
+            Type::Bool => self.scalar(&(value.integer()? != 0)),
+            Type::Integer => self.scalar(&value.integer()?),
+            Type::Bytes => self.scalar(&STANDARD.encode(value.bytes()?)),
+            Type::Double => self.scalar(&f64::from_bits(value.integer()?.cast_unsigned())),
+            Type::Quantity => self.scalar(value.text_field(1)?),
+            Type::IntOrString if value.integer_field(1)? == 1 => self.scalar(value.text_field(3)?),
+            Type::IntOrString => self.scalar(&value.integer_field(2)?),
+            Type::Time => self.scalar(&format_args!("{:.0}", timestamp(value)?)),
+            Type::MicroTime => self.scalar(&format_args!("{:.6}", timestamp(value)?)),
+            Type::Raw => {
+                let json = Some(value.text_field(1)?)
+                    .filter(|json| !json.is_empty())
+                    .unwrap_or("null");
+                serde_json::from_str::<IgnoredAny>(json)?;
+                self.json.extend_from_slice(json.as_bytes());
+                Ok(())
+            }
+            Type::Strings => value
+                .field(1)
+                .and_then(|_| self.wrapped_list(Type::String, value, 1)),
+            Type::SchemaOrArray if value.field(2)?.is_some() => {
+                self.wrapped_list(schema(), value, 2)
+            }
+            Type::SchemaOrStrings if value.field(2)?.is_some() => {
+                self.wrapped_list(Type::String, value, 2)
+            }
+            Type::SchemaOrArray | Type::SchemaOrStrings => match value.field(1)? {
+                Some(one) => self.value(schema(), one),
+                None => self.scalar(&()),
+            },
+            Type::SchemaOrBool => match value.field(2)? {
+                Some(one) => self.value(schema(), one),
+                None => self.scalar(&(value.integer_field(1)? != 0)),
+            },
+            Type::Message(message) => {
+                self.json.push(b'{');
+                self.members(message, value.bytes()?)?;
+                self.json.push(b'}');
+                Ok(())
+            }
+        }
+    }
+}
+
+/// The value of a map entry that has none.
+fn zero(ty: Type) -> Wire<'static> {
+    match ty {
+        Type::Bool | Type::Integer | Type::Double => Wire::Number(0),
+        _ => Wire::Bytes(&[]),
+    }
+}
+
+fn timestamp(value: Wire<'_>) -> Result<jiff::Timestamp, Error> {
+    let nanos = i32::try_from(value.integer_field(2)?)
+        .ok()
+        .filter(|nanos| (0..1_000_000_000).contains(nanos));
+    jiff::Timestamp::new(value.integer_field(1)?, nanos.ok_or(Error::Time)?)
+        .map_err(|_| Error::Time)
+}

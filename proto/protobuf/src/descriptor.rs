@@ -1,0 +1,174 @@
+//! Message descriptors, parsed from `messages.tsv` at first use.
+//!
+//! A line `@API_VERSION<tab>PACKAGE` names the package of a group version. A line `PACKAGE.Message<tab>FIELD;FIELD` describes a
+//! message. A field is `NUMBER JSON_NAME` and two letters: its [`Form`] and its [`Type`]. After `m` comes the message's name;
+//! a leading dot means the same package. `tests/round_trip.rs` fails when a served kind has a field that is missing here.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+/// A message, by its position in the table.
+#[derive(Clone, Copy)]
+pub(crate) struct Message(usize);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Type {
+    /// `s`
+    String,
+    /// `b`
+    Bool,
+    /// `i`
+    Integer,
+    /// `y`: base64 in JSON.
+    Bytes,
+    /// `d`
+    Double,
+    /// `Q`
+    Quantity,
+    /// `O`
+    IntOrString,
+    /// `T`
+    Time,
+    /// `U`
+    MicroTime,
+    /// `R`: a message around JSON bytes (FieldsV1, RawExtension, JSON).
+    Raw,
+    /// `V`: a message around a list of strings (ExtraValue, Verbs).
+    Strings,
+    /// `A`: in a CRD, a schema or a list of schemas.
+    SchemaOrArray,
+    /// `B`: in a CRD, a schema or a boolean.
+    SchemaOrBool,
+    /// `S`: in a CRD, a schema or a list of strings.
+    SchemaOrStrings,
+    /// `m`
+    Message(Message),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Form {
+    /// `=`
+    Single,
+    /// `?`: Go sends its zero value in protobuf and omits it in JSON.
+    OmitEmpty,
+    /// `^`: a message whose fields are members of the surrounding JSON object.
+    Inline,
+    /// `*`
+    Repeated,
+    /// `<`: a map with string keys.
+    Map,
+}
+
+pub(crate) struct Field {
+    pub number: u32,
+    pub name: &'static str,
+    pub form: Form,
+    pub ty: Type,
+}
+
+struct Table {
+    packages: HashMap<&'static str, &'static str>,
+    names: HashMap<&'static str, Message>,
+    /// Each message's fields, by ascending number.
+    fields: Vec<Vec<Field>>,
+}
+
+static TABLE: LazyLock<Table> = LazyLock::new(|| {
+    let lines = include_str!("messages.tsv")
+        .lines()
+        .filter_map(|line| line.split_once('\t'));
+    let (packages, messages): (Vec<_>, Vec<_>) = lines.partition(|(name, _)| name.starts_with('@'));
+    let names = messages
+        .iter()
+        .enumerate()
+        .map(|(at, (name, _))| (*name, Message(at)))
+        .collect();
+    let fields = messages.iter().map(|(name, fields)| {
+        let package = name.rsplit_once('.').map_or("", |(package, _)| package);
+        let fields = fields.split(';').filter(|field| !field.is_empty());
+        fields
+            .map(|field| parse(field, package, &names).expect("the tests parse the table"))
+            .collect()
+    });
+    Table {
+        packages: packages
+            .into_iter()
+            .map(|(name, package)| (&name[1..], package))
+            .collect(),
+        fields: fields.collect(),
+        names,
+    }
+});
+
+static SCHEMA: LazyLock<Message> =
+    LazyLock::new(|| TABLE.names["apiextensions.v1.JSONSchemaProps"]);
+
+fn parse(text: &'static str, package: &str, names: &HashMap<&str, Message>) -> Option<Field> {
+    let mut parts = text.split(' ');
+    let (number, name, letters) = (parts.next()?.parse().ok()?, parts.next()?, parts.next()?);
+    let (form, ty) = letters.split_at_checked(1)?;
+    let form = match form {
+        "=" => Form::Single,
+        "?" => Form::OmitEmpty,
+        "^" => Form::Inline,
+        "*" => Form::Repeated,
+        "<" => Form::Map,
+        _ => return None,
+    };
+    let ty = match ty {
+        "s" => Type::String,
+        "b" => Type::Bool,
+        "i" => Type::Integer,
+        "y" => Type::Bytes,
+        "d" => Type::Double,
+        "Q" => Type::Quantity,
+        "O" => Type::IntOrString,
+        "T" => Type::Time,
+        "U" => Type::MicroTime,
+        "R" => Type::Raw,
+        "V" => Type::Strings,
+        "A" => Type::SchemaOrArray,
+        "B" => Type::SchemaOrBool,
+        "S" => Type::SchemaOrStrings,
+        _ => Type::Message(*match ty.strip_prefix('m')? {
+            local if local.starts_with('.') => names.get(&*format!("{package}{local}"))?,
+            full => names.get(full)?,
+        }),
+    };
+    Some(Field {
+        number,
+        name,
+        form,
+        ty,
+    })
+}
+
+impl Message {
+    /// The message of a kind. Those of `meta.k8s.io`, such as Status and DeleteOptions, belong to every built-in group.
+    pub(crate) fn of(api_version: &str, kind: &str) -> Option<Message> {
+        let named = |package: &str| TABLE.names.get(&*format!("{package}.{kind}")).copied();
+        match TABLE.packages.get(api_version) {
+            Some(package) => named(package).or_else(|| named("meta.v1")),
+            None => named("meta.v1").filter(|_| kind == "DeleteOptions"),
+        }
+    }
+
+    /// The schema of a CRD.
+    pub(crate) fn schema() -> Message {
+        *SCHEMA
+    }
+
+    pub(crate) fn fields(self) -> &'static [Field] {
+        &TABLE.fields[self.0]
+    }
+
+    /// The field that holds a JSON member: its own, or the inline field that leads to it.
+    pub(crate) fn member(self, name: &str) -> Option<&'static Field> {
+        self.fields()
+            .iter()
+            .find(|field| match (field.form, field.ty) {
+                (Form::Inline, Type::Message(inner)) => inner.member(name).is_some(),
+                _ => field.name == name,
+            })
+    }
+}

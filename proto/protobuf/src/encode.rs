@@ -1,0 +1,235 @@
+//! JSON to protobuf in one pass, without a tree in between.
+//!
+//! Nulls and members that the message lacks are skipped, as a Go client that read the JSON would skip them.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+
+use crate::Error;
+use crate::descriptor::{Form, Message, Type};
+use crate::wire::Writer;
+
+/// Writes a JSON object as field `number`.
+pub(crate) fn message(
+    out: &mut Writer,
+    number: u32,
+    message: Message,
+    json: &[u8],
+) -> Result<(), Error> {
+    let json = std::str::from_utf8(json).map_err(|_| Error::Utf8)?;
+    let slot = Slot::single(out, number, Type::Message(message));
+    Ok(slot.deserialize(&mut serde_json::Deserializer::from_str(json))?)
+}
+
+/// Where the next JSON value goes.
+struct Slot<'a> {
+    out: &'a mut Writer,
+    number: u32,
+    form: Form,
+    ty: Type,
+}
+
+#[derive(Deserialize)]
+struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
+
+impl<'a> Slot<'a> {
+    fn single(out: &'a mut Writer, number: u32, ty: Type) -> Self {
+        Slot {
+            out,
+            number,
+            form: Form::Single,
+            ty,
+        }
+    }
+
+    fn mismatch<E: de::Error>(&self, found: &str) -> E {
+        E::custom(format_args!("field {} cannot hold {found}", self.number))
+    }
+}
+
+fn members<'de, A: MapAccess<'de>>(
+    out: &mut Writer,
+    message: Message,
+    map: &mut A,
+) -> Result<(), A::Error> {
+    while let Some(Key(name)) = map.next_key()? {
+        member(out, message, &name, map)?;
+    }
+    Ok(())
+}
+
+/// A member of an inline message gets a wrapper of its own; readers merge the wrappers.
+fn member<'de, A: MapAccess<'de>>(
+    out: &mut Writer,
+    message: Message,
+    name: &str,
+    map: &mut A,
+) -> Result<(), A::Error> {
+    let Some(field) = message.member(name) else {
+        return map.next_value::<IgnoredAny>().map(drop);
+    };
+    let (number, form, ty) = (field.number, field.form, field.ty);
+    match (form, ty) {
+        (Form::Inline, Type::Message(inner)) => {
+            out.message(number, |out| member(out, inner, name, map))
+        }
+        _ => map.next_value_seed(Slot {
+            out,
+            number,
+            form,
+            ty,
+        }),
+    }
+}
+
+fn items<'de, A: SeqAccess<'de>>(
+    out: &mut Writer,
+    number: u32,
+    ty: Type,
+    list: &mut A,
+) -> Result<(), A::Error> {
+    while list
+        .next_element_seed(Slot::single(out, number, ty))?
+        .is_some()
+    {}
+    Ok(())
+}
+
+impl<'de> DeserializeSeed<'de> for Slot<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        if !matches!((self.form, self.ty), (Form::Single, Type::Raw)) {
+            return json.deserialize_any(self);
+        }
+        let raw = <&RawValue>::deserialize(json)?.get();
+        self.out.message(self.number, |out| {
+            if raw != "null" {
+                out.bytes(1, raw.as_bytes());
+            }
+        });
+        Ok(())
+    }
+}
+
+impl<'de> Visitor<'de> for Slot<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_bool<E: de::Error>(self, value: bool) -> Result<(), E> {
+        match self.ty {
+            Type::Bool => self.out.integer(self.number, value.into()),
+            Type::SchemaOrBool => self
+                .out
+                .message(self.number, |out| out.integer(1, value.into())),
+            _ => return Err(self.mismatch("a boolean")),
+        }
+        Ok(())
+    }
+
+    fn visit_i64<E: de::Error>(self, value: i64) -> Result<(), E> {
+        match self.ty {
+            Type::Integer => self.out.integer(self.number, value),
+            Type::IntOrString => self.out.message(self.number, |out| out.integer(2, value)),
+            Type::Quantity => return self.visit_str(&value.to_string()),
+            _ => return self.visit_f64(value as f64),
+        }
+        Ok(())
+    }
+
+    fn visit_u64<E: de::Error>(self, value: u64) -> Result<(), E> {
+        match i64::try_from(value) {
+            Ok(value) => self.visit_i64(value),
+            Err(_) => self.visit_f64(value as f64),
+        }
+    }
+
+    fn visit_f64<E: de::Error>(self, value: f64) -> Result<(), E> {
+        match self.ty {
+            Type::Double => self.out.double(self.number, value),
+            Type::Quantity => return self.visit_str(&value.to_string()),
+            _ => return Err(self.mismatch("this number")),
+        }
+        Ok(())
+    }
+
+    fn visit_str<E: de::Error>(self, value: &str) -> Result<(), E> {
+        let number = self.number;
+        match self.ty {
+            Type::String => self.out.bytes(number, value.as_bytes()),
+            Type::Bytes => self
+                .out
+                .bytes(number, &STANDARD.decode(value).map_err(E::custom)?),
+            Type::Quantity => self
+                .out
+                .message(number, |out| out.bytes(1, value.as_bytes())),
+            Type::IntOrString => self.out.message(number, |out| {
+                out.integer(1, 1);
+                out.bytes(3, value.as_bytes());
+            }),
+            Type::Time | Type::MicroTime => {
+                let nanos = value
+                    .parse::<jiff::Timestamp>()
+                    .map_err(E::custom)?
+                    .as_nanosecond();
+                self.out.message(number, |out| {
+                    out.integer(1, nanos.div_euclid(1_000_000_000) as i64);
+                    out.integer(2, nanos.rem_euclid(1_000_000_000) as i64);
+                });
+            }
+            _ => return Err(self.mismatch("a string")),
+        }
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        let (inner, ty) = match (self.form, self.ty) {
+            (Form::Repeated, ty) => return items(self.out, self.number, ty, &mut list),
+            (_, Type::Strings) => (1, Type::String),
+            (_, Type::SchemaOrStrings) => (2, Type::String),
+            (_, Type::SchemaOrArray) => (2, Type::Message(Message::schema())),
+            _ => return Err(self.mismatch("a list")),
+        };
+        self.out
+            .message(self.number, |out| items(out, inner, ty, &mut list))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let (number, map) = (self.number, &mut map);
+        match (self.form, self.ty) {
+            (Form::Map, ty) => {
+                while let Some(Key(key)) = map.next_key()? {
+                    self.out.message(number, |out| {
+                        out.bytes(1, key.as_bytes());
+                        map.next_value_seed(Slot::single(out, 2, ty))
+                    })?;
+                }
+                Ok(())
+            }
+            (_, Type::Message(message)) => {
+                self.out.message(number, |out| members(out, message, map))
+            }
+            (_, Type::SchemaOrArray | Type::SchemaOrStrings) => self.out.message(number, |out| {
+                out.message(1, |out| members(out, Message::schema(), map))
+            }),
+            (_, Type::SchemaOrBool) => self.out.message(number, |out| {
+                out.integer(1, 1);
+                out.message(2, |out| members(out, Message::schema(), map))
+            }),
+            _ => Err(self.mismatch("an object")),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Whole documents: a magic number, then a `runtime.Unknown` that names the kind (field 1) and holds its message (field 2).
+
+use caravel_codec::splice;
+
+use crate::decode::Decoder;
+use crate::descriptor::Message;
+use crate::wire::{Wire, Writer};
+use crate::{Error, encode};
+
+const MAGIC: &[u8] = b"k8s\0";
+
+fn message_of(api_version: &str, kind: &str) -> Result<Message, Error> {
+    Message::of(api_version, kind).ok_or_else(|| Error::UnknownKind {
+        api_version: api_version.chars().take(256).collect(),
+        kind: kind.chars().take(256).collect(),
+    })
+}
+
+/// Whether a kind has a protobuf encoding. Custom resources have none.
+pub fn is_known(api_version: &str, kind: &str) -> bool {
+    Message::of(api_version, kind).is_some()
+}
+
+/// A protobuf document as JSON of at most about `limit` bytes.
+pub fn to_json(document: &[u8], limit: usize) -> Result<Vec<u8>, Error> {
+    let unknown = Wire::Bytes(document.strip_prefix(MAGIC).ok_or(Error::Magic)?);
+    let type_meta = unknown.field(1)?.unwrap_or(Wire::Bytes(&[]));
+    let (api_version, kind) = (type_meta.text_field(1)?, type_meta.text_field(2)?);
+    let message = message_of(api_version, kind)?;
+    let mut decoder = Decoder::new(limit);
+    decoder.json.push(b'{');
+    for (name, value) in [("apiVersion", api_version), ("kind", kind)] {
+        decoder.key(name)?;
+        decoder.scalar(value)?;
+    }
+    decoder.members(message, unknown.field(2)?.map_or(Ok(&[][..]), Wire::bytes)?)?;
+    decoder.json.push(b'}');
+    Ok(decoder.json)
+}
+
+/// A JSON document as protobuf, by its own `apiVersion` and `kind`.
+pub fn from_json(json: &[u8]) -> Result<Vec<u8>, Error> {
+    let mut out = Writer(Vec::with_capacity(json.len()));
+    document(&mut out, json)?;
+    Ok(out.0)
+}
+
+fn document(out: &mut Writer, json: &[u8]) -> Result<(), Error> {
+    let text = |name| serde_json::from_slice::<&str>(splice::find(json, &[name])?).ok();
+    // Discovery documents have no apiVersion.
+    let (api_version, kind) = (
+        text("apiVersion").unwrap_or("v1"),
+        text("kind").unwrap_or_default(),
+    );
+    let message = message_of(api_version, kind)?;
+    begin(out, api_version, kind);
+    encode::message(out, 2, message, json)
+}
+
+fn begin(out: &mut Writer, api_version: &str, kind: &str) {
+    out.0.extend_from_slice(MAGIC);
+    out.message(1, |out| {
+        out.bytes(1, api_version.as_bytes());
+        out.bytes(2, kind.as_bytes());
+    });
+}
+
+/// One frame of a watch: a big-endian length, then a `WatchEvent` whose object is a whole document.
+pub fn watch_frame(event: &str, object: &[u8]) -> Result<Vec<u8>, Error> {
+    let mut out = Writer(Vec::with_capacity(object.len()));
+    out.0.extend([0; 4]);
+    out.bytes(1, event.as_bytes());
+    out.message(2, |out| out.message(1, |out| document(out, object)))?;
+    let length = u32::try_from(out.0.len() - 4).map_err(|_| Error::TooLarge)?;
+    out.0[..4].copy_from_slice(&length.to_be_bytes());
+    out.0.shrink_to_fit();
+    Ok(out.0)
+}
+
+/// Encodes a list in parts, so that its items need not be joined first. The document is the head followed by the items.
+pub struct List<'a> {
+    api_version: &'a str,
+    kind: &'a str,
+    item: Message,
+}
+
+impl<'a> List<'a> {
+    /// A list of the items of `kind`.
+    pub fn new(api_version: &'a str, kind: &'a str) -> Result<Self, Error> {
+        let item = message_of(api_version, kind)?;
+        Ok(Self {
+            api_version,
+            kind,
+            item,
+        })
+    }
+
+    /// Appends one item to `items`.
+    pub fn push(&self, items: &mut Vec<u8>, json: &[u8]) -> Result<(), Error> {
+        let mut out = Writer(std::mem::take(items));
+        let result = encode::message(&mut out, 2, self.item, json);
+        *items = out.0;
+        result
+    }
+
+    /// What precedes `items` bytes of items. `metadata` is the JSON of the list's metadata.
+    pub fn head(&self, metadata: &[u8], items: usize) -> Result<Vec<u8>, Error> {
+        let (mut out, mut meta) = (Writer::default(), Writer::default());
+        encode::message(&mut meta, 1, message_of("v1", "ListMeta")?, metadata)?;
+        begin(&mut out, self.api_version, &format!("{}List", self.kind));
+        out.header(2, meta.0.len() + items);
+        out.0.extend(meta.0);
+        Ok(out.0)
+    }
+}

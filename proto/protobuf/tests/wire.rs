@@ -1,0 +1,138 @@
+//! Exact bytes, written by hand from the protobuf definitions, and broken input.
+
+use caravel_protobuf::{Error, from_json, to_json, watch_frame};
+use serde_json::{Value, json};
+
+fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let (mut out, content) = (Vec::new(), parts.concat());
+    for mut value in [usize::from(number) << 3 | 2, content.len()] {
+        while value >= 0x80 {
+            out.push(value as u8 | 0x80);
+            value >>= 7;
+        }
+        out.push(value as u8);
+    }
+    [out, content].concat()
+}
+
+fn document(api_version: &str, kind: &str, object: &[&[u8]]) -> Vec<u8> {
+    let type_meta = field(
+        1,
+        &[
+            &field(1, &[api_version.as_bytes()]),
+            &field(2, &[kind.as_bytes()]),
+        ],
+    );
+    [b"k8s\0".to_vec(), type_meta, field(2, object)].concat()
+}
+
+fn decoded(document: &[u8]) -> Result<Value, Error> {
+    to_json(document, 1 << 20).map(|json| serde_json::from_slice(&json).unwrap())
+}
+
+#[test]
+fn objects_and_watch_frames_have_upstreams_bytes() {
+    let value = "v".repeat(20_000);
+    let json = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"k": value}, "immutable": null, "future": [1]}).to_string();
+    let expected = document(
+        "v1",
+        "ConfigMap",
+        &[&field(
+            2,
+            &[&field(1, &[b"k"]), &field(2, &[value.as_bytes()])],
+        )],
+    );
+    assert_eq!(from_json(json.as_bytes()).unwrap(), expected);
+    let event = [field(1, &[b"ADDED"]), field(2, &[&field(1, &[&expected])])].concat();
+    let frame = [&(event.len() as u32).to_be_bytes()[..], &event].concat();
+    assert_eq!(watch_frame("ADDED", json.as_bytes()).unwrap(), frame);
+}
+
+#[test]
+fn zero_values_are_omitted_as_go_omits_them() {
+    let metadata = field(
+        1,
+        &[
+            &field(1, &[b"p"]),
+            &field(3, &[]),
+            &field(8, &[]),
+            &field(9, &[b"\x08\0"]),
+        ],
+    );
+    let groups = field(14, &[b"\x20\x01", &field(4, &[b"\x02\x03"])]);
+    let spec = field(
+        2,
+        &[
+            &field(2, &[&field(1, &[b"a"])]),
+            b"\x20\0\x58\0",
+            &groups,
+            &field(2, &[]),
+            &field(200, &[]),
+        ],
+    );
+    assert_eq!(
+        decoded(&document("v1", "Pod", &[&metadata, &spec])).unwrap(),
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "deletionTimestamp": "1970-01-01T00:00:00Z"},
+            "spec": {"containers": [{"name": "a"}, {}], "terminationGracePeriodSeconds": 0, "securityContext": {"supplementalGroups": [1, 2, 3]}}})
+    );
+}
+
+fn crd(schema: Value) -> Value {
+    json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "spec": {"versions": [{"schema": {"openAPIV3Schema": schema}}]}})
+}
+
+#[test]
+fn unions_of_crd_schemas_keep_their_form() {
+    for schema in [
+        json!({"items": {"type": "string"}, "additionalProperties": false}),
+        json!({"items": [{"type": "string"}, {}], "additionalProperties": true}),
+        json!({"additionalProperties": {}, "dependencies": {"a": ["b"], "c": {"maximum": 1.5}}}),
+        json!({"enum": [null, 1, "a", {"b": []}], "default": false, "x-kubernetes-preserve-unknown-fields": false}),
+    ] {
+        let sent = crd(schema);
+        assert_eq!(
+            decoded(&from_json(sent.to_string().as_bytes()).unwrap()),
+            Ok(sent)
+        );
+    }
+}
+
+#[test]
+fn broken_documents_are_refused() {
+    let unknown = |api_version: &str, kind: &str| Error::UnknownKind {
+        api_version: api_version.into(),
+        kind: kind.into(),
+    };
+    let config = |object: &[u8]| document("v1", "ConfigMap", &[object]);
+    let deep = (0..200).fold(Vec::new(), |inner, _| field(28, &[&inner]));
+    for (document, error) in [
+        (b"{}".to_vec(), Error::Magic),
+        (document("v1", "Nothing", &[]), unknown("v1", "Nothing")),
+        (
+            document("apps.example.com/v1", "Deployment", &[]),
+            unknown("apps.example.com/v1", "Deployment"),
+        ),
+        (config(&[10, 200]), Error::Truncated),
+        (config(&[0xff; 11]), Error::Truncated),
+        (config(&[8, 1]), Error::WireType),
+        (config(&field(1, &[&field(1, &[b"\xff"])])), Error::Utf8),
+        (
+            config(&field(
+                1,
+                &[&field(8, &[b"\x08\xff\xff\xff\xff\xff\xff\x7f"])],
+            )),
+            Error::Time,
+        ),
+        (config(&field(2, &[]).repeat(200_000)), Error::TooLarge),
+        (
+            document("apiextensions.k8s.io/v1", "JSONSchemaProps", &[&deep]),
+            Error::TooDeep,
+        ),
+    ] {
+        assert_eq!(decoded(&document), Err(error));
+    }
+    let injected = field(2, &[&field(1, &[br#"1,"revision":2"#])]);
+    let revision = document("apps/v1", "ControllerRevision", &[&injected]);
+    assert!(matches!(decoded(&revision), Err(Error::Json(_))));
+}
