@@ -12,6 +12,7 @@ mod gather;
 mod kv;
 mod kv_server;
 mod load;
+mod protobuf;
 mod quorum;
 mod scale;
 mod simulated;
@@ -38,6 +39,8 @@ enum Command {
     FakeNodes(fake_nodes::Args),
     /// Gather their metrics, and say what it costs and how old they are
     Gather(gather::Args),
+    /// Create and watch ConfigMaps as Go clients do: protobuf over HTTP/2
+    Protobuf(protobuf::Args),
     /// Create pods for simulated nodes, and count how many are bound a second
     Binds(binds::Args),
     /// Run many Deployments on simulated nodes until they settle
@@ -54,6 +57,7 @@ async fn main() -> anyhow::Result<()> {
         Command::Containers(args) => containers::run(args).await,
         Command::FakeNodes(args) => fake_nodes::run(args).await,
         Command::Gather(args) => gather::run(args).await,
+        Command::Protobuf(args) => protobuf::run(args).await,
         Command::Binds(args) => binds::run(args).await,
         Command::Scale(args) => scale::run(args).await,
     }

@@ -1,0 +1,110 @@
+#!/usr/bin/env bash
+# The section `kubernetes` of tests/bench/run: Caravel's server and a real control plane in turn, each without nodes, on loopback in a
+# network namespace of their own, under the same load.
+# shellcheck shell=bash disable=SC2154 # top, work, program and children are set by tests/bench/run
+
+: "${PEER:=$top/../shared/bench/kubernetes-peer}"
+plane=$work/plane plane_pids=() plane_port=26443 namespace_holder=
+
+inside() { nsenter -t "$namespace_holder" -n "$@"; }
+
+peer_programs() {
+  [[ -x $PEER ]] || { echo "no script at $PEER: the rows beside Kubernetes are left out (PEER)"; return 1; }
+  [[ -n ${KUBE_BIN:-} ]] && return
+  export KUBE_BIN=/var/lib/caravel-tests/kubernetes/bin
+  [[ -x $KUBE_BIN/kube-apiserver ]] && return
+  command -v micromamba > /dev/null || { echo "set KUBE_BIN, or install micromamba: the rows beside Kubernetes are left out"; return 1; }
+  micromamba create -y -q -p "${KUBE_BIN%/bin}" -c conda-forge kubernetes-server=1.34
+}
+
+start_ours() {
+  local config=$plane/etc/kubeconfig.yaml
+  nsenter -t "$namespace_holder" -n "$program" server --config /dev/null --advertise-address 192.0.2.1 --https-listen-port $plane_port \
+    --cluster-cidr 10.64.0.0/10 --server-data-dir "$plane/data" --etc-dir "$plane/etc" > "$work/plane.log" 2>&1 &
+  plane_pids=($!)
+  for _ in {1..300}; do
+    [[ -s $config ]] && inside kubectl --kubeconfig "$config" get --raw /readyz > /dev/null 2>&1 && break
+    sleep 0.1
+  done
+  KUBECONFIG=$config credentials
+  cp "$work/ca" "$plane/ca.crt" && cp "$work/crt" "$plane/admin.crt" && cp "$work/key" "$plane/admin.key"
+}
+
+start_peer() {
+  inside "$PEER" up "$plane" all > /dev/null && mapfile -t plane_pids < <(cat "$plane"/*.pid)
+}
+
+stop_control_plane() {
+  ((${#plane_pids[@]})) && { kill -9 "${plane_pids[@]}"; wait "${plane_pids[@]}"; } 2> /dev/null
+  plane_pids=()
+  rm -rf "$plane"
+}
+
+fresh_control_plane() { # ours|peer
+  stop_control_plane
+  # Until the killed processes have closed their ports.
+  sleep 1
+  "start_$1"
+}
+
+load_plane() { # RESULTS-FILE ARGUMENT...
+  inside timeout 300 "$KBENCH" --server https://127.0.0.1:$plane_port --ca "$plane/ca.crt" --cert "$plane/admin.crt" --key "$plane/admin.key" \
+    "${@:2}" >> "$work/$1" 2>> "$work/kbench.log" || echo "kbench ${*:2} failed: $(tail -n 1 "$work/kbench.log")"
+}
+
+plane_memory() { # RESULTS-FILE: the RSS of all its processes
+  local pid
+  for pid in "${plane_pids[@]}"; do resident "$pid" && echo; done | awk '{ sum += $1 } END { printf "{\"mib\":%.0f}\n", sum }' >> "$work/$1"
+}
+
+measure_plane() { # ours|peer
+  fresh_control_plane "$1" || return
+  sleep 15
+  plane_memory "$1-idle"
+  load_plane "$1-seed" seed-pods --count 10000 --clients 32
+  load_plane "$1-list" list --iters 10
+  plane_memory "$1-loaded"
+  load_plane "$1-list-protobuf" list --iters 10 --accept proto
+
+  fresh_control_plane "$1" || return
+  load_plane "$1-watch" --ns watch watch
+  load_plane "$1-watch-http2" --ns watch-http2 --http2 watch
+  load_plane "$1-get" --ns get get --clients 64 --count 15000
+  load_plane "$1-create-1" --ns create create --clients 1 --count 2000 --keep
+  load_plane "$1-create-64" --ns create create --clients 64 --count 10000 --keep
+  inside timeout 300 "$BENCH" protobuf --server 127.0.0.1:$plane_port --credentials "$plane" >> "$work/$1-protobuf"
+
+  fresh_control_plane "$1" || return
+  load_plane "$1-sched" sched --nodes 1000 --pods 2000
+  stop_control_plane
+}
+
+versus() { # WHAT FILE KEY PARENT more|less AIM: how many times better Caravel is
+  local ours theirs
+  ours=$(field "$work/ours-$2" "$3" "$4" | median) theirs=$(field "$work/peer-$2" "$3" "$4" | median)
+  row "$1" "$(field "$work/ours-$2" "$3" "$4" | spread)" "$(field "$work/peer-$2" "$3" "$4" | spread)" \
+    "$(if [[ $5 == more ]]; then ratio "$ours" "$theirs"; else ratio "$theirs" "$ours"; fi)" "$6"
+}
+
+bench_kubernetes() {
+  peer_programs && kbench_program && bench_program || return
+  section "Beside $("$KUBE_BIN/kube-apiserver" --version) with etcd; here a ratio above 1 means that Caravel is better"
+  unshare -n sh -c 'ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec sleep infinity' &
+  namespace_holder=$! && children+=($!)
+  for _ in $(rounds); do measure_plane ours && measure_plane peer || return; done
+  versus 'create 1 KB ConfigMap, 1 client, per s' create-1 per_s '' more 5
+  versus '  64 clients' create-64 per_s '' more 10
+  versus '  64 streams, protobuf over HTTP/2' protobuf creates_per_s '' more -
+  versus 'GET, 64 clients, per s' get per_s '' more 10
+  versus 'LIST 10,000 pods, p50 ms' list p50_ms whole less 15
+  versus '  protobuf' list-protobuf p50_ms whole less -
+  versus 'watch, 100 watchers x 1,000 events, deliveries per s' watch deliveries_per_s '' more 3
+  versus '  HTTP/2' watch-http2 deliveries_per_s '' more -
+  versus '  protobuf over HTTP/2, 10 connections' protobuf deliveries_per_s '' more -
+  versus 'POST to watch delivery, p99 ms' watch p99_ms post_to_delivery less 3
+  versus '  HTTP/2' watch-http2 p99_ms post_to_delivery less -
+  versus '  protobuf over HTTP/2, 10 connections' protobuf p99_ms post_to_delivery less -
+  versus 'scheduling on 1,000 nodes, pods per s' sched pods_per_s '' more 10
+  versus 'RSS of the control plane, idle, MiB' idle mib '' less 8
+  versus '  with 10,000 pods' loaded mib '' less 8
+}
