@@ -5,6 +5,7 @@ mod ask;
 mod audit;
 mod faults;
 mod policies;
+mod protobuf;
 mod requests;
 mod rights;
 mod server;
