@@ -24,20 +24,31 @@ use std::sync::Arc;
 
 const EXPIRED: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
+/// Each page has a token of its own, so a long list goes on as long as its client does.
+const TOKEN_SECONDS: i64 = 300;
+
 /// What a continue token says: where to go on, and in which state (-1: whichever is current).
 #[derive(Debug, Serialize, Deserialize, PartialEq, Eq)]
 struct Token {
     v: String,
     rv: i64,
     start: String,
+    /// When the token expires, in Unix seconds. Earlier releases issue tokens without it.
+    #[serde(default)]
+    expires: Option<i64>,
 }
 
 impl Token {
+    fn has_expired(&self, now: i64) -> bool {
+        self.expires.is_some_and(|expires| now > expires)
+    }
+
     fn write(revision: i64, start: &str) -> String {
         let token = Self {
             v: "meta.k8s.io/v1".to_owned(),
             rv: revision,
             start: start.to_owned(),
+            expires: Some(caravel_api::time::now().as_second() + TOKEN_SECONDS),
         };
         URL_SAFE_NO_PAD.encode(serde_json::to_vec(&token).unwrap_or_default())
     }
@@ -201,6 +212,9 @@ async fn state(
         }
         let revision = Revision(token.rv.unsigned_abs());
         let gone = || expired(&token.start);
+        if token.has_expired(caravel_api::time::now().as_second()) {
+            return Err(gone());
+        }
         return Ok((freshness::exactly(api, row, revision, gone).await?, range));
     }
     let snapshot = match version {
@@ -300,14 +314,12 @@ mod tests {
     #[test]
     fn tokens() {
         let text = Token::write(7, "default/a");
-        assert_eq!(
+        let (token, now) = (
             Token::read(&text).unwrap(),
-            Token {
-                v: "meta.k8s.io/v1".into(),
-                rv: 7,
-                start: "default/a".into()
-            }
+            caravel_api::time::now().as_second(),
         );
+        assert_eq!((token.rv, &*token.start), (7, "default/a"));
+        assert!(!token.has_expired(now) && token.has_expired(now + 301));
         for bad in ["???", &Token::write(0, "default/a")] {
             assert_eq!(Token::read(bad).unwrap_err().code, 400, "{bad}");
         }
