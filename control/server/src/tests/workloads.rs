@@ -77,7 +77,7 @@ pub(super) fn unsettled(snapshot: &Snapshot) -> Option<String> {
 }
 
 fn differs<K: Kind>(snapshot: &Snapshot, counts: &[&str], wanted: i32) -> Option<String> {
-    let object = json!(*snapshot.all::<K>(None).next().unwrap().unwrap());
+    let object = caravel_codec::to_value(&*snapshot.all::<K>(None).next().unwrap().unwrap());
     let status = &object["status"];
     let stale = status
         .get("observedGeneration")
