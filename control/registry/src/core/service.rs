@@ -34,7 +34,7 @@ const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
 
 impl Strategy for Service {
     const CREATED_BY_PUT: bool = true;
-    const NAME: NameRule = NameRule::Dns1035Label;
+    const NAME: NameRule = NameRule::DnsLabel;
     const FIELDS: &'static [&'static str] = &["spec.clusterIP", "spec.type"];
 
     fn normalise(&mut self) {

@@ -163,7 +163,7 @@ fn backend(found: &mut Found, backend: &IngressBackend, at: &At) {
     let service_at = at.child("service");
     match service.name.as_str() {
         "" => found.required(&service_at.child("name"), ""),
-        name => found.faults(&service_at.child("name"), name, names::dns_1035_label(name)),
+        name => found.faults(&service_at.child("name"), name, names::dns_label(name)),
     }
     let (port, port_at) = (
         service.port.clone().unwrap_or_default(),

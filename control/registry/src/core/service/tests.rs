@@ -117,11 +117,13 @@ fn new_services() {
     }
     let mut named = service(json!({"ports": [{"port": 80}]}));
     named.meta_mut().name = Some("1st".to_owned());
+    assert!(SERVICES.validate(&*named).is_empty());
+    named.meta_mut().name = Some("a.b".to_owned());
     assert!(
         SERVICES
             .validate(&*named)
             .message()
-            .contains("metadata.name: Invalid value: \"1st\": a DNS-1035 label")
+            .contains("metadata.name: Invalid value: \"a.b\"")
     );
 }
 
