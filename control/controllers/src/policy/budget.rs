@@ -1,6 +1,6 @@
 //! Says how many pods of each PodDisruptionBudget may be evicted now. Follows `pkg/controller/disruption`.
 //!
-//! An eviction deletes its pod and lowers the budget in one transaction, so `status.disruptedPods` is never needed.
+//! An eviction deletes its pod and lowers the budget in one transaction, so only other clients write `status.disruptedPods`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +34,9 @@ pub const CONTROLLER: Row = Row {
     reconcile,
 };
 
+/// Seconds for which a pod listed in `status.disruptedPods` is expected to be deleted.
+const DELETION_TIMEOUT: i64 = 120;
+
 fn scaled(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed
         .previous
@@ -66,9 +69,18 @@ fn reconcile(
         .list(&Pod::row().prefix(Some(&key.namespace)))
         .filter(|pod| selector.matches(&pod.meta.labels))
         .collect();
-    let mut healthy = 0;
-    for pod in &pods {
-        let pod = pod.decode::<Pod>()?;
+    let (mut healthy, mut disrupted, mut plan) = (0, BTreeMap::new(), Plan::nothing());
+    for entry in &pods {
+        let (pod, name) = (entry.decode::<Pod>()?, &entry.meta.name);
+        if let Some(since) = old.disrupted_pods.as_ref().and_then(|all| all.get(name))
+            && let until = time::after(since.0, DELETION_TIMEOUT)
+            && until > situation.now
+            && pod.metadata.deletion_timestamp.is_none()
+        {
+            disrupted.insert(name.clone(), since.clone());
+            plan.again(until);
+            continue;
+        }
         healthy += i32::from(is_active(&pod) && is_ready(&pod));
     }
     let counts = expected(cluster, &spec, &pods);
@@ -101,18 +113,18 @@ fn reconcile(
         conditions: Some(vec![condition]),
         current_healthy: Some(healthy),
         desired_healthy: Some(desired),
-        disrupted_pods: None,
+        disrupted_pods: (!disrupted.is_empty()).then_some(disrupted),
         disruptions_allowed: Some(allowed),
         expected_pods: Some(expected),
         observed_generation: budget.metadata.generation,
     };
     if status == old {
-        return Ok(Plan::nothing());
+        return Ok(plan);
     }
-    let mut plan = Plan::of(vec![Action::update_status(&PodDisruptionBudget {
+    plan.push(Action::update_status(&PodDisruptionBudget {
         status: Some(status),
         ..(*budget).clone()
-    })]);
+    }));
     let (about, by) = (reference(&*budget), CONTROLLER.identity);
     match counts {
         Err(why) => plan.push(Action::Emit(EventRecord::warning(
@@ -201,6 +213,28 @@ mod tests {
     use super::*;
 
     use crate::testing::{cluster, decide};
+
+    #[tokio::test]
+    async fn a_disrupted_pod_is_unhealthy_for_two_minutes() {
+        let pod = |name| {
+            format!(
+                "{{apiVersion: v1, kind: Pod, metadata: {{namespace: a, name: {name}}}, status: {{conditions: [{{type: Ready, status: 'True'}}]}}}}"
+            )
+        };
+        let budget = "{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {namespace: a, name: b}, spec: {selector: {}, minAvailable: 0}, \
+            status: {disruptedPods: {new: '2026-01-01T00:00:00Z', old: '2025-12-31T23:58:00Z', gone: '2026-01-01T00:00:00Z'}}}";
+        let (store, _) = cluster(&[pod("new"), pod("old"), budget.into()]).await;
+        let plan = decide(&CONTROLLER, &store.snapshot(), "a/b", &Default::default());
+        let Action::UpdateStatus { object, .. } = &plan.actions[0] else {
+            panic!("{plan}")
+        };
+        assert_eq!(
+            object["status"]["disruptedPods"],
+            serde_json::json!({"new": "2026-01-01T00:00:00Z"})
+        );
+        assert_eq!(object["status"]["currentHealthy"], 1);
+        assert_eq!(plan.again_at, "2026-01-01T00:02:00Z".parse().ok());
+    }
 
     #[tokio::test]
     async fn three_ready_pods_of_four_wanted() {
