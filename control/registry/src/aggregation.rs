@@ -13,6 +13,14 @@ use crate::strategy::{NameRule, Strategy};
 /// The kinds that have rules here.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<APIService>::NEW];
 
+/// The label of the Local APIServices that the servers keep themselves.
+pub const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
+
+pub fn is_managed(api: &APIService) -> bool {
+    let labels = api.metadata.labels.as_ref();
+    service(api).is_none() && labels.is_some_and(|labels| labels.contains_key(MANAGED))
+}
+
 impl Strategy for APIService {
     const NAME: NameRule = NameRule::PathSegment;
     const UNCONDITIONAL: bool = false;

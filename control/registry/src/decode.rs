@@ -53,10 +53,21 @@ impl DecodeError {
     }
 }
 
+/// The `apiVersion` that an object is stored in.
+pub fn stored_api_version(json: &[u8]) -> Option<String> {
+    #[derive(serde::Deserialize)]
+    struct Versioned {
+        #[serde(rename = "apiVersion")]
+        api_version: String,
+    }
+    Some(serde_json::from_slice::<Versioned>(json).ok()?.api_version)
+}
+
 /// A request's body as a `K`.
 pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
     // The usual body needs no second pass.
-    if !lenient::has_empties(json)
+    if !K::QUANTITIES_BY_SCHEMA
+        && !lenient::has_empties(json)
         && footprint::is_small(json)
         && let Ok(object) = caravel_codec::from_slice(json)
     {
@@ -87,6 +98,13 @@ pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
         cause,
     })?;
     lenient::fill(&mut value, ty);
+    if K::QUANTITIES_BY_SCHEMA {
+        crate::quantities::canonicalise(&mut value, ty).map_err(|cause| DecodeError::Type {
+            kind: K::row().kind.to_string(),
+            version: K::row().version.to_string(),
+            cause: cause.to_string(),
+        })?;
+    }
     if !K::KEEPS_EMPTIES {
         lenient::drop_empties(&mut value, ty);
     }

@@ -1,5 +1,7 @@
 //! Collects what validation finds, with paths that cost nothing until something is wrong.
 
+mod items;
+
 use caravel_api::{FieldError, FieldErrors, Path};
 use serde_json::Value;
 

@@ -7,12 +7,13 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
 use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 const SCHEMA_OR_NAMES: &str =
     "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaPropsOrStringArray";
 const TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Time";
+const MICRO_TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime";
 const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// Replaces nulls in maps and lists by zero values, and makes base64 canonical.
@@ -26,6 +27,7 @@ pub fn fill(value: &mut Value, ty: TypeRef<'_>) {
             items.iter_mut().for_each(|item| element(item, ty.item()));
         }
         (shape @ (Shape::Struct { .. } | Shape::Map { .. }), Value::Object(members)) => {
+            require(members, ty);
             for (name, member) in members {
                 match (shape, ty.child(name)) {
                     (Shape::Map { .. }, Some(ty)) => element(member, ty),
@@ -39,16 +41,33 @@ pub fn fill(value: &mut Value, ty: TypeRef<'_>) {
     }
 }
 
+/// Sets required times and quantities that are missing. The decoder has a valid zero value for every other type.
+fn require(members: &mut Map<String, Value>, ty: TypeRef<'_>) {
+    let Shape::Struct { fields, .. } = ty.shape() else {
+        return;
+    };
+    for field in fields.iter().filter(|field| field.required) {
+        if members.get(&*field.name).is_none_or(Value::is_null)
+            && let Some(ty) = ty.child(&field.name)
+            && (is_time(ty) || matches!(ty.shape(), Shape::Scalar(Scalar::Quantity)))
+        {
+            members.insert(field.name.to_string(), zero(ty));
+        }
+    }
+}
+
+fn is_time(ty: TypeRef<'_>) -> bool {
+    is(ty, TIME) || is(ty, MICRO_TIME)
+}
+
 fn zero(ty: TypeRef<'_>) -> Value {
     match ty.shape() {
-        // The decoder has a zero value for every missing field, except for a required time.
-        Shape::Struct { fields, .. } => {
-            let times = fields.iter().filter(|field| {
-                field.required && ty.child(&field.name).is_some_and(|ty| is(ty, TIME))
-            });
-            Value::from_iter(times.map(|field| (&*field.name, ZERO_TIME)))
+        Shape::Struct { .. } => {
+            let mut members = Map::new();
+            require(&mut members, ty);
+            Value::Object(members)
         }
-        Shape::Scalar(_) if is(ty, TIME) => json!(ZERO_TIME),
+        Shape::Scalar(_) if is_time(ty) => json!(ZERO_TIME),
         Shape::Map { .. } => json!({}),
         Shape::List { .. } => json!([]),
         Shape::Scalar(Scalar::String | Scalar::Bytes) => json!(""),
@@ -164,6 +183,9 @@ mod tests {
             ("Pod", json!({"spec": {"volumes": [{"emptyDir": {}}]}}), "/spec/volumes/0/emptyDir", json!({})),
             ("Pod", json!({"metadata": {"labels": { }}}), "/metadata/labels", Value::Null),
             ("Service", json!({"spec": {"selector": {"app": null}}}), "/spec/selector", json!({"app": ""})),
+            ("Service", json!({"status": {"conditions": [{"type": "A"}]}}), "/status/conditions/0/lastTransitionTime", json!(ZERO_TIME)),
+            ("PodDisruptionBudget", json!({"status": {"conditions": [{"lastTransitionTime": null}]}}), "/status/conditions/0/lastTransitionTime", json!(ZERO_TIME)),
+            ("ResourceSlice", json!({"spec": {"sharedCounters": [{"counters": {"a": {}, "b": {"value": "1024Ki"}}}]}}), "/spec/sharedCounters/0/counters", json!({"a": {"value": "0"}, "b": {"value": "1Mi"}})),
             ("StorageClass", json!({"parameters": {"zone": null}}), "/parameters", json!({"zone": ""})),
             ("ResourceQuota", json!({"spec": {"hard": {"pods": null}}}), "/spec/hard", json!({"pods": "0"})),
             ("ControllerRevision", json!({"data": {"a": [null], "b": []}}), "/data", json!({"a": [null], "b": []})),

@@ -7,6 +7,7 @@
 
 pub mod admissionregistration;
 pub mod aggregation;
+mod conditions;
 mod decode;
 mod difference;
 mod fields;
@@ -21,23 +22,28 @@ mod resource;
 mod strategy;
 pub mod support;
 mod table;
+#[cfg(test)]
+mod testing;
 mod unserved;
 
 pub mod apps;
 pub mod autoscaling;
 pub mod batch;
+pub mod certificates;
 pub mod coordination;
 pub mod core;
+mod devices;
 pub mod discovery;
 pub mod events;
 pub mod extension;
+pub mod flowcontrol;
 pub mod meta;
 pub mod networking;
 pub mod policy;
 pub mod rbac;
 pub mod storage;
 
-pub use decode::DecodeError;
+pub use decode::{DecodeError, stored_api_version};
 pub use fields::{is_string, replicas, types, unknown_fields};
 pub use object::Object;
 pub use resource::{Resource, Typed};

@@ -21,7 +21,7 @@ pub const ANNOTATIONS_MAX: usize = 256 * 1024;
 pub enum NameRule {
     DnsSubdomain,
     DnsLabel,
-    /// Begins with a letter (Services).
+    /// Begins with a letter.
     Dns1035Label,
     PathSegment,
     /// An IP address in canonical form (IPAddress).
@@ -155,6 +155,14 @@ pub fn carry(new: &mut ObjectMeta, old: &ObjectMeta) {
     if text(&new.generate_name).is_none() {
         new.generate_name.clone_from(&old.generate_name);
     }
+}
+
+/// Restores the metadata that a writer of the status may not change. Upstream: `ResetObjectMetaForStatus`.
+pub fn keep_for_status(new: &mut ObjectMeta, old: &ObjectMeta) {
+    new.labels.clone_from(&old.labels);
+    new.annotations.clone_from(&old.annotations);
+    new.finalizers.clone_from(&old.finalizers);
+    new.owner_references.clone_from(&old.owner_references);
 }
 
 /// Equal, but for the resourceVersion and when the managed fields were written.

@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 
 use caravel_api::quantity::{self, Quantity};
+use caravel_schema::tree::{Scalar, Shape, TypeRef};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use serde_json::Value;
 
 use crate::found::{At, Found, NOT_NEGATIVE};
 use crate::names;
@@ -25,6 +27,28 @@ pub fn normalise(list: &mut Option<Amounts>) {
 pub fn normalise_one(amount: &mut Amount) {
     if let Ok(canonical) = quantity::canonical(&amount.0) {
         amount.0 = canonical;
+    }
+}
+
+/// Makes every quantity in `value` canonical; fails on the first that cannot be parsed.
+pub fn canonicalise(value: &mut Value, ty: TypeRef<'_>) -> Result<(), quantity::BadQuantity> {
+    match (ty.shape(), value) {
+        (Shape::List { .. }, Value::Array(items)) => items
+            .iter_mut()
+            .try_for_each(|item| canonicalise(item, ty.item())),
+        (Shape::Struct { .. } | Shape::Map { .. }, Value::Object(members)) => {
+            members.iter_mut().try_for_each(|(name, member)| {
+                ty.child(name).map_or(Ok(()), |ty| canonicalise(member, ty))
+            })
+        }
+        (Shape::Scalar(Scalar::Quantity), value @ (Value::String(_) | Value::Number(_))) => {
+            let text = value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned);
+            *value = quantity::canonical(&text)?.into();
+            Ok(())
+        }
+        _ => Ok(()),
     }
 }
 

@@ -46,6 +46,9 @@ pub trait Strategy: Kind {
     /// Does it hold JSON of others, in which an empty list or map means something?
     const KEEPS_EMPTIES: bool = false;
 
+    /// Are quantities found by the schema when the object is decoded? Slower than [`amounts`](Self::amounts), and misses none.
+    const QUANTITIES_BY_SCHEMA: bool = false;
+
     /// Fields that a field selector may name beside `metadata.name` and `metadata.namespace`.
     const FIELDS: &'static [&'static str] = &[];
 

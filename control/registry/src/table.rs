@@ -24,7 +24,9 @@ static PARTS: &[&[&dyn Resource]] = &[
     extension::RESOURCES,
     aggregation::RESOURCES,
     crate::admissionregistration::RESOURCES,
-    crate::unserved::RESOURCES,
+    crate::certificates::RESOURCES,
+    crate::devices::RESOURCES,
+    crate::flowcontrol::RESOURCES,
 ];
 
 /// The rules of a stored kind, in any of its versions. Every stored row of the table of kinds has some (a test keeps it so).

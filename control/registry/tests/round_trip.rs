@@ -238,13 +238,60 @@ fn samples() -> Vec<(&'static str, &'static str, Value)> {
     ]
 }
 
+/// Kinds whose samples need keys or certificates.
+fn certificate_samples() -> Vec<(&'static str, &'static str, Value)> {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut params = rcgen::CertificateParams::default();
+    let request = params.serialize_request(&key).unwrap();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let (ca, bytes) = (
+        params.self_signed(&key).unwrap().pem(),
+        k8s_openapi::ByteString,
+    );
+    let group = "certificates.k8s.io/v1";
+    #[rustfmt::skip]
+    let samples = vec![
+        (group, "CertificateSigningRequest", json!({"metadata": {"name": "x"}, "spec": {"request": bytes(request.pem().unwrap().into()), "signerName": "e.com/s", "usages": ["any"]}})),
+        (group, "ClusterTrustBundle", json!({"metadata": {"name": "x"}, "spec": {"signerName": "", "trustBundle": ca}})),
+        (group, "PodCertificateRequest", json!({"metadata": {"name": "x", "namespace": "n"}, "spec": {"signerName": "e.com/s", "stubPKCS10Request": bytes(request.der().to_vec()),
+            "podName": "p", "podUID": "1", "serviceAccountName": "s", "serviceAccountUID": "2", "nodeName": "n", "nodeUID": "3"}})),
+    ];
+    samples
+}
+
+#[rustfmt::skip]
+fn driver_and_flow_samples() -> Vec<(&'static str, &'static str, Value)> {
+    let (cluster, namespaced) = (json!({"name": "x"}), json!({"name": "x", "namespace": "n"}));
+    let (storage, resource, flow) = ("storage.k8s.io/v1", "resource.k8s.io/v1", "flowcontrol.apiserver.k8s.io/v1");
+    let claim = json!({"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "c", "tolerations": [{"key": "k"}], "capacity": {"requests": {"m": "1024Ki"}}}}]}});
+    vec![
+        (storage, "CSIDriver", json!({"metadata": cluster, "spec": {}})),
+        (storage, "CSINode", json!({"metadata": cluster, "spec": {"drivers": []}})),
+        (storage, "CSIStorageCapacity", json!({"metadata": namespaced, "storageClassName": "s", "capacity": "1024Mi"})),
+        (storage, "VolumeAttachment", json!({"metadata": cluster, "spec": {"attacher": "d", "nodeName": "n", "source": {"persistentVolumeName": "v"}}})),
+        (storage, "VolumeAttributesClass", json!({"metadata": cluster, "driverName": "d", "parameters": {"a": ""}})),
+        ("storagemigration.k8s.io/v1", "StorageVersionMigration", json!({"metadata": cluster, "spec": {"resource": {"resource": "secrets"}}})),
+        (resource, "DeviceClass", json!({"metadata": cluster, "spec": {"config": [{"opaque": {"driver": "d", "parameters": {"a": []}}}]}})),
+        (resource, "DeviceTaintRule", json!({"metadata": cluster, "spec": {"taint": {"key": "k", "effect": "None"}}})),
+        (resource, "ResourceClaim", json!({"metadata": namespaced, "spec": claim})),
+        (resource, "ResourceClaimTemplate", json!({"metadata": namespaced, "spec": {"spec": claim}})),
+        (resource, "ResourceSlice", json!({"metadata": cluster, "spec": {"driver": "d", "allNodes": true, "pool": {"name": "p", "resourceSliceCount": 1}, "devices": [{"name": "a", "capacity": {"m": {"value": 1}}}]}})),
+        (flow, "FlowSchema", json!({"metadata": cluster, "spec": {"priorityLevelConfiguration": {"name": "l"}, "matchingPrecedence": 0}})),
+        (flow, "PriorityLevelConfiguration", json!({"metadata": cluster, "spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Queue", "queuing": {}}}}})),
+    ]
+}
+
+fn all_samples() -> Vec<(&'static str, &'static str, Value)> {
+    [samples(), certificate_samples(), driver_and_flow_samples()].concat()
+}
+
 fn row(api_version: &str, kind: &str) -> &'static dyn Resource {
     resource(caravel_api::kinds::by_api_version(api_version, kind).unwrap())
 }
 
 #[test]
 fn every_kind_reads_back_as_it_was_written() {
-    for (api_version, kind, sample) in samples() {
+    for (api_version, kind, sample) in all_samples() {
         let rules = row(api_version, kind);
         let mut first = rules
             .from_value(sample)
@@ -289,7 +336,7 @@ fn every_kind_has_a_sample() {
     let typed = |row: &&caravel_api::Row| row.is_stored() && row.conversion.is_none();
     for row in caravel_api::KINDS.iter().copied().filter(typed) {
         assert!(
-            samples().iter().any(
+            all_samples().iter().any(
                 |(api_version, kind, _)| *api_version == row.api_version() && *kind == row.kind
             ),
             "{}",

@@ -2,7 +2,7 @@
 //!
 //! Follows `ValidateStorageClass*` of `pkg/apis/storage/validation` and `pkg/apis/storage/v1/defaults.go`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::TopologySelectorTerm;
@@ -26,14 +26,12 @@ impl Strategy for StorageClass {
 
     fn validate(&self) -> FieldErrors {
         let mut found = Found::new();
-        let at = At::Root.child("provisioner");
-        if self.provisioner.is_empty() {
-            found.required(&at, "");
-        } else {
-            let name = self.provisioner.to_lowercase();
-            found.faults(&at, &name, names::qualified_name(&name));
-        }
-        parameters(&mut found, self);
+        provisioner(
+            &mut found,
+            &self.provisioner,
+            &At::Root.child("provisioner"),
+        );
+        parameters(&mut found, self.parameters.as_ref());
         found.one_of(
             &At::Root.child("reclaimPolicy"),
             self.reclaim_policy.as_deref(),
@@ -79,9 +77,13 @@ impl Strategy for StorageClass {
     }
 }
 
-fn parameters(found: &mut Found, class: &StorageClass) {
+pub(super) fn provisioner(found: &mut Found, name: &str, at: &At) {
+    found.required_name(at, &name.to_lowercase(), names::qualified_name);
+}
+
+pub(super) fn parameters(found: &mut Found, parameters: Option<&BTreeMap<String, String>>) {
     let at = At::Root.child("parameters");
-    let Some(parameters) = &class.parameters else {
+    let Some(parameters) = parameters else {
         return;
     };
     if parameters.len() > PARAMETERS {

@@ -268,7 +268,7 @@ fn validate_spec(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
     }
 }
 
-fn validate_source(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
+pub(super) fn validate_source(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
     let mut named = sources(spec);
     if named.next().is_none() {
         found.required(at, "must specify a volume type");

@@ -1,0 +1,207 @@
+//! PodCertificateRequests.
+
+use caravel_api::{FieldErrors, time};
+use k8s_openapi::api::certificates::v1::{
+    PodCertificateRequest, PodCertificateRequestSpec, PodCertificateRequestStatus,
+};
+
+use super::{signers, x509};
+use crate::found::{At, Found};
+use crate::strategy::Strategy;
+use crate::{conditions, meta, names};
+
+const HOUR: i32 = 3600;
+const REQUEST_MAX: usize = 10 * 1024;
+const CHAIN_MAX: usize = 100 * 1024;
+
+impl Strategy for PodCertificateRequest {
+    const UNCONDITIONAL: bool = false;
+    const FIELDS: &'static [&'static str] = &["spec.nodeName", "spec.podName", "spec.signerName"];
+
+    fn apply_defaults(&mut self) {
+        self.spec.max_expiration_seconds.get_or_insert(24 * HOUR);
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        meta::keep_for_status(&mut self.metadata, &old.metadata);
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
+        signers::validate_name(&mut found, &spec.signer_name, &at.child("signerName"));
+        for (field, name, uid) in [
+            ("pod", &spec.pod_name, &spec.pod_uid),
+            (
+                "serviceAccount",
+                &spec.service_account_name,
+                &spec.service_account_uid,
+            ),
+            ("node", &spec.node_name, &spec.node_uid),
+        ] {
+            let (name_field, uid_field) = (format!("{field}Name"), format!("{field}UID"));
+            found.faults(&at.child(&name_field), name, names::dns_subdomain(name));
+            found.required_name(&at.child(&uid_field), uid, |_| Vec::new());
+            found.at_most_bytes(&at.child(&uid_field), uid, 128);
+        }
+        if let Some(annotations) = &spec.unverified_user_annotations {
+            let at = at.child("unverifiedUserAnnotations");
+            meta::annotations(&mut found, annotations, &at);
+            if let Some(key) = annotations.keys().find(|key| !key.contains('/')) {
+                found.invalid(
+                    &at,
+                    key.as_str(),
+                    "must be a domain-prefixed key (such as \"acme.io/foo\")",
+                );
+            }
+        }
+        let domain = spec.signer_name.split('/').next().unwrap_or_default();
+        let days = if domain == "kubernetes.io" || domain.ends_with(".kubernetes.io") {
+            1
+        } else {
+            91
+        };
+        let (seconds, max) = (spec.max_expiration_seconds.unwrap_or(0), days * 24 * HOUR);
+        if !(HOUR..=max).contains(&seconds) {
+            found.invalid(
+                &at.child("maxExpirationSeconds"),
+                seconds,
+                format!("must be in the range [{HOUR}, {max}]"),
+            );
+        }
+        if let Err(why) = requested_key(spec) {
+            found.wrong(&at.child("stubPKCS10Request"), why);
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        found.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        found.into_errors()
+    }
+
+    fn validate_status(&self, old: &Self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("status"));
+        let [new, old] = [self, old].map(|it| it.status.clone().unwrap_or_default());
+        let list = at.child("conditions");
+        conditions::validate(&mut found, &new.conditions, 1, &list);
+        found.bounded(&list, &new.conditions, 1, |found, it, at| {
+            found.one_of(
+                &at.child("type"),
+                Some(&it.type_),
+                &["Issued", "Denied", "Failed"],
+            );
+            found.one_of(&at.child("status"), Some(&it.status), &["True"]);
+        });
+        let bare = PodCertificateRequestStatus {
+            conditions: new.conditions.clone(),
+            ..Default::default()
+        };
+        if old.conditions.is_some() {
+            if new != old {
+                found.wrong(
+                    &at,
+                    "immutable after PodCertificateRequest is issued, denied, or failed",
+                );
+            }
+        } else if conditions::is_true(&new.conditions, "Issued") {
+            if let Err((field, why)) = issued(&self.spec, &new) {
+                found.wrong(&at.child(field), why);
+            }
+        } else if new != bare {
+            found.wrong(&at, "non-condition status fields must be empty unless the PodCertificateRequest is issued");
+        }
+        found.into_errors()
+    }
+
+    fn field(&self, path: &str) -> Option<String> {
+        match path {
+            "spec.nodeName" => Some(self.spec.node_name.clone()),
+            "spec.podName" => Some(self.spec.pod_name.clone()),
+            "spec.signerName" => Some(self.spec.signer_name.clone()),
+            _ => None,
+        }
+    }
+}
+
+fn requested_key(spec: &PodCertificateRequestSpec) -> Result<Vec<u8>, String> {
+    let der = &spec.stub_pkc_s10_request.0;
+    if der.len() > REQUEST_MAX {
+        return Err(format!("may not be more than {REQUEST_MAX} bytes"));
+    }
+    let request = x509::Request::from_der(der)?;
+    match request.rsa_bits {
+        None | Some(3072 | 4096) => Ok(request.public_key),
+        Some(_) => Err("RSA keys must have modulus size 3072 or 4096".to_owned()),
+    }
+}
+
+/// The first field of an issued status that does not fit its certificate or the request.
+fn issued(
+    spec: &PodCertificateRequestSpec,
+    status: &PodCertificateRequestStatus,
+) -> Result<(), (&'static str, String)> {
+    const CHAIN: &str = "certificateChain";
+    let chain = status.certificate_chain.as_deref().unwrap_or_default();
+    if chain.len() > CHAIN_MAX {
+        return Err((CHAIN, format!("may not be more than {CHAIN_MAX} bytes")));
+    }
+    let leaf = x509::certificates(chain.as_bytes())
+        .map_err(|why| (CHAIN, why))?
+        .swap_remove(0);
+    let [from, until, refresh] = [
+        &status.not_before,
+        &status.not_after,
+        &status.begin_refresh_at,
+    ]
+    .map(|at| at.as_ref().map(|at| at.0.as_second()));
+    let lifetimes = i64::from(HOUR)..=spec.max_expiration_seconds.unwrap_or(0).into();
+    let refreshes = leaf.not_before + 600..=leaf.not_after - 600;
+    #[rustfmt::skip] // a table
+    let rules = [
+        (requested_key(spec).is_ok_and(|key| key == leaf.public_key), CHAIN, "leaf certificate was not issued to the requested public key"),
+        (from == Some(leaf.not_before), "notBefore", "must be set to the NotBefore time encoded in the leaf certificate"),
+        (time::now().as_second().abs_diff(leaf.not_before) <= 300, "notBefore", "must be set to within 5 minutes of kube-apiserver's current time"),
+        (until == Some(leaf.not_after), "notAfter", "must be set to the NotAfter time encoded in the leaf certificate"),
+        (lifetimes.contains(&(leaf.not_after - leaf.not_before)), CHAIN, "leaf certificate lifetime must be >= 1 hour and <= spec.maxExpirationSeconds"),
+        (refresh.is_some_and(|at| refreshes.contains(&at)), "beginRefreshAt", "must be in the range [notBefore+10min, notAfter-10min]"),
+    ];
+    match rules.into_iter().find(|(holds, ..)| !holds) {
+        Some((_, field, why)) => Err((field, why.to_owned())),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::x509::tests::{certificate, request};
+    use crate::testing::{Write::*, assert_errors};
+    use k8s_openapi::ByteString;
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn requests_are_validated() {
+        let base = json!({"metadata": {"name": "a", "namespace": "n"}, "spec": {"signerName": "e.com/s", "stubPKCS10Request": ByteString(request().der().to_vec()),
+            "podName": "p", "podUID": "1", "serviceAccountName": "s", "serviceAccountUID": "2", "nodeName": "n", "nodeUID": "3"}});
+        assert_errors("PodCertificateRequest", &base, &[
+            (Create, json!({}), ""),
+            (Create, json!({"spec": {"stubPKCS10Request": "eA=="}}), "malformed"),
+            (Create, json!({"spec": {"podUID": ""}}), "podUID: Required"),
+            (Create, json!({"spec": {"signerName": "kubernetes.io/s", "maxExpirationSeconds": 90000}}), "[3600, 86400]"),
+            (Update, json!({"spec": {"podName": "q"}}), "immutable"),
+            (Status, json!({"status": {"conditions": [{"type": "Denied", "status": "True", "reason": "R", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}}), ""),
+            (Status, json!({"status": {"certificateChain": "x", "conditions": [{"type": "Denied", "status": "True", "reason": "R", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}}), "must be empty"),
+            (Status, json!({"status": {"certificateChain": certificate(false), "conditions": [{"type": "Issued", "status": "True", "reason": "R", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}}), "requested public key"),
+        ]);
+    }
+}

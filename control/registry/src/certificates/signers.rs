@@ -1,0 +1,176 @@
+//! Signer names, and which requests the cluster's own signers accept. Follows `pkg/apis/certificates/helpers.go`.
+//!
+//! The cluster CA also signs the certificates by which servers recognize each other and nodes recognize servers. No
+//! request may name those identities, whoever approves it.
+
+use super::x509::Request;
+use crate::found::{At, Found};
+use crate::names;
+
+pub const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
+pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+pub const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
+/// The signers that the cluster CA signs for.
+pub const BUILT_IN: [&str; 3] = [CLIENT, KUBELET_CLIENT, KUBELET_SERVING];
+
+const NODE_PREFIX: &str = "system:node:";
+/// Servers' names and their group begin with this.
+const RESERVED_PREFIX: &str = "caravel:server";
+/// Nodes accept this user as the API server.
+const API_SERVER: &str = "system:kube-apiserver";
+
+/// Refuses a subject that would bypass authorization.
+pub fn check_subject(signer: &str, request: &Request) -> Result<(), String> {
+    if request
+        .organizations
+        .iter()
+        .any(|group| group == "system:masters")
+    {
+        return Err(format!(
+            "use of {signer} signer with system:masters group is not allowed"
+        ));
+    }
+    let mut names = request.common_names.iter().chain(&request.organizations);
+    match names.find(|name| name.starts_with(RESERVED_PREFIX) || *name == API_SERVER) {
+        Some(name) => Err(format!(
+            "use of {signer} signer with {name:?} is not allowed: the name is reserved for servers"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// The node that a request is for.
+pub fn node_name(request: &Request) -> Option<&str> {
+    request.common_names.first()?.strip_prefix(NODE_PREFIX)
+}
+
+/// Whether a built-in signer may sign the request, and why not.
+pub fn check(signer: &str, request: &Request, usages: &[String]) -> Result<(), String> {
+    check_subject(signer, request)?;
+    // Other programs trust this CA too, and would read such a subject differently.
+    if request.unreadable_subject || request.common_names.len() > 1 {
+        return Err(
+            "the subject must have at most one common name, and only UTF-8 or ASCII attributes"
+                .to_owned(),
+        );
+    }
+    let purpose = if signer == KUBELET_SERVING {
+        "server auth"
+    } else {
+        "client auth"
+    };
+    let has = |usage: &str| usages.iter().any(|given| given == usage);
+    if let Some(usage) = usages
+        .iter()
+        .find(|usage| ![purpose, "digital signature", "key encipherment"].contains(&usage.as_str()))
+    {
+        return Err(format!("invalid usage for signer {signer}: {usage}"));
+    }
+    if !has(purpose) {
+        return Err(format!(
+            "missing required usage for signer {signer}: {purpose}"
+        ));
+    }
+    if signer == CLIENT {
+        return Ok(());
+    }
+    let has_address = !request.dns_names.is_empty() || !request.ips.is_empty();
+    let problem = match () {
+        () if !has("digital signature") => "missing required usage: digital signature",
+        () if request.organizations != ["system:nodes"] => {
+            "subject organization is not system:nodes"
+        }
+        () if node_name(request).is_none_or(str::is_empty) => {
+            "subject common name does not begin with system:node:"
+        }
+        () if !request.emails.is_empty() || !request.uris.is_empty() => {
+            "Email and URI subjectAltNames are not allowed"
+        }
+        () if signer == KUBELET_SERVING && !has_address => "DNS or IP subjectAltName is required",
+        () if signer == KUBELET_CLIENT && has_address => {
+            "DNS and IP subjectAltNames are not allowed"
+        }
+        () => return Ok(()),
+    };
+    Err(problem.to_owned())
+}
+
+pub(super) fn validate_name(found: &mut Found, signer: &str, at: &At) {
+    let Some((domain, path)) = signer
+        .split_once('/')
+        .filter(|(_, path)| !path.contains('/'))
+    else {
+        return found.required_name(at, signer, |_| {
+            vec![
+                "must be a fully qualified domain and path of the form 'example.com/signer-name'"
+                    .to_owned(),
+            ]
+        });
+    };
+    if signer.len() > 571 {
+        return found.too_long(at, 571);
+    }
+    found.faults(at, domain, names::dns_subdomain(domain));
+    if !domain.contains('.') {
+        found.invalid(
+            at,
+            domain,
+            "should be a domain with at least two segments separated by dots",
+        );
+    }
+    found.faults(
+        at,
+        path,
+        path.split('.')
+            .flat_map(names::dns_subdomain)
+            .take(1)
+            .collect(),
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_signer_signs_only_its_own_kind_of_certificate() {
+        let (client, server) = (
+            "digital signature,client auth",
+            "digital signature,server auth",
+        );
+        #[rustfmt::skip]
+        let cases = [
+            (CLIENT, "jane", "dev ops", "", "client auth", ""),
+            (CLIENT, "jane", "", "", "client auth,server auth", "invalid usage"),
+            (CLIENT, "jane", "", "", "client auth,cert sign", "invalid usage"),
+            (CLIENT, "jane", "", "", "digital signature", "missing required usage"),
+            (CLIENT, "jane", "dev system:masters", "", client, "system:masters group"),
+            (CLIENT, "caravel:server:1", "", "", client, "reserved for servers"),
+            (CLIENT, "jane", "caravel:servers", "", client, "reserved for servers"),
+            (CLIENT, "system:kube-apiserver", "", "", client, "reserved for servers"),
+            (CLIENT, "jane root", "", "", client, "one common name"),
+            (KUBELET_CLIENT, "system:node:a", "system:nodes", "", client, ""),
+            (KUBELET_CLIENT, "system:node:a", "system:nodes dev", "", client, "organization"),
+            (KUBELET_CLIENT, "jane", "system:nodes", "", client, "common name"),
+            (KUBELET_CLIENT, "system:node:a", "system:nodes", "a", client, "not allowed"),
+            (KUBELET_SERVING, "system:node:a", "system:nodes", "a", server, ""),
+            (KUBELET_SERVING, "system:node:a", "system:nodes", "", server, "is required"),
+            (KUBELET_SERVING, "system:node:a", "system:nodes", "a", client, "invalid usage"),
+        ];
+        let words = |text: &str| text.split_whitespace().map(str::to_owned).collect();
+        for (signer, names, groups, dns, usages, expected) in cases {
+            let request = Request {
+                common_names: words(names),
+                organizations: words(groups),
+                dns_names: words(dns),
+                ..Request::default()
+            };
+            let usages: Vec<_> = usages.split(',').map(str::to_owned).collect();
+            let error = check(signer, &request, &usages).err().unwrap_or_default();
+            assert!(
+                error.contains(expected) && error.is_empty() == expected.is_empty(),
+                "{request:?}: {error}"
+            );
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! CertificateSigningRequests. `status` and `approval` share the status rules; admission adds what differs between them.
+
+use caravel_api::{FieldErrors, time};
+use k8s_openapi::api::certificates::v1::{
+    CertificateSigningRequest, CertificateSigningRequestCondition,
+};
+
+use super::{signers, x509};
+use crate::found::{At, Found, drop_zero};
+use crate::strategy::{NameRule, Strategy};
+
+const USAGES: &[&str] = &[
+    "any",
+    "cert sign",
+    "client auth",
+    "code signing",
+    "content commitment",
+    "crl sign",
+    "data encipherment",
+    "decipher only",
+    "digital signature",
+    "email protection",
+    "encipher only",
+    "ipsec end system",
+    "ipsec tunnel",
+    "ipsec user",
+    "key agreement",
+    "key encipherment",
+    "microsoft sgc",
+    "netscape sgc",
+    "ocsp signing",
+    "s/mime",
+    "server auth",
+    "signing",
+    "timestamping",
+];
+/// Conditions that are never removed and always `True`.
+const FINAL: [&str; 3] = ["Approved", "Denied", "Failed"];
+
+pub fn condition<'a>(
+    request: &'a CertificateSigningRequest,
+    kind: &str,
+) -> Option<&'a CertificateSigningRequestCondition> {
+    let conditions = request.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == kind)
+}
+
+/// The issued certificate in PEM.
+pub fn certificate(request: &CertificateSigningRequest) -> Option<&[u8]> {
+    Some(&request.status.as_ref()?.certificate.as_ref()?.0)
+}
+
+impl Strategy for CertificateSigningRequest {
+    const NAME: NameRule = NameRule::PathSegment;
+    const FIELDS: &'static [&'static str] = &["spec.signerName"];
+
+    fn normalise(&mut self) {
+        drop_zero(&mut self.status.get_or_insert_default().certificate);
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        let now = time::time(time::now());
+        for new in self
+            .status
+            .get_or_insert_default()
+            .conditions
+            .iter_mut()
+            .flatten()
+        {
+            new.last_update_time.get_or_insert_with(|| now.clone());
+            if new.last_transition_time.is_none() {
+                let same = FINAL
+                    .contains(&new.type_.as_str())
+                    .then(|| condition(old, &new.type_))
+                    .flatten();
+                new.last_transition_time = same
+                    .and_then(|old| old.last_transition_time.clone())
+                    .or_else(|| Some(now.clone()));
+            }
+        }
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
+        if let Err(why) = x509::Request::from_pem(&spec.request.0) {
+            found.wrong(&at.child("request"), why);
+        }
+        let list = at.child("usages");
+        if spec.usages.is_none() {
+            found.required(&list, "");
+        }
+        found.no_duplicates(&list, spec.usages.iter().flatten());
+        found.bounded(&list, &spec.usages, USAGES.len(), |found, usage, at| {
+            found.one_of(at, Some(usage), USAGES)
+        });
+        match spec.signer_name.as_str() {
+            name @ "kubernetes.io/legacy-unknown" => found.invalid(
+                &at.child("signerName"),
+                name,
+                "the legacy signerName is not allowed via this API version",
+            ),
+            name => signers::validate_name(&mut found, name, &at.child("signerName")),
+        }
+        if let Some(seconds) = spec.expiration_seconds.filter(|seconds| *seconds < 600) {
+            found.invalid(
+                &at.child("expirationSeconds"),
+                seconds,
+                "may not specify a duration less than 600 seconds (10 minutes)",
+            );
+        }
+        found.into_errors()
+    }
+
+    /// Only metadata changes.
+    fn validate_update(&self, _: &Self) -> FieldErrors {
+        FieldErrors::new()
+    }
+
+    fn validate_status(&self, old: &Self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("status"));
+        let (conditions, list) = (
+            self.status.clone().unwrap_or_default().conditions,
+            at.child("conditions"),
+        );
+        found.no_duplicates(&list, conditions.iter().flatten().map(|it| &it.type_));
+        found.bounded(&list, &conditions, usize::MAX, |found, it, at| {
+            found.required_name(&at.child("type"), &it.type_, |_| Vec::new());
+            let allowed: &[&str] = if FINAL.contains(&it.type_.as_str()) {
+                &["True"]
+            } else {
+                &["False", "True", "Unknown"]
+            };
+            found.one_of(&at.child("status"), Some(&it.status), allowed);
+        });
+        if condition(self, "Approved")
+            .and(condition(self, "Denied"))
+            .is_some()
+        {
+            found.wrong(
+                &list,
+                "Approved and Denied conditions are mutually exclusive",
+            );
+        }
+        for kind in FINAL {
+            if condition(old, kind).is_some() && condition(self, kind).is_none() {
+                found.forbidden(
+                    &list,
+                    format!("updates may not remove a condition of type {kind:?}"),
+                );
+            }
+        }
+        let at = at.child("certificate");
+        match (certificate(self), certificate(old)) {
+            (new, Some(old)) if new != Some(old) => {
+                found.forbidden(&at, "updates may not modify existing certificate content")
+            }
+            (Some(new), None) => {
+                if let Err(why) = x509::certificates(new) {
+                    found.invalid(&at, "<certificate data>", why);
+                }
+            }
+            _ => {}
+        }
+        found.into_errors()
+    }
+
+    fn field(&self, path: &str) -> Option<String> {
+        (path == "spec.signerName").then(|| self.spec.signer_name.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::x509::tests::{certificate, request};
+    use crate::testing::{Write::*, assert_errors};
+    use k8s_openapi::ByteString;
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn requests_are_validated() {
+        let encoded = |pem: String| ByteString(pem.into_bytes());
+        let base = json!({"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Approved", "status": "True"}]},
+            "spec": {"request": encoded(request().pem().unwrap()), "signerName": "e.com/s", "usages": ["client auth"]}});
+        assert_errors("CertificateSigningRequest", &base, &[
+            (Create, json!({}), ""),
+            (Create, json!({"spec": {"request": "eA=="}}), "PEM block type must be CERTIFICATE REQUEST"),
+            (Create, json!({"spec": {"request": encoded(certificate(false))}}), "PEM block type must be CERTIFICATE REQUEST"),
+            (Create, json!({"spec": {"request": encoded(certificate(false).replace("CERTIFICATE", "CERTIFICATE REQUEST"))}}), "malformed certificate request"),
+            (Create, json!({"spec": {"request": encoded("x".repeat(70_000))}}), "65536 bytes"),
+            (Create, json!({"spec": {"signerName": "s"}}), "fully qualified"),
+            (Create, json!({"spec": {"usages": ["fly"]}}), "Unsupported"),
+            (Create, json!({"spec": {"expirationSeconds": 5}}), "600 seconds"),
+            (Status, json!({"status": {"certificate": encoded(certificate(false))}}), ""),
+            (Status, json!({"status": {"certificate": "eA=="}}), "at least one CERTIFICATE"),
+            (Status, json!({"status": {"conditions": null}}), "may not remove"),
+            (Status, json!({"status": {"conditions": [{"type": "Approved", "status": "False"}]}}), "Unsupported"),
+            (Status, json!({"status": {"conditions": [{"type": "Approved", "status": "True"}, {"type": "Denied", "status": "True"}]}}), "mutually exclusive"),
+        ]);
+    }
+}

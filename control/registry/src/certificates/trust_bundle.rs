@@ -1,0 +1,110 @@
+//! ClusterTrustBundles.
+
+use std::collections::BTreeSet;
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
+
+use super::{signers, x509};
+use crate::found::{At, Found, drop_zero};
+use crate::names;
+use crate::strategy::{NameRule, Strategy};
+
+const BUNDLE_MAX: usize = 1024 * 1024;
+
+impl Strategy for ClusterTrustBundle {
+    const NAME: NameRule = NameRule::PathSegment;
+    const UNCONDITIONAL: bool = false;
+    const FIELDS: &'static [&'static str] = &["spec.signerName"];
+
+    fn normalise(&mut self) {
+        drop_zero(&mut self.spec.signer_name);
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, at, metadata) = (
+            Found::new(),
+            At::Root.child("spec"),
+            At::Root.child("metadata"),
+        );
+        let name = self.metadata.name.as_deref().unwrap_or_default();
+        let problems = match &self.spec.signer_name {
+            None => names::dns_subdomain(name),
+            Some(signer) => {
+                signers::validate_name(&mut found, signer, &at.child("signerName"));
+                let prefix = format!("{}:", signer.replace('/', ":"));
+                let unprefixed = || {
+                    vec![format!(
+                        "ClusterTrustBundle for signerName {signer} must be named with prefix {prefix}"
+                    )]
+                };
+                name.strip_prefix(&prefix)
+                    .map_or_else(unprefixed, names::dns_subdomain)
+            }
+        };
+        found.faults(&metadata.child("name"), name, problems);
+        let at = at.child("trustBundle");
+        if self.spec.trust_bundle.len() > BUNDLE_MAX {
+            found.too_long(&at, BUNDLE_MAX);
+        } else if let Err(why) = anchors(&self.spec.trust_bundle) {
+            found.invalid(&at, "<value omitted>", why);
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        found.immutable(
+            &At::Root.child("spec").child("signerName"),
+            &self.spec.signer_name,
+            &old.spec.signer_name,
+        );
+        if found.is_empty() {
+            self.validate()
+        } else {
+            found.into_errors()
+        }
+    }
+
+    fn field(&self, path: &str) -> Option<String> {
+        (path == "spec.signerName").then(|| self.spec.signer_name.clone().unwrap_or_default())
+    }
+}
+
+fn anchors(bundle: &str) -> Result<(), String> {
+    let mut seen = BTreeSet::new();
+    for (index, anchor) in x509::certificates(bundle.as_bytes())?
+        .into_iter()
+        .enumerate()
+    {
+        if !anchor.is_ca {
+            return Err(format!("entry {index} does not have the CA bit set"));
+        }
+        if !seen.insert(anchor.der) {
+            return Err(format!("duplicate trust anchor (entry {index})"));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::x509::tests::certificate;
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn a_bundle_holds_distinct_cas() {
+        let base = json!({"metadata": {"name": "e.com:s:a"}, "spec": {"signerName": "e.com/s", "trustBundle": certificate(true)}});
+        assert_errors("ClusterTrustBundle", &base, &[
+            (Create, json!({}), ""),
+            (Create, json!({"metadata": {"name": "a"}}), "must be named with prefix e.com:s:"),
+            (Create, json!({"spec": {"signerName": null}}), "metadata.name"),
+            (Update, json!({"spec": {"signerName": "e.com/t"}}), "immutable"),
+            (Update, json!({"spec": {"trustBundle": certificate(false)}}), "CA bit"),
+            (Update, json!({"spec": {"trustBundle": certificate(true).repeat(2)}}), "duplicate"),
+            (Update, json!({"spec": {"trustBundle": ""}}), "at least one"),
+        ]);
+    }
+}

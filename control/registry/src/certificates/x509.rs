@@ -1,0 +1,202 @@
+//! Parses PKCS#10 requests and PEM certificates into the values that validation and signers decide on.
+
+use std::net::IpAddr;
+
+use x509_parser::error::X509Error;
+use x509_parser::pem::Pem;
+use x509_parser::prelude::{
+    FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest, X509Name,
+};
+use x509_parser::public_key::PublicKey;
+
+/// Real requests are a few KiB.
+const REQUEST_MAX: usize = 64 * 1024;
+
+/// A request whose signature is verified.
+#[derive(Clone, Debug, Default)]
+pub struct Request {
+    /// DER.
+    pub subject: Vec<u8>,
+    /// SubjectPublicKeyInfo in DER.
+    pub public_key: Vec<u8>,
+    pub rsa_bits: Option<usize>,
+    pub common_names: Vec<String>,
+    pub organizations: Vec<String>,
+    /// Whether the subject has an attribute that cannot be read as text, and so is in neither list above.
+    pub unreadable_subject: bool,
+    pub dns_names: Vec<String>,
+    pub ips: Vec<IpAddr>,
+    pub emails: Vec<String>,
+    pub uris: Vec<String>,
+}
+
+impl Request {
+    pub fn from_pem(pem: &[u8]) -> Result<Self, String> {
+        if pem.len() > REQUEST_MAX {
+            return Err(format!("may not be more than {REQUEST_MAX} bytes"));
+        }
+        match Pem::iter_from_buffer(pem).next() {
+            Some(Ok(block)) if block.label == "CERTIFICATE REQUEST" => {
+                Self::from_der(&block.contents)
+            }
+            Some(Err(error)) => Err(format!("malformed PEM block: {error}")),
+            _ => Err("PEM block type must be CERTIFICATE REQUEST".to_owned()),
+        }
+    }
+
+    pub fn from_der(der: &[u8]) -> Result<Self, String> {
+        let (rest, parsed) = X509CertificationRequest::from_der(der)
+            .map_err(|error| format!("malformed certificate request: {error}"))?;
+        if !rest.is_empty() {
+            return Err("malformed certificate request: trailing data".to_owned());
+        }
+        parsed.verify_signature().map_err(|error| match error {
+            X509Error::SignatureUnsupportedAlgorithm => "unsupported key or signature algorithm: use ECDSA P-256 or P-384, Ed25519, or RSA",
+            _ => "the signature does not match the public key, or an RSA key has fewer than 2048 bits",
+        })?;
+        let info = &parsed.certification_request_info;
+        let mut request = Self::with_subject(&info.subject);
+        request.public_key = info.subject_pki.raw.to_vec();
+        if let Ok(PublicKey::RSA(key)) = info.subject_pki.parsed() {
+            request.rsa_bits = Some(8 * key.modulus.iter().skip_while(|byte| **byte == 0).count());
+        }
+        for extension in parsed.requested_extensions().into_iter().flatten() {
+            if let ParsedExtension::SubjectAlternativeName(names) = extension {
+                names
+                    .general_names
+                    .iter()
+                    .try_for_each(|name| request.add(name))?;
+            }
+        }
+        Ok(request)
+    }
+
+    fn with_subject(subject: &X509Name<'_>) -> Self {
+        Self {
+            subject: subject.as_raw().to_vec(),
+            common_names: subject
+                .iter_common_name()
+                .flat_map(|it| it.as_str())
+                .map(str::to_owned)
+                .collect(),
+            organizations: subject
+                .iter_organization()
+                .flat_map(|it| it.as_str())
+                .map(str::to_owned)
+                .collect(),
+            unreadable_subject: subject.iter_attributes().any(|it| it.as_str().is_err()),
+            ..Self::default()
+        }
+    }
+
+    fn add(&mut self, name: &GeneralName<'_>) -> Result<(), String> {
+        match *name {
+            GeneralName::DNSName(name) => self.dns_names.push(name.to_owned()),
+            GeneralName::RFC822Name(email) => self.emails.push(email.to_owned()),
+            GeneralName::URI(uri) => self.uris.push(uri.to_owned()),
+            GeneralName::IPAddress(bytes) => {
+                let ip = <[u8; 4]>::try_from(bytes)
+                    .map(IpAddr::from)
+                    .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+                self.ips.push(
+                    ip.map_err(|_| format!("cannot parse IP address of length {}", bytes.len()))?,
+                );
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Certificate {
+    pub der: Vec<u8>,
+    pub public_key: Vec<u8>,
+    pub is_ca: bool,
+    /// Seconds since 1970.
+    pub not_before: i64,
+    pub not_after: i64,
+}
+
+/// One or more certificates, and no other PEM block.
+pub fn certificates(pem: &[u8]) -> Result<Vec<Certificate>, String> {
+    let mut all = Vec::new();
+    for (index, block) in Pem::iter_from_buffer(pem).enumerate() {
+        let block = block.map_err(|error| {
+            format!("entry {index} is not a PEM block without headers: {error}")
+        })?;
+        if block.label != "CERTIFICATE" {
+            return Err(format!(
+                "only CERTIFICATE PEM blocks are allowed, found {:?}",
+                block.label
+            ));
+        }
+        let parsed = block
+            .parse_x509()
+            .map_err(|_| format!("entry {index} does not parse as X.509"))?;
+        all.push(Certificate {
+            der: block.contents.clone(),
+            public_key: parsed.public_key().raw.to_vec(),
+            is_ca: parsed.is_ca(),
+            not_before: parsed.validity().not_before.timestamp(),
+            not_after: parsed.validity().not_after.timestamp(),
+        });
+    }
+    if all.is_empty() {
+        return Err("must contain at least one CERTIFICATE PEM block".to_owned());
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
+
+    pub fn request() -> rcgen::CertificateSigningRequest {
+        let params = CertificateParams::new(["a.example.com".to_owned(), "192.0.2.1".to_owned()]);
+        params
+            .unwrap()
+            .serialize_request(&KeyPair::generate().unwrap())
+            .unwrap()
+    }
+
+    pub fn certificate(is_ca: bool) -> String {
+        let mut params = CertificateParams::default();
+        if is_ca {
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        }
+        params
+            .self_signed(&KeyPair::generate().unwrap())
+            .unwrap()
+            .pem()
+    }
+
+    #[test]
+    fn a_request_with_any_byte_changed_or_cut_off_is_refused() {
+        let der = request().der().to_vec();
+        let parsed = Request::from_der(&der).unwrap();
+        assert_eq!(
+            (&*parsed.dns_names[0], parsed.ips.len()),
+            ("a.example.com", 1)
+        );
+        for at in 0..der.len() {
+            assert!(Request::from_der(&der[..at]).is_err());
+            let mut changed = der.clone();
+            changed[at] ^= 0x10;
+            // The framing around the signed part is not signed.
+            let same = |other: Request| {
+                (other.subject, other.public_key, other.dns_names)
+                    == (
+                        parsed.subject.clone(),
+                        parsed.public_key.clone(),
+                        parsed.dns_names.clone(),
+                    )
+            };
+            assert!(
+                Request::from_der(&changed).ok().is_none_or(same),
+                "byte {at}"
+            );
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Lists of `metav1.Condition`. Follows `ValidateConditions` of `k8s.io/apimachinery/pkg/apis/meta/v1/validation`.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+
+use crate::found::{At, Found};
+use crate::names;
+
+/// Go's zero time, which the decoder puts in place of a missing one.
+const ZERO_TIME: i64 = -62_135_596_800;
+const REASON: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_'";
+
+pub fn validate(found: &mut Found, conditions: &Option<Vec<Condition>>, max: usize, at: &At) {
+    found.no_duplicates(at, conditions.iter().flatten().map(|one| &one.type_));
+    found.bounded(at, conditions, max, |found, one, at| {
+        found.faults(
+            &at.child("type"),
+            &one.type_,
+            names::qualified_name(&one.type_),
+        );
+        found.one_of(
+            &at.child("status"),
+            Some(&one.status),
+            &["False", "True", "Unknown"],
+        );
+        found.not_negative(
+            &at.child("observedGeneration"),
+            one.observed_generation.unwrap_or(0),
+        );
+        if one.last_transition_time.0.as_second() == ZERO_TIME {
+            found.required(&at.child("lastTransitionTime"), "");
+        }
+        found.required_name(&at.child("reason"), &one.reason, reason);
+        found.at_most_bytes(&at.child("reason"), &one.reason, 1024);
+        found.at_most_bytes(&at.child("message"), &one.message, 32 * 1024);
+    });
+}
+
+fn reason(text: &str) -> names::Problems {
+    let valid = text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && !text.ends_with([',', ':'])
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_,:".contains(c));
+    if valid {
+        Vec::new()
+    } else {
+        vec![REASON.to_owned()]
+    }
+}
+
+/// Whether the condition of this type is `True`.
+pub fn is_true(conditions: &Option<Vec<Condition>>, kind: &str) -> bool {
+    conditions
+        .iter()
+        .flatten()
+        .any(|one| one.type_ == kind && one.status == "True")
+}

@@ -1,0 +1,284 @@
+//! ResourceClaims and ResourceClaimTemplates. A claim's status is in `allocation`.
+
+use std::collections::BTreeSet;
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::resource::v1::{
+    DeviceRequest, DeviceSelector, DeviceToleration, ResourceClaim, ResourceClaimSpec,
+    ResourceClaimTemplate,
+};
+
+use super::fields::{self, LIST_MAX};
+use super::{allocation, taint};
+use crate::found::{At, Found, default_text, drop_zero};
+use crate::strategy::Strategy;
+use crate::{labels, meta, names};
+
+const ONE_FORM: &str = "exactly one of `exactly` or `firstAvailable` is required";
+
+impl Strategy for ResourceClaim {
+    const QUANTITIES_BY_SCHEMA: bool = true;
+
+    fn apply_defaults(&mut self) {
+        defaults(self.spec.get_or_insert_default());
+        if let Some(allocation) = &mut self.status.get_or_insert_default().allocation {
+            allocation.devices.get_or_insert_default();
+        }
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+        allocation::drop_deallocated(self, old);
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let mut found = Found::new();
+        validate(&mut found, self.spec.as_ref(), &At::Root.child("spec"));
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        found.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        found.into_errors()
+    }
+
+    fn validate_status(&self, old: &Self) -> FieldErrors {
+        let requests = request_names(self.spec.as_ref());
+        allocation::validate(self, old, &requests)
+    }
+}
+
+impl Strategy for ResourceClaimTemplate {
+    const QUANTITIES_BY_SCHEMA: bool = true;
+
+    fn apply_defaults(&mut self) {
+        let template = self.spec.get_or_insert_default();
+        template.metadata.get_or_insert_default();
+        defaults(template.spec.get_or_insert_default());
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let template = self.spec.clone().unwrap_or_default();
+        validate(&mut found, template.spec.as_ref(), &at.child("spec"));
+        let (mut metadata, at) = (template.metadata.unwrap_or_default(), at.child("metadata"));
+        labels::validate(
+            &mut found,
+            &metadata.labels.take().unwrap_or_default(),
+            &at.child("labels"),
+        );
+        meta::annotations(
+            &mut found,
+            &metadata.annotations.take().unwrap_or_default(),
+            &at.child("annotations"),
+        );
+        if metadata != Default::default() {
+            found.forbidden(&at, "only labels and annotations may be set");
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        found.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        found.into_errors()
+    }
+}
+
+fn defaults(spec: &mut ResourceClaimSpec) {
+    for request in spec
+        .devices
+        .get_or_insert_default()
+        .requests
+        .iter_mut()
+        .flatten()
+    {
+        let exact = request.exactly.iter_mut();
+        let exact = exact.map(|it| (&mut it.allocation_mode, &mut it.count, &mut it.tolerations));
+        let choices = request.first_available.iter_mut().flatten();
+        let choices =
+            choices.map(|it| (&mut it.allocation_mode, &mut it.count, &mut it.tolerations));
+        for (mode, count, tolerations) in exact.chain(choices) {
+            default_text(mode, "ExactCount");
+            drop_zero(count);
+            if mode.as_deref() == Some("ExactCount") {
+                count.get_or_insert(1);
+            }
+            for toleration in tolerations.iter_mut().flatten() {
+                default_text(&mut toleration.operator, "Equal");
+            }
+        }
+    }
+}
+
+/// `request` and `request/subrequest`.
+fn request_names(spec: Option<&ResourceClaimSpec>) -> BTreeSet<String> {
+    let devices = spec.and_then(|spec| spec.devices.as_ref());
+    let mut names = BTreeSet::new();
+    for request in devices
+        .into_iter()
+        .flat_map(|it| it.requests.iter().flatten())
+        .take(LIST_MAX)
+    {
+        let choices = request.first_available.iter().flatten().take(LIST_MAX);
+        names.extend(choices.map(|choice| format!("{}/{}", request.name, choice.name)));
+        names.insert(request.name.clone());
+    }
+    names
+}
+
+fn validate(found: &mut Found, spec: Option<&ResourceClaimSpec>, at: &At) {
+    let Some(devices) = spec.and_then(|spec| spec.devices.as_ref()) else {
+        return;
+    };
+    let (known, at) = (request_names(spec), at.child("devices"));
+    found.no_duplicates(
+        &at.child("requests"),
+        devices.requests.iter().flatten().map(|it| &it.name),
+    );
+    found.bounded(&at.child("requests"), &devices.requests, LIST_MAX, request);
+    found.bounded(
+        &at.child("constraints"),
+        &devices.constraints,
+        LIST_MAX,
+        |found, constraint, at| {
+            allocation::references(found, &constraint.requests, &known, at);
+            let (field, name) = match (&constraint.match_attribute, &constraint.distinct_attribute)
+            {
+                (Some(name), None) => ("matchAttribute", name),
+                (None, Some(name)) => ("distinctAttribute", name),
+                _ => {
+                    return found.required(
+                        at,
+                        r#"exactly one of "matchAttribute" or "distinctAttribute" is required"#,
+                    );
+                }
+            };
+            fields::attribute_name(found, name, &at.child(field));
+            if !name.contains('/') {
+                found.invalid(
+                    &at.child(field),
+                    name.as_str(),
+                    "a fully qualified name must be a domain and a name separated by a slash",
+                );
+            }
+        },
+    );
+    found.bounded(
+        &at.child("config"),
+        &devices.config,
+        LIST_MAX,
+        |found, config, at| {
+            allocation::references(found, &config.requests, &known, at);
+            fields::opaque(found, config.opaque.as_ref(), at);
+        },
+    );
+}
+
+fn request(found: &mut Found, request: &DeviceRequest, at: &At) {
+    found.faults(
+        &at.child("name"),
+        &request.name,
+        names::dns_label(&request.name),
+    );
+    match (&request.exactly, &request.first_available) {
+        (None, None) => found.required(at, ONE_FORM),
+        (Some(_), Some(_)) => found.wrong(at, format!("{ONE_FORM}, but multiple fields are set")),
+        (Some(it), None) => {
+            let at = at.child("exactly");
+            filters(
+                found,
+                &it.device_class_name,
+                &it.selectors,
+                &it.tolerations,
+                &at,
+            );
+            count(found, it.allocation_mode.as_deref(), it.count, &at);
+        }
+        (None, choices) => {
+            let at = at.child("firstAvailable");
+            found.no_duplicates(&at, choices.iter().flatten().map(|it| &it.name));
+            found.bounded(&at, choices, 8, |found, it, at| {
+                found.faults(&at.child("name"), &it.name, names::dns_label(&it.name));
+                filters(
+                    found,
+                    &it.device_class_name,
+                    &it.selectors,
+                    &it.tolerations,
+                    at,
+                );
+                count(found, it.allocation_mode.as_deref(), it.count, at);
+            });
+        }
+    }
+}
+
+fn filters(
+    found: &mut Found,
+    class: &str,
+    selectors: &Option<Vec<DeviceSelector>>,
+    tolerations: &Option<Vec<DeviceToleration>>,
+    at: &At,
+) {
+    found.required_name(&at.child("deviceClassName"), class, names::dns_subdomain);
+    fields::selectors(found, selectors, at);
+    found.bounded(&at.child("tolerations"), tolerations, 16, taint::toleration);
+}
+
+fn count(found: &mut Found, mode: Option<&str>, count: Option<i64>, at: &At) {
+    found.one_of(&at.child("allocationMode"), mode, &["All", "ExactCount"]);
+    match (mode, count) {
+        (Some("All"), Some(count)) => found.invalid(
+            &at.child("count"),
+            count,
+            "must not be specified when allocationMode is 'All'",
+        ),
+        (_, Some(count)) if count < 0 => {
+            found.invalid(&at.child("count"), count, "must be greater than zero")
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn claims_are_validated() {
+        let base = json!({"metadata": {"name": "a", "namespace": "n"}, "spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu"}}]}}});
+        assert_errors("ResourceClaim", &base, &[
+            (Update, json!({"spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu", "count": 1}}]}}}), ""),
+            (Update, json!({"spec": {"devices": {"requests": null}}}), "immutable"),
+            (Create, json!({"spec": {"devices": {"requests": [{"name": "r"}]}}}), "exactly one of"),
+            (Create, json!({"spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu", "allocationMode": "All", "count": 2}}]}}}), "count: Invalid"),
+            (Create, json!({"spec": {"devices": {"constraints": [{"requests": ["x"], "matchAttribute": "e.com/numa"}]}}}), "name of a request"),
+            (Status, json!({"status": {"allocation": {"devices": {"results": [{"request": "r", "driver": "d", "pool": "p", "device": "x"}]}}}}), ""),
+            (Status, json!({"status": {"reservedFor": [{"resource": "pods", "name": "p", "uid": "u"}]}}), "reservedFor: Forbidden"),
+            (Status, json!({"status": {"devices": [{"driver": "d", "pool": "p", "device": "x"}]}}), "must be an allocated device"),
+        ]);
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn templates_are_validated() {
+        let base = json!({"metadata": {"name": "a", "namespace": "n"}});
+        assert_errors("ResourceClaimTemplate", &base, &[
+            (Create, json!({"spec": {"metadata": {"labels": {"a": "b"}}}}), ""),
+            (Create, json!({"spec": {"metadata": {"name": "x"}}}), "only labels and annotations"),
+            (Update, json!({"spec": {"metadata": {"labels": {"a": "b"}}}}), "immutable"),
+        ]);
+    }
+}

@@ -1,0 +1,65 @@
+//! DeviceClasses.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::resource::v1::DeviceClass;
+
+use super::fields::{self, LIST_MAX};
+use crate::found::{At, Found};
+use crate::quantities;
+use crate::strategy::Strategy;
+
+impl Strategy for DeviceClass {
+    const GENERATION: bool = true;
+
+    fn apply_defaults(&mut self) {
+        self.spec.get_or_insert_default();
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let spec = self.spec.clone().unwrap_or_default();
+        fields::selectors(&mut found, &spec.selectors, &at);
+        found.bounded(
+            &at.child("config"),
+            &spec.config,
+            LIST_MAX,
+            |found, config, at| {
+                fields::opaque(found, config.opaque.as_ref(), at);
+            },
+        );
+        if let Some(name) = spec
+            .extended_resource_name
+            .filter(|name| !quantities::is_extended(name))
+        {
+            found.invalid(
+                &at.child("extendedResourceName"),
+                name,
+                "must be a valid extended resource name",
+            );
+        }
+        found.into_errors()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn classes_are_validated() {
+        let base = json!({"metadata": {"name": "gpu"}});
+        assert_errors("DeviceClass", &base, &[
+            (Create, json!({"spec": {"selectors": [{"cel": {"expression": "cel.bind(d, device.attributes['e.com'], d.size > 1)"}}]}}), ""),
+            (Create, json!({"spec": {"selectors": [{"cel": {"expression": "device.driver =="}}]}}), "compilation failed"),
+            (Create, json!({"spec": {"selectors": [{}]}}), "cel: Required"),
+            (Create, json!({"spec": {"config": [{"opaque": {"driver": "d", "parameters": [1]}}]}}), "JSON object"),
+            (Create, json!({"spec": {"extendedResourceName": "cpu"}}), "extended resource"),
+        ]);
+    }
+}

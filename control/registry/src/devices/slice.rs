@@ -1,0 +1,273 @@
+//! ResourceSlices: the devices that a driver publishes.
+
+use std::collections::BTreeMap;
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::core::v1::NodeSelector;
+use k8s_openapi::api::resource::v1::{Counter, Device, DeviceAttribute, ResourceSlice};
+
+use super::fields::{self, LIST_MAX};
+use super::{capacity, taint};
+use crate::core::pod::placement::validate_node_selector;
+use crate::found::{At, Found};
+use crate::names;
+use crate::strategy::Strategy;
+
+impl Strategy for ResourceSlice {
+    const GENERATION: bool = true;
+    const QUANTITIES_BY_SCHEMA: bool = true;
+    const FIELDS: &'static [&'static str] = &["spec.driver", "spec.nodeName", "spec.pool.name"];
+
+    fn apply_defaults(&mut self) {
+        let devices = self.spec.devices.iter_mut().flatten();
+        devices
+            .flat_map(|device| device.taints.iter_mut().flatten())
+            .for_each(taint::stamp);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
+        found.driver_name(&at.child("driver"), &spec.driver);
+        let pool = at.child("pool");
+        fields::pool_name(&mut found, &spec.pool.name, &pool.child("name"));
+        found.not_negative(&pool.child("generation"), spec.pool.generation);
+        if spec.pool.resource_slice_count <= 0 {
+            found.invalid(
+                &pool.child("resourceSliceCount"),
+                spec.pool.resource_slice_count,
+                "must be greater than zero",
+            );
+        }
+        let per_device = only_true(
+            &mut found,
+            spec.per_device_node_selection,
+            &at.child("perDeviceNodeSelection"),
+        );
+        let set = nodes(
+            &mut found,
+            &spec.node_name,
+            &spec.node_selector,
+            spec.all_nodes,
+            &at,
+        );
+        if set + usize::from(per_device) != 1 {
+            found.required(&at, "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required");
+        }
+        if spec
+            .node_selector
+            .as_ref()
+            .is_some_and(|it| it.node_selector_terms.len() != 1)
+        {
+            found.wrong(
+                &at.child("nodeSelector").child("nodeSelectorTerms"),
+                "must have exactly one node selector term",
+            );
+        }
+        if spec.shared_counters.is_some() && spec.devices.is_some() {
+            found.wrong(&at, "only one of `sharedCounters` or `devices` is allowed");
+        }
+        let advanced = spec
+            .devices
+            .iter()
+            .flatten()
+            .any(|it| it.taints.is_some() || it.consumes_counters.is_some());
+        let list = at.child("devices");
+        found.no_duplicates(&list, spec.devices.iter().flatten().map(|it| &it.name));
+        found.bounded(
+            &list,
+            &spec.devices,
+            if advanced { 64 } else { 128 },
+            |found, it, at| device(found, it, per_device, at),
+        );
+        let list = at.child("sharedCounters");
+        found.no_duplicates(
+            &list,
+            spec.shared_counters.iter().flatten().map(|it| &it.name),
+        );
+        found.bounded(&list, &spec.shared_counters, 8, |found, set, at| {
+            found.required_name(&at.child("name"), &set.name, names::dns_label);
+            counters(found, &set.counters, at);
+        });
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        found.immutable(&at.child("driver"), &self.spec.driver, &old.spec.driver);
+        found.immutable(
+            &at.child("nodeName"),
+            &self.spec.node_name,
+            &old.spec.node_name,
+        );
+        found.immutable(
+            &at.child("pool").child("name"),
+            &self.spec.pool.name,
+            &old.spec.pool.name,
+        );
+        if found.is_empty() {
+            self.validate()
+        } else {
+            found.into_errors()
+        }
+    }
+
+    fn field(&self, path: &str) -> Option<String> {
+        match path {
+            "spec.driver" => Some(self.spec.driver.clone()),
+            "spec.nodeName" => Some(self.spec.node_name.clone().unwrap_or_default()),
+            "spec.pool.name" => Some(self.spec.pool.name.clone()),
+            _ => None,
+        }
+    }
+}
+
+fn only_true(found: &mut Found, flag: Option<bool>, at: &At) -> bool {
+    if flag == Some(false) {
+        found.invalid(at, false, "must be either unset or set to true");
+    }
+    flag == Some(true)
+}
+
+/// Validates the three ways to select nodes, and returns how many are used.
+fn nodes(
+    found: &mut Found,
+    name: &Option<String>,
+    selector: &Option<NodeSelector>,
+    all: Option<bool>,
+    at: &At,
+) -> usize {
+    if let Some(name) = name {
+        found.required_name(&at.child("nodeName"), name, names::dns_subdomain);
+    }
+    if let Some(selector) = selector {
+        validate_node_selector(found, selector, &at.child("nodeSelector"));
+    }
+    let all = only_true(found, all, &at.child("allNodes"));
+    usize::from(name.is_some()) + usize::from(selector.is_some()) + usize::from(all)
+}
+
+fn device(found: &mut Found, device: &Device, per_device: bool, at: &At) {
+    found.faults(
+        &at.child("name"),
+        &device.name,
+        names::dns_label(&device.name),
+    );
+    let count =
+        device.attributes.iter().flatten().count() + device.capacity.iter().flatten().count();
+    if count > LIST_MAX {
+        return found.invalid(
+            at,
+            count,
+            format!("the total number of attributes and capacities must not exceed {LIST_MAX}"),
+        );
+    }
+    for (name, value) in device.attributes.iter().flatten() {
+        fields::attribute_name(found, name, &at.child("attributes"));
+        attribute(found, value, &at.child("attributes").key(name));
+    }
+    for (name, value) in device.capacity.iter().flatten() {
+        fields::attribute_name(found, name, &at.child("capacity"));
+        capacity::validate(
+            found,
+            value,
+            device.allow_multiple_allocations == Some(true),
+            &at.child("capacity").key(name),
+        );
+    }
+    found.bounded(&at.child("taints"), &device.taints, 16, taint::taint);
+    let list = at.child("consumesCounters");
+    found.no_duplicates(
+        &list,
+        device
+            .consumes_counters
+            .iter()
+            .flatten()
+            .map(|it| &it.counter_set),
+    );
+    found.bounded(&list, &device.consumes_counters, 2, |found, used, at| {
+        found.required_name(&at.child("counterSet"), &used.counter_set, names::dns_label);
+        counters(found, &used.counters, at);
+    });
+    if nodes(
+        found,
+        &device.node_name,
+        &device.node_selector,
+        device.all_nodes,
+        at,
+    ) != usize::from(per_device)
+    {
+        found.wrong(at, "exactly one of `nodeName`, `nodeSelector` or `allNodes` must be set if `perDeviceNodeSelection` is true in the ResourceSlice spec, and none otherwise");
+    }
+    fields::binding_conditions(
+        found,
+        &device.binding_conditions,
+        &device.binding_failure_conditions,
+        at,
+    );
+}
+
+fn attribute(found: &mut Found, it: &DeviceAttribute, at: &At) {
+    let set = [
+        it.bool.is_some(),
+        it.int.is_some(),
+        it.string.is_some(),
+        it.version.is_some(),
+        it.bools.is_some(),
+        it.ints.is_some(),
+        it.strings.is_some(),
+        it.versions.is_some(),
+    ];
+    if set.into_iter().filter(|set| *set).count() != 1 {
+        found.wrong(at, "exactly one value must be specified");
+    }
+    for text in it.string.iter().chain(it.strings.iter().flatten()) {
+        found.at_most_bytes(&at.child("string"), text, 64);
+    }
+    for version in it.version.iter().chain(it.versions.iter().flatten()) {
+        found.at_most_bytes(&at.child("version"), version, 64);
+        if semver::Version::parse(version).is_err() {
+            found.invalid(
+                &at.child("version"),
+                version.as_str(),
+                "must be a string compatible with semver.org spec 2.0.0",
+            );
+        }
+    }
+}
+
+fn counters(found: &mut Found, counters: &BTreeMap<String, Counter>, at: &At) {
+    let at = at.child("counters");
+    match counters.len() {
+        0 => found.required(&at, ""),
+        1..=LIST_MAX => counters
+            .keys()
+            .for_each(|name| found.faults(&at, name, names::dns_label(name))),
+        count => found.too_many(&at, count, LIST_MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn slices_are_validated() {
+        let base = json!({"metadata": {"name": "a"}, "spec": {"driver": "d", "nodeName": "n", "pool": {"name": "p", "resourceSliceCount": 1}}});
+        assert_errors("ResourceSlice", &base, &[
+            (Update, json!({"spec": {"devices": [{"name": "x", "attributes": {"e.com/v": {"version": "1.0.0"}}, "capacity": {"memory": {"value": "1Gi"}}}]}}), ""),
+            (Update, json!({"spec": {"nodeName": "m"}}), "immutable"),
+            (Create, json!({"spec": {"allNodes": true}}), "exactly one of"),
+            (Create, json!({"spec": {"devices": [{"name": "x"}, {"name": "x"}]}}), "Duplicate"),
+            (Create, json!({"spec": {"devices": [{"name": "x", "attributes": {"v": {"version": "1"}}}]}}), "semver"),
+            (Create, json!({"spec": {"devices": [{"name": "x", "attributes": {"v": {}}}]}}), "exactly one value"),
+            (Create, json!({"spec": {"devices": [{"name": "x", "bindingConditions": ["a"]}]}}), "bindingFailureConditions are required"),
+            (Create, json!({"spec": {"devices": [{"name": "x", "allowMultipleAllocations": true, "capacity": {"m": {"value": 8, "requestPolicy": {"default": 2, "validRange": {"min": 1, "step": 0}}}}}]}}), "positive step"),
+        ]);
+    }
+}

@@ -1,0 +1,124 @@
+//! DeviceTaintRules, and the taints and tolerations of devices.
+
+use caravel_api::{FieldErrors, time};
+use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, DeviceToleration};
+
+use super::fields;
+use crate::found::{At, Found, text};
+use crate::strategy::Strategy;
+use crate::{conditions, labels, names};
+
+const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
+
+impl Strategy for DeviceTaintRule {
+    const GENERATION: bool = true;
+
+    fn apply_defaults(&mut self) {
+        stamp(&mut self.spec.taint);
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+        // Tolerations count their seconds from when the effect began.
+        let (new, old) = (&mut self.spec.taint, &old.spec.taint);
+        if new.effect != old.effect && new.time_added == old.time_added {
+            new.time_added = Some(time::time(time::now()));
+        }
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        taint(&mut found, &self.spec.taint, &at.child("taint"));
+        let (selector, at) = (
+            self.spec.device_selector.clone().unwrap_or_default(),
+            at.child("deviceSelector"),
+        );
+        if let Some(driver) = &selector.driver {
+            found.driver_name(&at.child("driver"), driver);
+        }
+        if let Some(pool) = &selector.pool {
+            fields::pool_name(&mut found, pool, &at.child("pool"));
+        }
+        if let Some(device) = &selector.device {
+            found.faults(&at.child("device"), device, names::dns_label(device));
+        }
+        found.into_errors()
+    }
+
+    fn validate_status(&self, _: &Self) -> FieldErrors {
+        let (mut found, status) = (Found::new(), self.status.clone().unwrap_or_default());
+        conditions::validate(
+            &mut found,
+            &status.conditions,
+            8,
+            &At::Root.child("status").child("conditions"),
+        );
+        found.into_errors()
+    }
+}
+
+pub fn stamp(taint: &mut DeviceTaint) {
+    taint
+        .time_added
+        .get_or_insert_with(|| time::time(time::now()));
+}
+
+pub fn taint(found: &mut Found, taint: &DeviceTaint, at: &At) {
+    labels::validate_key(found, &taint.key, &at.child("key"));
+    let value = taint.value.as_deref().unwrap_or_default();
+    found.faults(&at.child("value"), value, names::label_value(value));
+    found.one_of(&at.child("effect"), Some(&taint.effect), EFFECTS);
+}
+
+pub fn toleration(found: &mut Found, toleration: &DeviceToleration, at: &At) {
+    if let Some(key) = text(&toleration.key) {
+        labels::validate_key(found, key, &at.child("key"));
+    }
+    found.one_of(
+        &at.child("operator"),
+        toleration.operator.as_deref(),
+        &["Equal", "Exists"],
+    );
+    match (text(&toleration.value), toleration.operator.as_deref()) {
+        (Some(value), Some("Exists")) => found.invalid(
+            &at.child("value"),
+            value,
+            "must be empty for operator `Exists`",
+        ),
+        (Some(value), _) => found.faults(&at.child("value"), value, names::label_value(value)),
+        (None, _) => {}
+    }
+    if let Some(effect) = text(&toleration.effect) {
+        found.one_of(&at.child("effect"), Some(effect), EFFECTS);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn rules_are_validated() {
+        let base = json!({"metadata": {"name": "a"}, "spec": {"taint": {"key": "e.com/hot", "effect": "None"}}});
+        assert_errors("DeviceTaintRule", &base, &[
+            (Create, json!({}), ""),
+            (Create, json!({"spec": {"taint": {"effect": "PreferNoSchedule"}}}), "Unsupported"),
+            (Create, json!({"spec": {"deviceSelector": {"pool": "a//b"}}}), "deviceSelector.pool"),
+        ]);
+    }
+}

@@ -1,0 +1,196 @@
+//! PriorityLevelConfigurations.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::flowcontrol::v1::{
+    LimitedPriorityLevelConfiguration, PriorityLevelConfiguration, QueuingConfiguration,
+};
+
+use super::defaults::{CATCH_ALL, EXEMPT, LEVELS};
+use crate::found::{At, Found, drop_zero};
+use crate::names::inclusive_range;
+use crate::strategy::Strategy;
+
+const QUEUES_MAX: i32 = 10_000_000;
+/// The bits of a flow's hash that a hand of queues is dealt from.
+const HASH_BITS: f64 = 60.0;
+
+impl Strategy for PriorityLevelConfiguration {
+    const GENERATION: bool = true;
+
+    fn apply_defaults(&mut self) {
+        if let Some(exempt) = &mut self.spec.exempt {
+            exempt.nominal_concurrency_shares.get_or_insert(0);
+            exempt.lendable_percent.get_or_insert(0);
+        }
+        let Some(limited) = &mut self.spec.limited else {
+            return;
+        };
+        limited.nominal_concurrency_shares.get_or_insert(30);
+        limited.lendable_percent.get_or_insert(0);
+        if let Some(it) = &mut limited.limit_response.queuing {
+            for (field, default) in [
+                (&mut it.queues, 64),
+                (&mut it.hand_size, 8),
+                (&mut it.queue_length_limit, 50),
+            ] {
+                drop_zero(field);
+                field.get_or_insert(default);
+            }
+        }
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
+        let name = self.metadata.name.as_deref().unwrap_or_default();
+        found.one_of(&at.child("type"), Some(&spec.type_), &["Exempt", "Limited"]);
+        let is_exempt = spec.type_ == "Exempt";
+        if (name == EXEMPT) != is_exempt {
+            found.invalid(
+                &at.child("type"),
+                spec.type_.as_str(),
+                "must be 'Exempt' if and only if `name` is 'exempt'",
+            );
+        }
+        match (&spec.limited, is_exempt) {
+            (Some(it), false) => limited(&mut found, it, &at.child("limited")),
+            (Some(_), true) => found.forbidden(
+                &at.child("limited"),
+                "must be nil if the type is not Limited",
+            ),
+            (None, false) => found.required(
+                &at.child("limited"),
+                "must not be empty when type is Limited",
+            ),
+            (None, true) => {}
+        }
+        match &spec.exempt {
+            Some(it) if is_exempt => shares(
+                &mut found,
+                it.nominal_concurrency_shares,
+                it.lendable_percent,
+                &at.child("exempt"),
+            ),
+            Some(_) => found.forbidden(&at.child("exempt"), "must be nil if the type is Limited"),
+            None => {}
+        }
+        let is_default = || {
+            LEVELS
+                .iter()
+                .any(|level| level.metadata.name == self.metadata.name && level.spec == *spec)
+        };
+        if name == CATCH_ALL && !is_default() {
+            found.wrong(&at, "spec of 'catch-all' must equal the fixed value");
+        }
+        found.into_errors()
+    }
+
+    fn validate_status(&self, _: &Self) -> FieldErrors {
+        let conditions = self
+            .status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten());
+        super::schema::condition_types(conditions.map(|condition| &condition.type_).collect())
+    }
+}
+
+fn shares(found: &mut Found, shares: Option<i32>, lendable: Option<i32>, at: &At) {
+    found.not_negative(
+        &at.child("nominalConcurrencyShares"),
+        shares.unwrap_or(0).into(),
+    );
+    between(found, lendable, 0, 100, &at.child("lendablePercent"));
+}
+
+fn between(found: &mut Found, value: Option<i32>, min: i32, max: i32, at: &At) {
+    if let Some(value) = value.filter(|value| !(min..=max).contains(value)) {
+        found.invalid(at, value, inclusive_range(min.into(), max.into()));
+    }
+}
+
+fn limited(found: &mut Found, level: &LimitedPriorityLevelConfiguration, at: &At) {
+    shares(
+        found,
+        level.nominal_concurrency_shares,
+        level.lendable_percent,
+        at,
+    );
+    found.not_negative(
+        &at.child("borrowingLimitPercent"),
+        level.borrowing_limit_percent.unwrap_or(0).into(),
+    );
+    let (response, at) = (&level.limit_response, at.child("limitResponse"));
+    found.one_of(
+        &at.child("type"),
+        Some(&response.type_),
+        &["Queue", "Reject"],
+    );
+    let at = at.child("queuing");
+    match (response.type_.as_str(), &response.queuing) {
+        ("Queue", Some(it)) => queuing(found, it, &at),
+        ("Queue", None) => found.required(
+            &at,
+            "must not be empty if limited.limitResponse.type is Queue",
+        ),
+        ("Reject", Some(_)) => {
+            found.forbidden(&at, "must be nil if limited.limitResponse.type is Reject")
+        }
+        _ => {}
+    }
+}
+
+fn queuing(found: &mut Found, it: &QueuingConfiguration, at: &At) {
+    let (queues, hand) = (it.queues.unwrap_or(1), it.hand_size.unwrap_or(1));
+    between(
+        found,
+        it.queue_length_limit,
+        1,
+        i32::MAX,
+        &at.child("queueLengthLimit"),
+    );
+    between(found, it.queues, 1, QUEUES_MAX, &at.child("queues"));
+    between(found, it.hand_size, 1, queues, &at.child("handSize"));
+    if f64::from(queues).log2() * f64::from(hand) > HASH_BITS {
+        let why = format!(
+            "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than {HASH_BITS}"
+        );
+        found.invalid(&at.child("handSize"), hand, why);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn levels_are_validated() {
+        let base = json!({"metadata": {"name": "a"}, "spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Queue", "queuing": {}}}}});
+        assert_errors("PriorityLevelConfiguration", &base, &[
+            (Create, json!({}), ""),
+            (Create, json!({"metadata": {"name": "catch-all"}}), "fixed value"),
+            (Create, json!({"spec": {"type": "Exempt", "limited": null}}), "if and only if"),
+            (Create, json!({"spec": {"limited": {"lendablePercent": 101}}}), "lendablePercent"),
+            (Create, json!({"spec": {"limited": {"limitResponse": {"queuing": {"queues": 4}}}}}), "handSize"),
+            (Create, json!({"spec": {"limited": {"limitResponse": {"queuing": {"queues": 1024}}}}}), "entropy"),
+            (Create, json!({"spec": {"limited": {"limitResponse": {"type": "Reject"}}}}), "queuing: Forbidden"),
+        ]);
+    }
+}

@@ -1,0 +1,259 @@
+//! FlowSchemas.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::flowcontrol::v1::{
+    FlowSchema, PolicyRulesWithSubjects, ResourcePolicyRule, Subject,
+};
+
+use super::defaults::{CATCH_ALL, EXEMPT, SCHEMAS};
+use crate::found::{At, Found, drop_zero};
+use crate::names::{self, Problems};
+use crate::strategy::Strategy;
+
+const VERBS: &[&str] = &[
+    "create",
+    "delete",
+    "deletecollection",
+    "get",
+    "list",
+    "patch",
+    "proxy",
+    "update",
+    "watch",
+];
+
+impl Strategy for FlowSchema {
+    const GENERATION: bool = true;
+
+    fn normalise(&mut self) {
+        drop_zero(&mut self.spec.matching_precedence);
+        let rules = self.spec.rules.iter_mut().flatten();
+        for rule in rules.flat_map(|rule| rule.resource_rules.iter_mut().flatten()) {
+            drop_zero(&mut rule.cluster_scope);
+        }
+    }
+
+    fn apply_defaults(&mut self) {
+        self.spec.matching_precedence.get_or_insert(1000);
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
+        let name = self.metadata.name.as_deref().unwrap_or_default();
+        let precedence_at = at.child("matchingPrecedence");
+        match spec.matching_precedence.unwrap_or(0) {
+            1 if name != EXEMPT => found.invalid(
+                &precedence_at,
+                1,
+                "only the schema named 'exempt' may have matchingPrecedence 1",
+            ),
+            1..=10_000 => {}
+            other => found.invalid(&precedence_at, other, names::inclusive_range(1, 10_000)),
+        }
+        if let Some(method) = &spec.distinguisher_method {
+            found.one_of(
+                &at.child("distinguisherMethod").child("type"),
+                Some(&method.type_),
+                &["ByNamespace", "ByUser"],
+            );
+        }
+        found.required_name(
+            &at.child("priorityLevelConfiguration").child("name"),
+            &spec.priority_level_configuration.name,
+            names::dns_subdomain,
+        );
+        found.bounded(&at.child("rules"), &spec.rules, usize::MAX, rule);
+        let is_default = || {
+            SCHEMAS
+                .iter()
+                .any(|schema| schema.metadata.name == self.metadata.name && schema.spec == *spec)
+        };
+        if matches!(name, EXEMPT | CATCH_ALL) && !is_default() {
+            found.wrong(&at, format!("spec of '{name}' must equal the fixed value"));
+        }
+        found.into_errors()
+    }
+
+    fn validate_status(&self, _: &Self) -> FieldErrors {
+        let conditions = self
+            .status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten());
+        condition_types(conditions.map(|condition| &condition.type_).collect())
+    }
+}
+
+pub(super) fn condition_types(types: Vec<&String>) -> FieldErrors {
+    let (mut found, status) = (Found::new(), At::Root.child("status"));
+    let at = status.child("conditions");
+    if let Some(index) = types.iter().position(|kind| kind.is_empty()) {
+        found.required(&at.index(index).child("type"), "");
+    }
+    found.no_duplicates(&at, types.into_iter());
+    found.into_errors()
+}
+
+fn rule(found: &mut Found, rule: &PolicyRulesWithSubjects, at: &At) {
+    if rule.subjects.is_empty() {
+        found.required(
+            &at.child("subjects"),
+            "subjects must contain at least one value",
+        );
+    }
+    for (index, one) in rule.subjects.iter().enumerate() {
+        subject(found, one, &at.child("subjects").index(index));
+    }
+    if rule.resource_rules.is_none() && rule.non_resource_rules.is_none() {
+        found.required(
+            at,
+            "at least one of resourceRules and nonResourceRules has to be non-empty",
+        );
+    }
+    found.bounded(
+        &at.child("resourceRules"),
+        &rule.resource_rules,
+        usize::MAX,
+        resource_rule,
+    );
+    found.bounded(
+        &at.child("nonResourceRules"),
+        &rule.non_resource_rules,
+        usize::MAX,
+        |found, rule, at| {
+            values(found, "verbs", &rule.verbs, verb, at);
+            values(found, "nonResourceURLs", &rule.non_resource_urls, url, at);
+        },
+    );
+}
+
+fn subject(found: &mut Found, subject: &Subject, at: &At) {
+    found.one_of(
+        &at.child("kind"),
+        Some(&subject.kind),
+        &["Group", "ServiceAccount", "User"],
+    );
+    let account = subject.service_account.as_ref();
+    for (kind, field, name) in [
+        ("Group", "group", subject.group.as_ref().map(|it| &it.name)),
+        (
+            "ServiceAccount",
+            "serviceAccount",
+            account.map(|it| &it.name),
+        ),
+        ("User", "user", subject.user.as_ref().map(|it| &it.name)),
+    ] {
+        let at = at.child(field);
+        match (name, subject.kind == kind) {
+            (None, true) => found.required(
+                &at,
+                format!("{field} is required when subject kind is '{kind}'"),
+            ),
+            (Some(_), false) => found.forbidden(
+                &at,
+                format!("{field} is forbidden when subject kind is not '{kind}'"),
+            ),
+            (Some(name), true) if kind == "ServiceAccount" && name != "*" => {
+                found.required_name(&at.child("name"), name, names::dns_subdomain)
+            }
+            (Some(name), true) => found.required_name(&at.child("name"), name, |_| Vec::new()),
+            (None, false) => {}
+        }
+    }
+    if let Some(account) = account {
+        found.required_name(
+            &at.child("serviceAccount").child("namespace"),
+            &account.namespace,
+            names::dns_label,
+        );
+    }
+}
+
+fn resource_rule(found: &mut Found, rule: &ResourcePolicyRule, at: &At) {
+    values(found, "verbs", &rule.verbs, verb, at);
+    values(found, "apiGroups", &rule.api_groups, |_| Vec::new(), at);
+    values(found, "resources", &rule.resources, |_| Vec::new(), at);
+    if rule.namespaces.is_some() || rule.cluster_scope != Some(true) {
+        values(
+            found,
+            "namespaces",
+            rule.namespaces.as_deref().unwrap_or_default(),
+            names::dns_label,
+            at,
+        );
+    }
+}
+
+/// A list is `*` alone, or one or more values that follow `rule`.
+fn values(found: &mut Found, field: &str, values: &[String], rule: fn(&str) -> Problems, at: &At) {
+    let at = at.child(field);
+    if values.is_empty() {
+        found.required(&at, format!("{field} must contain at least one value"));
+    }
+    for (index, value) in values.iter().enumerate() {
+        match value.as_str() {
+            "*" if values.len() > 1 => {
+                return found.wrong(
+                    &at,
+                    format!("if '*' is present, must not specify other {field}"),
+                );
+            }
+            "*" => {}
+            value => found.faults(&at.index(index), value, rule(value)),
+        }
+    }
+}
+
+fn verb(verb: &str) -> Problems {
+    let unknown = !VERBS.contains(&verb);
+    Vec::from_iter(unknown.then(|| format!("must be one of {}", VERBS.join(", "))))
+}
+
+fn url(path: &str) -> Problems {
+    let problem = match path.strip_suffix("/*").unwrap_or(path) {
+        _ if !path.starts_with('/') => "must start with slash",
+        _ if path.contains(' ') => "must not contain white-space",
+        _ if path.contains("//") => "must not contain double slash",
+        stem if stem.contains('*') => "wildcard can only do suffix matching",
+        _ => return Vec::new(),
+    };
+    vec![problem.to_owned()]
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn schemas_are_validated() {
+        let base = json!({"metadata": {"name": "a"}, "spec": {"priorityLevelConfiguration": {"name": "l"}}});
+        assert_errors("FlowSchema", &base, &[
+            (Create, json!({"spec": {"rules": [{"subjects": [{"kind": "User", "user": {"name": "u"}}], "nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/a/*"]}]}]}}), ""),
+            (Create, json!({"spec": {"rules": [{"subjects": [{"kind": "User", "user": {"name": "u"}}], "nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/a*"]}]}]}}), "suffix matching"),
+            (Create, json!({"spec": {"rules": [{"subjects": [{"kind": "User", "user": {"name": "u"}}], "resourceRules": [{"verbs": ["*", "get"], "apiGroups": [""], "resources": ["pods"], "clusterScope": true}]}]}}), "other verbs"),
+            (Create, json!({"spec": {"rules": [{"subjects": [{"kind": "User", "user": {"name": "u"}}], "resourceRules": [{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}]}]}}), "namespaces: Required"),
+            (Create, json!({"spec": {"rules": [{"subjects": [{"kind": "Group"}]}]}}), "group is required"),
+            (Create, json!({"spec": {"matchingPrecedence": 1}}), "only the schema named"),
+            (Create, json!({"metadata": {"name": "exempt"}}), "fixed value"),
+            (Status, json!({"status": {"conditions": [{"type": "A"}, {"type": "A"}]}}), "Duplicate"),
+        ]);
+    }
+}

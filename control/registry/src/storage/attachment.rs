@@ -1,0 +1,141 @@
+//! VolumeAttachments. Follows `pkg/apis/storage/validation`.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::core::v1::PersistentVolumeSpec;
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+
+use super::{claim, volume};
+use crate::found::{At, Found};
+use crate::names;
+use crate::strategy::Strategy;
+
+const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
+const METADATA_MAX: usize = 256 * 1024;
+
+impl Strategy for VolumeAttachment {
+    const UNCONDITIONAL: bool = false;
+    const QUANTITIES_BY_SCHEMA: bool = true;
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
+        found.driver_name(&at.child("attacher"), &spec.attacher);
+        found.faults(
+            &at.child("nodeName"),
+            &spec.node_name,
+            names::dns_subdomain(&spec.node_name),
+        );
+        let at = at.child("source");
+        match (
+            &spec.source.persistent_volume_name,
+            &spec.source.inline_volume_spec,
+        ) {
+            (None, None) => found.required(&at, ONE_SOURCE),
+            (Some(_), Some(_)) => found.forbidden(&at, ONE_SOURCE),
+            (Some(name), None) => found.required_name(
+                &at.child("persistentVolumeName"),
+                name,
+                names::dns_subdomain,
+            ),
+            (None, Some(inline)) => {
+                inline_volume(&mut found, inline, &at.child("inlineVolumeSpec"))
+            }
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        found.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        found.into_errors()
+    }
+
+    fn validate_status(&self, _: &Self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("status"));
+        let status = self.status.clone().unwrap_or_default();
+        let metadata = status.attachment_metadata.iter().flatten();
+        if metadata
+            .map(|(key, value)| key.len() + value.len())
+            .sum::<usize>()
+            > METADATA_MAX
+        {
+            found.too_long(&at.child("attachmentMetadata"), METADATA_MAX);
+        }
+        for (field, error) in [
+            ("attachError", status.attach_error),
+            ("detachError", status.detach_error),
+        ] {
+            let (error, at) = (error.unwrap_or_default(), at.child(field));
+            found.at_most_bytes(
+                &at.child("message"),
+                &error.message.unwrap_or_default(),
+                1024,
+            );
+            found.not_negative(&at.child("errorCode"), error.error_code.unwrap_or(0).into());
+        }
+        found.into_errors()
+    }
+}
+
+fn inline_volume(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
+    claim::access_modes(
+        found,
+        spec.access_modes.as_deref(),
+        "",
+        &at.child("accessModes"),
+    );
+    volume::validate_source(found, spec, at);
+    if spec.csi.is_none() {
+        found.required(
+            &at.child("csi"),
+            "has to be specified in the context of inline volumes",
+        );
+    }
+    for (field, set) in [
+        ("claimRef", spec.claim_ref.is_some()),
+        ("capacity", spec.capacity.is_some()),
+        ("nodeAffinity", spec.node_affinity.is_some()),
+        (
+            "storageClassName",
+            crate::found::text(&spec.storage_class_name).is_some(),
+        ),
+    ] {
+        if set {
+            found.forbidden(
+                &at.child(field),
+                "may not be specified in the context of inline volumes",
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn an_attachment_has_one_fixed_source() {
+        let base = json!({"metadata": {"name": "a"}, "spec": {"attacher": "d", "nodeName": "n", "source": {"persistentVolumeName": "v"}}});
+        assert_errors("VolumeAttachment", &base, &[
+            (Status, json!({"status": {"attached": true}}), ""),
+            (Create, json!({"spec": {"source": {"persistentVolumeName": null}}}), "exactly one"),
+            (Create, json!({"spec": {"source": {"persistentVolumeName": null, "inlineVolumeSpec": {}}}}), "csi: Required"),
+            (Update, json!({"spec": {"nodeName": "m"}}), "immutable"),
+            (Status, json!({"status": {"attachError": {"errorCode": -1}}}), "errorCode"),
+        ]);
+    }
+}

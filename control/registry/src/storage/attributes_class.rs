@@ -1,0 +1,57 @@
+//! VolumeAttributesClasses. Follows `pkg/apis/storage/validation`.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::storage::v1::VolumeAttributesClass;
+
+use super::class;
+use crate::found::{At, Found};
+use crate::strategy::Strategy;
+
+impl Strategy for VolumeAttributesClass {
+    fn validate(&self) -> FieldErrors {
+        let mut found = Found::new();
+        class::provisioner(&mut found, &self.driver_name, &At::Root.child("driverName"));
+        class::parameters(&mut found, self.parameters.as_ref());
+        if self.parameters.is_none() {
+            found.required(
+                &At::Root.child("parameters"),
+                "must contain at least one key/value pair",
+            );
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        for (field, changed) in [
+            ("driverName", self.driver_name != old.driver_name),
+            ("parameters", self.parameters != old.parameters),
+        ] {
+            if changed {
+                found.forbidden(
+                    &At::Root.child(field),
+                    format!("updates to {field} are forbidden."),
+                );
+            }
+        }
+        found.into_errors()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn a_class_has_fixed_parameters() {
+        let base = json!({"metadata": {"name": "a"}, "driverName": "e.com/d", "parameters": {"iops": "1"}});
+        assert_errors("VolumeAttributesClass", &base, &[
+            (Create, json!({}), ""),
+            (Create, json!({"parameters": null}), "parameters: Required"),
+            (Create, json!({"driverName": ""}), "driverName: Required"),
+            (Update, json!({"parameters": {"iops": "2"}}), "updates to parameters are forbidden"),
+        ]);
+    }
+}

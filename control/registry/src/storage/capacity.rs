@@ -1,0 +1,72 @@
+//! CSIStorageCapacities. Follows `pkg/apis/storage/validation`.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::storage::v1::CSIStorageCapacity;
+
+use crate::found::{At, Found};
+use crate::strategy::Strategy;
+use crate::{labels, names, quantities};
+
+impl Strategy for CSIStorageCapacity {
+    const UNCONDITIONAL: bool = false;
+    const QUANTITIES_BY_SCHEMA: bool = true;
+
+    fn validate(&self) -> FieldErrors {
+        let mut found = Found::new();
+        if let Some(selector) = &self.node_topology {
+            labels::validate_selector(&mut found, selector, &At::Root.child("nodeTopology"));
+        }
+        let class = &self.storage_class_name;
+        found.faults(
+            &At::Root.child("storageClassName"),
+            class,
+            names::dns_subdomain(class),
+        );
+        if let Some(capacity) = &self.capacity {
+            quantities::validate_amount(
+                &mut found,
+                "storage",
+                capacity,
+                &At::Root.child("capacity"),
+            );
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        found.immutable(
+            &At::Root.child("nodeTopology"),
+            &self.node_topology,
+            &old.node_topology,
+        );
+        found.immutable(
+            &At::Root.child("storageClassName"),
+            &self.storage_class_name,
+            &old.storage_class_name,
+        );
+        if found.is_empty() {
+            self.validate()
+        } else {
+            found.into_errors()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn only_the_amounts_change() {
+        let base = json!({"metadata": {"name": "a", "namespace": "n"}, "storageClassName": "s", "capacity": "1Gi"});
+        assert_errors("CSIStorageCapacity", &base, &[
+            (Update, json!({"capacity": "2Gi"}), ""),
+            (Create, json!({"capacity": "-1"}), "capacity: Invalid"),
+            (Update, json!({"storageClassName": "t"}), "immutable"),
+            (Update, json!({"nodeTopology": {}}), "immutable"),
+        ]);
+    }
+}

@@ -1,0 +1,131 @@
+//! CSIDrivers. Follows `pkg/apis/storage/validation` and `pkg/apis/storage/v1/defaults.go`.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::storage::v1::CSIDriver;
+
+use crate::found::{At, Found, default_text};
+use crate::strategy::Strategy;
+
+const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
+
+impl Strategy for CSIDriver {
+    const GENERATION: bool = true;
+    const UNCONDITIONAL: bool = false;
+
+    fn apply_defaults(&mut self) {
+        let spec = &mut self.spec;
+        spec.attach_required.get_or_insert(true);
+        for flag in [
+            &mut spec.pod_info_on_mount,
+            &mut spec.requires_republish,
+            &mut spec.se_linux_mount,
+            &mut spec.storage_capacity,
+        ] {
+            flag.get_or_insert(false);
+        }
+        default_text(&mut spec.fs_group_policy, DEFAULT_FS_GROUP_POLICY);
+        spec.volume_lifecycle_modes
+            .get_or_insert_with(|| vec!["Persistent".to_owned()]);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
+        found.one_of(
+            &at.child("fsGroupPolicy"),
+            spec.fs_group_policy.as_deref(),
+            &["File", "None", DEFAULT_FS_GROUP_POLICY],
+        );
+        for mode in spec.volume_lifecycle_modes.iter().flatten() {
+            found.one_of(
+                &at.child("volumeLifecycleModes"),
+                Some(mode),
+                &["Persistent", "Ephemeral"],
+            );
+        }
+        let tokens_at = at.child("tokenRequests");
+        found.no_duplicates(
+            &tokens_at,
+            spec.token_requests
+                .iter()
+                .flatten()
+                .map(|token| &token.audience),
+        );
+        found.bounded(
+            &tokens_at,
+            &spec.token_requests,
+            usize::MAX,
+            |found, token, at| {
+                let (seconds, why) = match token.expiration_seconds {
+                    Some(seconds) if seconds < 600 => (seconds, "less than 10 minutes"),
+                    Some(seconds) if seconds > 1 << 32 => (seconds, "larger than 2^32 seconds"),
+                    _ => return,
+                };
+                found.invalid(
+                    &at.child("expirationSeconds"),
+                    seconds,
+                    format!("may not specify a duration {why}"),
+                );
+            },
+        );
+        if let Some(period) = spec
+            .node_allocatable_update_period_seconds
+            .filter(|period| *period < 10)
+        {
+            found.invalid(
+                &at.child("nodeAllocatableUpdatePeriodSeconds"),
+                period,
+                "must be greater than or equal to 10 seconds",
+            );
+        }
+        if let (Some(set), None) = (spec.service_account_token_in_secrets, &spec.token_requests) {
+            found.invalid(
+                &at.child("serviceAccountTokenInSecrets"),
+                set,
+                "serviceAccountTokenInSecrets is set but no tokenRequests are specified",
+            );
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        found.immutable(
+            &at.child("attachRequired"),
+            &self.spec.attach_required,
+            &old.spec.attach_required,
+        );
+        found.immutable(
+            &at.child("volumeLifecycleModes"),
+            &self.spec.volume_lifecycle_modes,
+            &old.spec.volume_lifecycle_modes,
+        );
+        if found.is_empty() {
+            self.validate()
+        } else {
+            found.into_errors()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn drivers_are_validated() {
+        let base = json!({"metadata": {"name": "d.e.com"}, "spec": {}});
+        assert_errors("CSIDriver", &base, &[
+            (Update, json!({"spec": {"podInfoOnMount": true, "attachRequired": true, "volumeLifecycleModes": ["Persistent"]}}), ""),
+            (Update, json!({"spec": {"attachRequired": false}}), "immutable"),
+            (Create, json!({"spec": {"fsGroupPolicy": "x"}}), "Unsupported"),
+            (Create, json!({"spec": {"tokenRequests": [{}, {}]}}), "Duplicate"),
+            (Create, json!({"spec": {"tokenRequests": [{"expirationSeconds": 5}]}}), "less than 10 minutes"),
+        ]);
+    }
+}

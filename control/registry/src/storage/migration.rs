@@ -1,0 +1,103 @@
+//! StorageVersionMigrations. Follows `pkg/apis/storagemigration/validation`.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
+
+use crate::conditions::{self, is_true};
+use crate::found::{At, Found, text};
+use crate::names;
+use crate::strategy::Strategy;
+
+impl Strategy for StorageVersionMigration {
+    const UNCONDITIONAL: bool = false;
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let (mut found, spec) = (Found::new(), At::Root.child("spec"));
+        let (target, at) = (
+            self.spec.clone().unwrap_or_default().resource,
+            spec.child("resource"),
+        );
+        found.required_name(
+            &at.child("resource"),
+            &target.resource,
+            names::dns_1035_label,
+        );
+        if !target.group.is_empty() {
+            found.faults(
+                &at.child("group"),
+                &target.group,
+                names::dns_subdomain(&target.group),
+            );
+        }
+        found.into_errors()
+    }
+
+    fn validate_update(&self, old: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        found.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        found.into_errors()
+    }
+
+    fn validate_status(&self, old: &Self) -> FieldErrors {
+        let (mut found, at) = (Found::new(), At::Root.child("status"));
+        let [new, old] = [self, old].map(|it| it.status.clone().unwrap_or_default());
+        let version_at = at.child("resourceVersion");
+        if text(&old.resource_version).is_some() {
+            found.immutable(&version_at, &new.resource_version, &old.resource_version);
+        } else if let Some(version) =
+            text(&new.resource_version).filter(|version| version.parse::<u64>().is_err())
+        {
+            found.invalid(&version_at, version, "must be a resource version");
+        }
+        let at = at.child("conditions");
+        conditions::validate(&mut found, &new.conditions, usize::MAX, &at);
+        if is_true(&new.conditions, "Succeeded") && is_true(&new.conditions, "Failed") {
+            found.wrong(
+                &at,
+                "Both success and failed conditions cannot be true at the same time",
+            );
+        }
+        for (kind, name) in [("Succeeded", "Success"), ("Failed", "Failed")] {
+            if is_true(&old.conditions, kind) && !is_true(&new.conditions, kind) {
+                found.wrong(
+                    &at,
+                    format!("{name} condition cannot be set to false once it is true"),
+                );
+            }
+        }
+        found.into_errors()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Write::*, assert_errors};
+    use serde_json::json;
+
+    #[test]
+    #[rustfmt::skip]
+    fn a_finished_migration_stays_finished() {
+        let base = json!({"metadata": {"name": "a"}, "spec": {"resource": {"resource": "secrets"}},
+            "status": {"conditions": [{"type": "Failed", "status": "True", "reason": "R", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
+        assert_errors("StorageVersionMigration", &base, &[
+            (Status, json!({"status": {"resourceVersion": "5"}}), ""),
+            (Status, json!({"status": {"conditions": null}}), "cannot be set to false"),
+            (Status, json!({"status": {"conditions": [{"type": "Failed", "status": "True", "reason": "R"}]}}), "lastTransitionTime: Required"),
+            (Create, json!({"spec": {"resource": {"resource": ""}}}), "Required"),
+            (Update, json!({"spec": {"resource": {"group": "apps"}}}), "immutable"),
+        ]);
+    }
+}

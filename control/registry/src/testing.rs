@@ -1,0 +1,70 @@
+//! Table tests of a kind's strategy: a valid object, a JSON merge patch, and the error that the result gets.
+
+use caravel_api::{FieldErrors, KINDS};
+use serde_json::Value;
+
+use crate::{Object, Resource};
+
+/// Which write a case makes of the patched object.
+#[derive(Clone, Copy)]
+pub enum Write {
+    Create,
+    Update,
+    Status,
+}
+
+fn rules(kind: &str) -> &'static dyn Resource {
+    crate::resource(KINDS.iter().find(|row| row.kind == kind).unwrap())
+}
+
+/// The object, decoded and defaulted.
+pub fn defaulted(kind: &str, object: &Value) -> Box<dyn Object> {
+    let mut object = rules(kind).decode(object.to_string().as_bytes()).unwrap();
+    rules(kind).apply_defaults(&mut *object);
+    object
+}
+
+fn merge(into: &mut Value, patch: &Value) {
+    match (patch, into.is_object()) {
+        (Value::Object(members), true) => {
+            for (name, member) in members {
+                merge(&mut into[name], member);
+            }
+        }
+        _ => *into = patch.clone(),
+    }
+}
+
+fn errors(kind: &str, base: &Value, write: Write, patch: &Value) -> FieldErrors {
+    let mut patched = base.clone();
+    merge(&mut patched, patch);
+    let (rules, old, mut new) = (
+        rules(kind),
+        defaulted(kind, base),
+        defaulted(kind, &patched),
+    );
+    match write {
+        Write::Create => {
+            rules.prepare_create(&mut *new);
+            rules.validate(&*new)
+        }
+        Write::Update => {
+            rules.prepare_update(&mut *new, &*old);
+            rules.validate_update(&*new, &*old)
+        }
+        Write::Status => {
+            rules.prepare_status(&mut *new, &*old);
+            rules.validate_status(&*new, &*old)
+        }
+    }
+}
+
+/// Each case's error message contains its text; an empty text means that the write is valid.
+pub fn assert_errors(kind: &str, base: &Value, cases: &[(Write, Value, &str)]) {
+    for (write, patch, expected) in cases {
+        let errors = errors(kind, base, *write, patch);
+        let message = errors.message();
+        let fits = errors.is_empty() == expected.is_empty() && message.contains(expected);
+        assert!(fits, "{kind} with {patch}: {message}");
+    }
+}
