@@ -1,6 +1,7 @@
 //! Requests that are forwarded to a node, a pod or a Service.
 
 pub(crate) mod kubelet;
+mod links;
 pub(crate) mod node_proxy;
 pub(crate) mod node_volumes;
 pub(crate) mod pod_network;

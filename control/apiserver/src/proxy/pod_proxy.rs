@@ -3,9 +3,10 @@
 //! Every connection is made by the pod's node, so an endpoint that a user wrote cannot lead the server to other hosts. No
 //! credentials are shown to the pod. Upstream: `ResourceLocation` in pkg/registry/core/{pod,service}.
 
-use crate::connection::body::{Body, BoxError};
+use crate::connection::body::{Body, BoxError, empty};
 use crate::connection::outbox::Pace;
 use crate::proxy::kubelet::{self, Endpoint};
+use crate::proxy::links::Links;
 use crate::proxy::pod_network;
 use crate::request::ask::Ask;
 use crate::request::target::Target;
@@ -13,7 +14,7 @@ use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind, ObjectName};
 use caravel_auth::{tls, unverified};
 use caravel_store::Snapshot;
-use http::{HeaderValue, Request, Response, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,11 +24,11 @@ use tokio::time::timeout;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, PartialEq)]
-struct Wanted<'a> {
+pub(super) struct Wanted<'a> {
     secure: bool,
-    name: &'a str,
+    pub name: &'a str,
     /// Empty for the only one, or the first.
-    port: &'a str,
+    pub port: &'a str,
 }
 
 /// A port of a pod, and the pod's node.
@@ -48,29 +49,50 @@ pub(crate) async fn proxy(
         "pods" => of_pod(&api.store.snapshot(), &name, wanted.port)?,
         _ => of_service(&api.store.snapshot(), &name, wanted.port)?,
     };
+    if let Some(redirect) = add_slash(ask, &request) {
+        return Ok(redirect);
+    }
     let query = request.uri().query().map(|query| format!("?{query}"));
     let path = format!("/{}{}", ask.info.rest, query.unwrap_or_default());
     if let Ok(asked) = HeaderValue::from_str(request.uri().path()) {
         request.headers_mut().insert("x-forwarded-uri", asked);
     }
     let sent = Box::pin(send(api, address, &node, wanted.secure, &path, request)).await;
-    let mut response = sent.map_err(|error| {
+    let response = sent.map_err(|error| {
         ApiError::unavailable(format!("error trying to reach service: {error}"))
     })?;
     let root = format!(
         "/api/v1/namespaces/{}/{}/{}/proxy",
         target.namespace, target.row.plural, target.name
     );
-    if let Some(location) = response.headers_mut().get_mut(header::LOCATION)
-        && let Some(moved) = relocated(location, address, &root)
-    {
-        *location = moved;
-    }
+    let mut response = Links { pod: address, root }.rewrite(response);
     response.extensions_mut().insert(Pace::PassedOn);
     Ok(response)
 }
 
-fn wanted(text: &str) -> Option<Wanted<'_>> {
+/// Relative links resolve only below a path that ends with a slash, so a GET of `.../proxy` is redirected there.
+pub(super) fn add_slash(ask: &Ask, request: &Request<Body>) -> Option<Response<Body>> {
+    let (uri, reads) = (
+        request.uri(),
+        matches!(*request.method(), Method::GET | Method::HEAD),
+    );
+    if !reads
+        || !ask.info.rest.is_empty()
+        || uri.path().ends_with('/')
+        || kubelet::wants_upgrade(request.headers())
+    {
+        return None;
+    }
+    let query = uri.query().map(|query| format!("?{query}"));
+    let response = Response::builder().status(StatusCode::MOVED_PERMANENTLY);
+    let location = format!("{}/{}", uri.path(), query.unwrap_or_default());
+    response
+        .header(header::LOCATION, location)
+        .body(empty())
+        .ok()
+}
+
+pub(super) fn wanted(text: &str) -> Option<Wanted<'_>> {
     let (secure, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
         [name] => (false, name, ""),
         [name, port] | ["" | "http", name, port] => (false, name, port),
@@ -178,20 +200,6 @@ async fn send(
     Ok(kubelet::forward_over(stream, &to, path, request).await?)
 }
 
-/// A redirect to the pod itself, as the client can follow it.
-fn relocated(location: &HeaderValue, pod: SocketAddr, root: &str) -> Option<HeaderValue> {
-    let location = location.to_str().ok()?;
-    let path = match location.split_once("://") {
-        _ if location.starts_with('/') && !location.starts_with("//") => location,
-        Some((_, rest)) => {
-            let (host, path) = rest.split_at(rest.find('/')?);
-            (host == pod.to_string() || host == pod.ip().to_string()).then_some(path)?
-        }
-        None => return None,
-    };
-    HeaderValue::from_str(&format!("{root}{path}")).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -208,22 +216,6 @@ mod tests {
         ] {
             let expected = expected.map(|(secure, name, port)| Wanted { secure, name, port });
             assert_eq!(wanted(text), expected, "{text}");
-        }
-    }
-
-    #[test]
-    fn redirects_to_the_pod_stay_behind_the_proxy() {
-        for (location, expected) in [
-            ("/a?to=http://b/", Some("/root/a?to=http://b/")),
-            ("http://10.42.0.2:80/a", Some("/root/a")),
-            ("http://10.42.0.2/a", Some("/root/a")),
-            ("https://example.com/a", None),
-            ("//example.com/a", None),
-            ("a/b", None),
-        ] {
-            let pod = "10.42.0.2:80".parse().unwrap();
-            let got = relocated(&HeaderValue::from_static(location), pod, "/root");
-            assert_eq!(got, expected.map(HeaderValue::from_static), "{location}");
         }
     }
 }

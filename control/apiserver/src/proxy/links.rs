@@ -1,0 +1,186 @@
+//! Keeps a pod's redirects and the links of its HTML pages behind the proxy. Upstream: apimachinery/pkg/util/proxy/transport.go.
+//!
+//! Pages are rewritten as they stream through, so their size does not matter.
+
+mod html;
+
+use crate::connection::body::{Body, BoxError};
+use bytes::Bytes;
+use flate2::write::GzDecoder;
+use http::{HeaderValue, Response, StatusCode, header};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use std::io::Write as _;
+use std::net::SocketAddr;
+
+/// Bytes rewritten at a time. gzip expands a thousandfold at most.
+const PIECE: usize = 16 * 1024;
+const GZIP_PIECE: usize = 512;
+
+pub(super) struct Links {
+    pub pod: SocketAddr,
+    /// The proxy's path, without the last slash.
+    pub root: String,
+}
+
+impl Links {
+    pub(super) fn rewrite(self, response: Response<Body>) -> Response<Body> {
+        let (mut parts, body) = response.into_parts();
+        let text = |name| {
+            parts
+                .headers
+                .get(name)
+                .map(|value: &HeaderValue| value.to_str().unwrap_or("?"))
+        };
+        let moved = text(header::LOCATION).and_then(|url| self.behind_proxy(url));
+        let is_page = text(header::CONTENT_TYPE)
+            .and_then(|kind| kind.split(';').next())
+            .is_some_and(|kind| kind.trim() == "text/html");
+        let (gzip, readable) = match text(header::CONTENT_ENCODING) {
+            Some("gzip") => (Some(GzDecoder::new(Vec::new())), true),
+            other => (None, other.is_none()),
+        };
+        if let Some(moved) = moved.and_then(|url| HeaderValue::from_str(&url).ok()) {
+            parts.headers.insert(header::LOCATION, moved);
+        }
+        if !is_page
+            || !readable
+            || matches!(
+                parts.status,
+                StatusCode::PARTIAL_CONTENT | StatusCode::SWITCHING_PROTOCOLS
+            )
+        {
+            return Response::from_parts(parts, body);
+        }
+        parts.headers.remove(header::CONTENT_LENGTH);
+        parts.headers.remove(header::CONTENT_ENCODING);
+        let page = Page {
+            links: self,
+            body,
+            unread: Bytes::new(),
+            gzip,
+            scanner: html::Scanner::default(),
+        };
+        let pieces = futures::stream::try_unfold(Some(page), Page::next);
+        Response::from_parts(parts, StreamBody::new(pieces).boxed_unsync())
+    }
+
+    /// An absolute path, or a URL of the pod itself, as the client can follow it.
+    fn behind_proxy(&self, url: &str) -> Option<String> {
+        let path = match url.split_once("://") {
+            _ if url.starts_with('/') && !url.starts_with("//") => url,
+            Some((_, rest)) => {
+                let (host, path) = rest.split_at(rest.find('/')?);
+                (host == self.pod.to_string() || host == self.pod.ip().to_string())
+                    .then_some(path)?
+            }
+            None => return None,
+        };
+        Some(if path.starts_with(&self.root) {
+            path.to_owned()
+        } else {
+            format!("{}{path}", self.root)
+        })
+    }
+}
+
+struct Page {
+    links: Links,
+    body: Body,
+    unread: Bytes,
+    gzip: Option<GzDecoder<Vec<u8>>>,
+    scanner: html::Scanner,
+}
+
+impl Page {
+    async fn next(page: Option<Self>) -> Result<Option<(Frame<Bytes>, Option<Self>)>, BoxError> {
+        let Some(mut page) = page else {
+            return Ok(None);
+        };
+        while page.unread.is_empty() {
+            match page.body.frame().await.transpose()? {
+                Some(frame) => page.unread = frame.into_data().unwrap_or_default(),
+                None => return Ok(Some((Frame::data(page.scanner.finish().into()), None))),
+            }
+        }
+        let piece = match &mut page.gzip {
+            Some(gzip) => {
+                gzip.write_all(&page.unread.split_to(GZIP_PIECE.min(page.unread.len())))?;
+                gzip.flush()?;
+                std::mem::take(gzip.get_mut()).into()
+            }
+            None => page.unread.split_to(PIECE.min(page.unread.len())),
+        };
+        let rewritten = page
+            .scanner
+            .push(&piece, &|url| page.links.behind_proxy(url));
+        Ok(Some((Frame::data(rewritten.into()), Some(page))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connection::body::full;
+
+    fn links() -> Links {
+        Links {
+            pod: "10.42.0.2:80".parse().unwrap(),
+            root: "/root".to_owned(),
+        }
+    }
+
+    #[test]
+    fn redirects_to_the_pod_stay_behind_the_proxy() {
+        for (location, expected) in [
+            ("/a?to=http://b/", Some("/root/a?to=http://b/")),
+            ("/root/a", Some("/root/a")),
+            ("http://10.42.0.2:80/a", Some("/root/a")),
+            ("http://10.42.0.2/a", Some("/root/a")),
+            ("https://example.com/a", None),
+            ("//example.com/a", None),
+            ("a/b", None),
+        ] {
+            assert_eq!(
+                links().behind_proxy(location).as_deref(),
+                expected,
+                "{location}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn only_pages_are_rewritten_compressed_or_not() {
+        let page =
+            |root: &str| String::from_iter((0..5000).map(|n| format!("<a href='{root}/{n}'>")));
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        gzip.write_all(page("").as_bytes()).unwrap();
+        for (kind, encoding, body, expected) in [
+            (
+                "text/html; charset=utf-8",
+                None,
+                page("").into_bytes(),
+                page("/root"),
+            ),
+            (
+                "text/html",
+                Some("gzip"),
+                gzip.finish().unwrap(),
+                page("/root"),
+            ),
+            ("text/plain", None, page("").into_bytes(), page("")),
+        ] {
+            let mut response = Response::builder().header(header::CONTENT_TYPE, kind);
+            if let Some(encoding) = encoding {
+                response = response.header(header::CONTENT_ENCODING, encoding);
+            }
+            let body = links()
+                .rewrite(response.body(full(body)).unwrap())
+                .into_body();
+            assert!(
+                body.collect().await.unwrap().to_bytes() == expected,
+                "{kind}"
+            );
+        }
+    }
+}

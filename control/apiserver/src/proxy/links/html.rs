@@ -1,0 +1,184 @@
+//! Finds the URLs in a stream of HTML and replaces them. Every other byte is passed on unchanged.
+
+use std::ops::Range;
+
+/// A longer tag is passed on as it is.
+const TAG_MAX: usize = 8 * 1024;
+
+/// Attributes that hold one URL.
+const URLS: &[&str] = &[
+    "action",
+    "background",
+    "cite",
+    "classid",
+    "codebase",
+    "data",
+    "formaction",
+    "href",
+    "icon",
+    "longdesc",
+    "manifest",
+    "poster",
+    "profile",
+    "src",
+    "usemap",
+];
+/// The end tags of elements whose content is not markup.
+const RAW_TEXT: &[&str] = &["</script", "</style", "</textarea", "</title"];
+
+type Replace<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+#[derive(Default)]
+pub(super) struct Scanner {
+    /// Input that may be the start of a tag or of `until`.
+    pending: Vec<u8>,
+    /// The end of the comment or the raw text that the input is in.
+    until: Option<&'static str>,
+}
+
+impl Scanner {
+    /// The output for as much of the input as can be decided.
+    pub(super) fn push(&mut self, input: &[u8], replace: Replace<'_>) -> Vec<u8> {
+        let mut pending = std::mem::take(&mut self.pending);
+        pending.extend_from_slice(input);
+        let (mut rest, mut out) = (&pending[..], Vec::with_capacity(pending.len()));
+        while let used @ 1.. = self.step(rest, replace, &mut out) {
+            rest = &rest[used..];
+        }
+        self.pending = rest.to_vec();
+        out
+    }
+
+    pub(super) fn finish(self) -> Vec<u8> {
+        self.pending
+    }
+
+    /// Writes the start of `rest` to `out` and returns its length; 0 if more input is needed.
+    fn step(&mut self, rest: &[u8], replace: Replace<'_>, out: &mut Vec<u8>) -> usize {
+        let unchanged = match (self.until, rest) {
+            (Some(end), _) => match rest
+                .windows(end.len())
+                .position(|it| it.eq_ignore_ascii_case(end.as_bytes()))
+            {
+                Some(at) => {
+                    self.until = None;
+                    at + end.len()
+                }
+                None => rest.len().saturating_sub(end.len()),
+            },
+            (_, [b'<', b'!', b'-', b'-', ..]) => {
+                self.until = Some("-->");
+                2
+            }
+            (_, [b'<', first, ..]) if first.is_ascii_alphabetic() => {
+                match Tag::parse(&rest[..rest.len().min(TAG_MAX)]) {
+                    Some(tag) => {
+                        let name = &rest[1..tag.name_end];
+                        self.until = RAW_TEXT
+                            .iter()
+                            .copied()
+                            .find(|end| name.eq_ignore_ascii_case(&end.as_bytes()[2..]));
+                        tag.write(rest, replace, out);
+                        return tag.length;
+                    }
+                    None if rest.len() >= TAG_MAX => TAG_MAX,
+                    None => 0,
+                }
+            }
+            (_, [b'<', ..]) => usize::from(!b"<!--".starts_with(rest)),
+            _ => rest.iter().take_while(|byte| **byte != b'<').count(),
+        };
+        out.extend_from_slice(&rest[..unchanged]);
+        unchanged
+    }
+}
+
+/// A start tag, as offsets into its text.
+struct Tag {
+    name_end: usize,
+    urls: Vec<Range<usize>>,
+    length: usize,
+}
+
+impl Tag {
+    /// `None` if the tag does not end within `text`.
+    fn parse(text: &[u8]) -> Option<Self> {
+        let find = |from: usize, stop: &dyn Fn(u8) -> bool| {
+            Some(from + text.get(from..)?.iter().position(|byte| stop(*byte))?)
+        };
+        let ends_name = |byte: u8| byte.is_ascii_whitespace() || b"/>=".contains(&byte);
+        let is_visible = |byte: u8| !byte.is_ascii_whitespace();
+        let name_end = find(1, &ends_name)?;
+        let (mut at, mut urls) = (name_end, Vec::new());
+        loop {
+            let start = find(at, &|byte| is_visible(byte) && byte != b'/')?;
+            if text[start] == b'>' {
+                return Some(Self {
+                    name_end,
+                    urls,
+                    length: start + 1,
+                });
+            }
+            let end = find(start + 1, &ends_name)?;
+            at = find(end, &is_visible)?;
+            if text[at] != b'=' {
+                continue;
+            }
+            at = find(at + 1, &is_visible)?;
+            let quoted = matches!(text[at], b'"' | b'\'');
+            let value = match text[at] {
+                quote if quoted => at + 1..find(at + 1, &|byte| byte == quote)?,
+                _ => at..find(at, &|byte| !is_visible(byte) || byte == b'>')?,
+            };
+            at = value.end + usize::from(quoted);
+            if URLS
+                .iter()
+                .any(|name| text[start..end].eq_ignore_ascii_case(name.as_bytes()))
+            {
+                urls.push(value);
+            }
+        }
+    }
+
+    fn write(&self, text: &[u8], replace: Replace<'_>, out: &mut Vec<u8>) {
+        let mut done = 0;
+        for url in &self.urls {
+            if let Some(new) = str::from_utf8(&text[url.clone()]).ok().and_then(replace) {
+                out.extend_from_slice(&text[done..url.start]);
+                out.extend_from_slice(new.as_bytes());
+                done = url.end;
+            }
+        }
+        out.extend_from_slice(&text[done..self.length]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// In each case `@` marks where the prefix is inserted.
+    #[test]
+    fn urls_are_replaced_however_the_input_is_split() {
+        let endless = format!("<a title='{}<a href=@/a>", "x".repeat(TAG_MAX));
+        for case in [
+            r#"<a href="@/a">/b</a> 1 < 2 <IMG alt='a > href=/b' SRC = @/c.png ismap><br/>"#,
+            r#"<a href="relative" title="/a"><form action='@/post'><"#,
+            r#"<!-- <a href="/a"> --><!--><script src="@/s.js">'<a href="/a">'</SCRIPT><link href=@/é>"#,
+            r#"<a = ==href="/a" href><a href="/unfinished"#,
+            &endless,
+        ] {
+            for size in [1, 2, 3, 7, 100_000] {
+                let (mut scanner, input) = (Scanner::default(), case.replace('@', ""));
+                let replace = |url: &str| url.starts_with('/').then(|| format!("@{url}"));
+                let mut out: Vec<u8> = input
+                    .as_bytes()
+                    .chunks(size)
+                    .flat_map(|piece| scanner.push(piece, &replace))
+                    .collect();
+                out.extend(scanner.finish());
+                assert_eq!(String::from_utf8(out).unwrap(), case);
+            }
+        }
+    }
+}
