@@ -1,23 +1,27 @@
 //! How many requests run at once, and who waits: priority and fairness. A request of a person, a node or a workload gets a seat, or
 //! waits for one in a bounded queue of its flow for a bounded time; else 429 with Retry-After.
 //!
-//! Follows `apiserver/pkg/util/flowcontrol` with upstream's default levels and schemas ([`schema`]); the decision is [`fair`]'s. Long-running
+//! Follows `apiserver/pkg/util/flowcontrol` with the cluster's FlowSchemas and priority levels ([`config`]); the decision is [`fair`]'s. Long-running
 //! requests (watches, logs, exec) take no seat, as upstream's after their start. Administrators (`system:masters`) are exempt.
 
+mod config;
 mod fair;
 mod metrics;
 pub(crate) mod schema;
 
 use crate::request::info::RequestInfo;
-use caravel_api::ApiError;
+use caravel_api::{ApiError, Revision};
 use caravel_auth::UserInfo;
 use caravel_exporter::{MetricsError, Registry};
+use caravel_store::Snapshot;
+use config::{Config, Version};
 use fair::{Arrival, Hall, Ticket};
 use metrics::{Labels, Metrics, labels};
-use parking_lot::Mutex;
-use schema::LEVELS;
+use parking_lot::{Mutex, RwLock};
+use schema::Schema;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -30,6 +34,10 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// The seats, the queues and their figures.
 pub(crate) struct Flow {
     room: Arc<Room>,
+    /// With the revision that it was read at.
+    config: RwLock<(Revision, Version, Config)>,
+    /// The newest revision at which `config` is known to be current.
+    checked: AtomicU64,
     metrics: Metrics,
     hasher: RandomState,
 }
@@ -63,37 +71,84 @@ impl Flow {
     }
 
     fn with(registry: &Registry, seats: usize) -> Result<Self, MetricsError> {
-        let metrics = Metrics::new(registry)?;
-        let hall = Hall::new(LEVELS, seats);
-        for (at, level) in LEVELS.iter().enumerate() {
-            metrics.nominal(level.name, hall.nominal(at));
-        }
-        Ok(Self {
+        let config = Config::new(Vec::new(), Vec::new());
+        let flow = Self {
             room: Arc::new(Room {
-                hall: Mutex::new(hall),
+                hall: Mutex::new(Hall::new(&config.levels, seats)),
             }),
-            metrics,
+            config: RwLock::new((Revision(0), (0, Revision(0)), config)),
+            checked: AtomicU64::new(0),
+            metrics: Metrics::new(registry)?,
             hasher: RandomState::new(),
-        })
+        };
+        flow.apply(&flow.config.read().2);
+        Ok(flow)
+    }
+
+    /// The request's schema in the configuration of `snapshot`, or of a newer one.
+    pub(crate) fn classify(
+        &self,
+        snapshot: &Snapshot,
+        user: &UserInfo,
+        info: &RequestInfo,
+    ) -> Arc<Schema> {
+        let revision = snapshot.revision();
+        if revision.0 > self.checked.load(Ordering::Acquire) {
+            self.refresh(snapshot);
+            self.checked.fetch_max(revision.0, Ordering::Release);
+        }
+        self.config.read().2.classify(user, info).clone()
+    }
+
+    fn refresh(&self, snapshot: &Snapshot) {
+        let version = config::version(snapshot);
+        let is_stale = |(read_at, known, _): &(Revision, Version, Config)| {
+            *known != version && *read_at < snapshot.revision()
+        };
+        if !is_stale(&self.config.read()) {
+            return;
+        }
+        let mut current = self.config.write();
+        if !is_stale(&current) {
+            return;
+        }
+        let config = Config::of(snapshot);
+        for old in &current.2.schemas {
+            if config.schemas.iter().all(|new| labels(new) != labels(old)) {
+                self.metrics.remove_schema(labels(old));
+            }
+        }
+        self.apply(&config);
+        *current = (snapshot.revision(), version, config);
+    }
+
+    fn apply(&self, config: &Config) {
+        let mut hall = self.room.hall.lock();
+        hall.configure(&config.levels);
+        self.metrics.remove_levels();
+        for level in &config.levels {
+            let seats = hall.position(&level.name).map_or(0, |at| hall.nominal(at));
+            self.metrics.nominal(&level.name, seats);
+        }
+        drop(hall);
+        Room::let_in(&self.room);
     }
 
     /// A seat to run in, at once or after a wait in its flow's queue.
     pub(crate) async fn enter(
         &self,
+        schema: &Schema,
         user: &UserInfo,
         info: &RequestInfo,
     ) -> Result<Permit, ApiError> {
-        let schema = schema::classify(user, info);
         let labels = labels(schema);
-        let seat = match LEVELS
-            .iter()
-            .position(|level| Some(level.name) == schema.level)
-        {
-            Some(level) => {
-                let flow = self.hasher.hash_one((schema.name, schema.flow(user, info)));
-                Some(self.seat(level, flow, labels).await?)
-            }
-            None => None,
+        let seat = if schema.exempt {
+            None
+        } else {
+            let flow = self
+                .hasher
+                .hash_one((&schema.name, schema.flow(user, info)));
+            Some(self.seat(&schema.level, flow, labels).await?)
         };
         Ok(Permit {
             _seat: seat,
@@ -101,7 +156,7 @@ impl Flow {
         })
     }
 
-    async fn seat(&self, level: usize, flow: u64, labels: Labels) -> Result<Seat, ApiError> {
+    async fn seat(&self, level: &str, flow: u64, labels: Labels<'_>) -> Result<Seat, ApiError> {
         let arrival = Room::arrive(&self.room, level, flow);
         let mut waiting = match arrival {
             Ok(Entry::Seated(seat)) => {
@@ -136,8 +191,12 @@ enum Entry {
 }
 
 impl Room {
-    fn arrive(this: &Arc<Self>, level: usize, flow: u64) -> Result<Entry, fair::Refused> {
+    fn arrive(this: &Arc<Self>, level: &str, flow: u64) -> Result<Entry, fair::Refused> {
         let mut hall = this.hall.lock();
+        // The level may have been removed since the request was classified.
+        let level = hall
+            .position(level)
+            .ok_or(fair::Refused::ConcurrencyLimit)?;
         match hall.arrive(level, flow) {
             Arrival::Runs(place) => Ok(Entry::Seated(Seat::new(this, place))),
             Arrival::Refused(why) => Err(why),
@@ -246,6 +305,11 @@ mod tests {
         (Flow::with(&registry, 24).unwrap(), registry)
     }
 
+    async fn enter(flow: &Flow, user: &UserInfo, info: &RequestInfo) -> Result<Permit, ApiError> {
+        let schema = flow.config.read().2.classify(user, info).clone();
+        flow.enter(&schema, user, info).await
+    }
+
     fn figure(registry: &Registry, line: &str) -> bool {
         let text = String::from_utf8(registry.text().unwrap()).unwrap();
         text.lines().any(|found| found == line)
@@ -256,20 +320,22 @@ mod tests {
         let (flow, registry) = flow();
         let (joe, ann, info) = (user("joe"), user("ann"), pods("a"));
         let mut inside = Vec::new();
-        while let Some(Ok(permit)) = flow.enter(&joe, &info).now_or_never() {
+        while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
             inside.push(permit);
         }
         assert!(inside.len() > 2 && inside.len() < 24, "{}", inside.len());
         // An administrator and a node still run.
         let masters = UserInfo::new("admin", &["system:masters"]);
-        assert!(flow.enter(&masters, &info).now_or_never().is_some());
+        assert!(enter(&flow, &masters, &info).now_or_never().is_some());
         assert!(
-            flow.enter(&UserInfo::node("n"), &info)
+            enter(&flow, &UserInfo::node("n"), &info)
                 .now_or_never()
                 .is_some()
         );
         // joe's queues fill up, then he is refused, at once.
-        let mut waiting: Vec<_> = (0..400).map(|_| flow.enter(&joe, &info).boxed()).collect();
+        let mut waiting: Vec<_> = (0..400)
+            .map(|_| enter(&flow, &joe, &info).boxed())
+            .collect();
         let answered = join_all(
             waiting
                 .iter_mut()
@@ -283,7 +349,7 @@ mod tests {
             assert_eq!((error.code, error.retry_after_seconds()), (429, Some(1)));
         }
         // ann waits for one seat only, not for all of joe's.
-        let mut ann_waits = flow.enter(&ann, &info).boxed();
+        let mut ann_waits = enter(&flow, &ann, &info).boxed();
         assert!(ann_waits.as_mut().now_or_never().is_none());
         inside.pop();
         assert!(
@@ -303,23 +369,23 @@ mod tests {
         let (flow, registry) = flow();
         let (joe, info) = (user("joe"), pods("a"));
         let mut inside = Vec::new();
-        while let Some(Ok(permit)) = flow.enter(&joe, &info).now_or_never() {
+        while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
             inside.push(permit);
         }
         let all = inside.len();
         // The clock is paused: it moves when nothing else can.
-        let error = flow.enter(&joe, &info).await.err().unwrap();
+        let error = enter(&flow, &joe, &info).await.err().unwrap();
         assert_eq!(error.code, 429);
-        let mut gone = flow.enter(&joe, &info).boxed();
+        let mut gone = enter(&flow, &joe, &info).boxed();
         assert!(gone.as_mut().now_or_never().is_none());
         drop(gone);
         // Let in, and gone before it noticed.
-        let mut late = flow.enter(&joe, &info).boxed();
+        let mut late = enter(&flow, &joe, &info).boxed();
         assert!(late.as_mut().now_or_never().is_none());
         inside.pop();
         drop(late);
         inside.clear();
-        while let Some(Ok(permit)) = flow.enter(&joe, &info).now_or_never() {
+        while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
             inside.push(permit);
         }
         assert_eq!(inside.len(), all, "no seat was lost");

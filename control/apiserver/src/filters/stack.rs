@@ -9,6 +9,7 @@ use crate::encoding::respond;
 use crate::endpoints::grpc;
 use crate::endpoints::router;
 use crate::filters::audit::{Outcome, Trail};
+use crate::filters::flow::schema::Schema;
 use crate::filters::rights::{allowed, decide};
 use crate::filters::views::View;
 use crate::request::ask::Ask;
@@ -40,7 +41,8 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
     let mut ask = Ask::new(&api.store, &request);
     let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
     let (request, unread) = Unread::of(request);
-    let outcome = AssertUnwindSafe(run(api, &mut ask, &mut trail, request))
+    let mut flow = None;
+    let outcome = AssertUnwindSafe(run(api, &mut ask, &mut trail, &mut flow, request))
         .catch_unwind()
         .await;
     let (mut response, outcome) = match outcome {
@@ -61,6 +63,9 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
         response = respond::gzip(response);
     }
     response.headers_mut().insert("audit-id", ask.audit.clone());
+    if let Some(schema) = flow {
+        schema.identify(response.headers_mut());
+    }
     record(api, &ask, &response, started);
     if let Some(name) = ask.created.get() {
         trail.created(name);
@@ -80,28 +85,44 @@ async fn run(
     api: &Arc<ApiServer>,
     ask: &mut Ask,
     trail: &mut Trail,
+    flow: &mut Option<Arc<Schema>>,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     admit(api, ask, trail, &request)?;
     in_touch(api, ask)?;
     negotiate_form(ask)?;
-    let _running = if ask.is_long_running() {
-        None
-    } else {
-        Some(api.flow.enter(&ask.user, &ask.info).await?)
-    };
-    let _counted = (!ask.is_long_running()).then(|| {
-        api.metrics.in_flight(!matches!(
-            ask.method,
-            http::Method::GET | http::Method::HEAD
-        ))
-    });
     if ask.is_long_running() {
         return router::route(api, ask, request).await;
     }
-    tokio::time::timeout(DEADLINE, router::route(api, ask, request))
+    let deadline = deadline(ask)?;
+    let schema = flow.insert(
+        api.flow
+            .classify(&api.store.snapshot(), &ask.user, &ask.info),
+    );
+    let _running = api.flow.enter(schema, &ask.user, &ask.info).await?;
+    let _counted = api.metrics.in_flight(!matches!(
+        ask.method,
+        http::Method::GET | http::Method::HEAD
+    ));
+    tokio::time::timeout(deadline, router::route(api, ask, request))
         .await
         .map_err(|_| ApiError::timeout("request did not complete within the allotted timeout", 0))?
+}
+
+/// A client may shorten the deadline with the parameter `timeout`.
+fn deadline(ask: &Ask) -> Result<Duration, ApiError> {
+    let Some(text) = ask.query.text("timeout") else {
+        return Ok(DEADLINE);
+    };
+    let Some(caravel_cel::Value::Duration(asked)) = caravel_cel::Value::duration(text, |_| None)
+    else {
+        let text = caravel_api::field::abbreviated(text);
+        return Err(ApiError::bad_request(format!(
+            "invalid timeout specified in the request URL - time: invalid duration {text:?}"
+        )));
+    };
+    let asked = asked.to_std().ok().filter(|asked| !asked.is_zero());
+    Ok(asked.map_or(DEADLINE, |asked| asked.min(DEADLINE)))
 }
 
 /// A server that has lost its cluster would answer from long ago; health, metrics and version tell of itself.
@@ -290,7 +311,7 @@ fn record(api: &ApiServer, ask: &Ask, response: &Response<Body>, started: Instan
     });
 }
 
-fn is_apply(headers: &HeaderMap) -> bool {
+pub(crate) fn is_apply(headers: &HeaderMap) -> bool {
     headers
         .get(header::CONTENT_TYPE)
         .and_then(|value| value.to_str().ok())

@@ -3,10 +3,28 @@
 //! Pure: no clock, no task. Follows the spirit of KEP-1040 (fair queuing for API requests): a level always has the seats that it
 //! does not lend; what is left goes to the level that uses the least of its nominal share, and in it to the queue with the fewest
 //! requests running. A flow may wait in a few queues of many (shuffle sharding), so that one that floods cannot close a level to
-//! the others. Nothing here is unbounded: queues, their length and the seats are fixed at the start.
+//! the others. Nothing here is unbounded: the configuration limits queues, their length and the seats.
 
-use super::schema::Level;
+use std::borrow::Cow;
 use std::collections::VecDeque;
+
+/// How requests of one priority are run: a share of the server's seats, and the queues for those that must wait.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Level {
+    pub name: Cow<'static, str>,
+    /// `nominalConcurrencyShares`: its part of all seats, in proportion to the others'.
+    pub shares: usize,
+    /// `lendablePercent`: how much of that others may use while this level does not.
+    pub lendable_percent: usize,
+    /// `borrowingLimitPercent`: how much more than its part it may use.
+    pub borrowing_percent: Option<usize>,
+    /// 0: nobody waits.
+    pub queues: usize,
+    /// How many of the queues one flow may fill.
+    pub hand: usize,
+    /// Requests that wait in one queue.
+    pub queue_length: usize,
+}
 
 /// Why a request is refused at once; the words of upstream's metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +69,7 @@ struct Queue<T> {
 
 #[derive(Debug)]
 struct Seats<T> {
-    of: &'static Level,
+    of: Level,
     /// Seats by its share.
     nominal: usize,
     /// Seats that nobody else gets.
@@ -72,32 +90,66 @@ pub(crate) struct Hall<T> {
 }
 
 impl<T> Hall<T> {
-    pub(crate) fn new(levels: &'static [Level], seats: usize) -> Self {
-        let all: usize = levels.iter().map(|level| level.shares).sum();
-        let levels = levels.iter().map(|of| {
-            let nominal = (seats * of.shares).div_ceil(all.max(1));
-            let queue = || Queue {
-                waiting: VecDeque::new(),
-                running: 0,
-                turn: 0,
-            };
-            Seats {
-                of,
-                nominal,
-                // Rounded down, so that what all keep is never more than there is.
-                kept: (seats * of.shares / all.max(1)) * (100 - of.lendable_percent) / 100,
-                running: 0,
-                waiting: 0,
-                queues: (0..of.queues.max(1)).map(|_| queue()).collect(),
-            }
-        });
-        Self {
+    pub(crate) fn new(levels: &[Level], seats: usize) -> Self {
+        let mut hall = Self {
             seats,
             running: 0,
             turns: 0,
             numbers: 0,
-            levels: levels.collect(),
+            levels: Vec::new(),
+        };
+        hall.configure(levels);
+        hall
+    }
+
+    /// Changes the levels while requests run and wait. Their tickets stay valid: a removed level keeps its position, and
+    /// borrows seats, until it is idle.
+    pub(crate) fn configure(&mut self, levels: &[Level]) {
+        let is_removed = |seats: &Seats<T>| levels.iter().all(|level| level.name != seats.of.name);
+        for seats in self.levels.iter_mut().filter(|seats| is_removed(seats)) {
+            (seats.nominal, seats.kept, seats.of.borrowing_percent) = (0, 0, None);
         }
+        let all = levels
+            .iter()
+            .map(|level| level.shares)
+            .sum::<usize>()
+            .max(1);
+        for of in levels {
+            let idle = || {
+                self.levels
+                    .iter()
+                    .position(|seats| seats.running + seats.waiting == 0 && is_removed(seats))
+            };
+            let at = self
+                .position(&of.name)
+                .or_else(idle)
+                .unwrap_or(self.levels.len());
+            if at == self.levels.len() {
+                self.levels.push(Seats {
+                    of: Level::default(),
+                    nominal: 0,
+                    kept: 0,
+                    running: 0,
+                    waiting: 0,
+                    queues: Vec::new(),
+                });
+            }
+            let seats = &mut self.levels[at];
+            seats.of.clone_from(of);
+            seats.nominal = (self.seats * of.shares).div_ceil(all);
+            // Rounded down, so that what all keep is never more than there is.
+            seats.kept = (self.seats * of.shares / all) * (100 - of.lendable_percent) / 100;
+            let queues = seats.queues.len().max(of.queues).max(1);
+            seats.queues.resize_with(queues, || Queue {
+                waiting: VecDeque::new(),
+                running: 0,
+                turn: 0,
+            });
+        }
+    }
+
+    pub(crate) fn position(&self, level: &str) -> Option<usize> {
+        self.levels.iter().position(|seats| seats.of.name == level)
     }
 
     /// Seats of a level by its share.
@@ -195,6 +247,13 @@ impl<T> Hall<T> {
         if own.running < own.kept {
             return self.running < self.seats;
         }
+        let limit = own
+            .of
+            .borrowing_percent
+            .map(|percent| own.nominal + own.nominal * percent / 100);
+        if limit.is_some_and(|limit| own.running >= limit) {
+            return false;
+        }
         let reserved: usize = self
             .levels
             .iter()
@@ -208,7 +267,7 @@ impl<T> Hall<T> {
     /// The queue of the flow's hand with the fewest waiting, then running.
     fn shortest(&self, level: usize, flow: u64) -> usize {
         let seats = &self.levels[level];
-        hand(flow, seats.queues.len(), seats.of.hand.max(1))
+        hand(flow, seats.of.queues.max(1), seats.of.hand.max(1))
             .min_by_key(|at| {
                 let queue = &seats.queues[*at];
                 (queue.waiting.len(), queue.running)

@@ -8,7 +8,7 @@ use caravel_exporter::{MetricsError, Registry};
 use std::time::Duration;
 
 /// (flow_schema, priority_level)
-pub(super) type Labels = [&'static str; 2];
+pub(super) type Labels<'a> = [&'a str; 2];
 
 const BUCKETS: &[f64] = &[
     0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0,
@@ -40,8 +40,8 @@ fn hold(gauge: IntGauge) -> Held {
     Held(gauge)
 }
 
-pub(super) fn labels(schema: &'static Schema) -> Labels {
-    [schema.name, schema.level.unwrap_or("exempt")]
+pub(super) fn labels(schema: &Schema) -> Labels<'_> {
+    [&schema.name, &schema.level]
 }
 
 impl Metrics {
@@ -103,24 +103,42 @@ impl Metrics {
             .set(i64::try_from(seats).unwrap_or(i64::MAX));
     }
 
+    /// Removes the series of a schema that no longer exists.
+    pub(super) fn remove_schema(&self, labels @ [schema, level]: Labels<'_>) {
+        // A series that was never written is an error here, and no problem.
+        let _ = self.dispatched.remove_label_values(&labels);
+        let _ = self.queued.remove_label_values(&labels);
+        let _ = self.running.remove_label_values(&labels);
+        for reason in ["queue-full", "concurrency-limit", "time-out"] {
+            let _ = self.rejected.remove_label_values(&[schema, level, reason]);
+        }
+        for runs in ["true", "false"] {
+            let _ = self.wait.remove_label_values(&[runs, schema, level]);
+        }
+    }
+
+    pub(super) fn remove_levels(&self) {
+        self.nominal.reset();
+    }
+
     /// A request runs, until what is returned is dropped.
-    pub(super) fn running(&self, labels: Labels) -> Held {
+    pub(super) fn running(&self, labels: Labels<'_>) -> Held {
         self.dispatched.with_label_values(&labels).inc();
         hold(self.running.with_label_values(&labels))
     }
 
     /// A request waits, until what is returned is dropped.
-    pub(super) fn queued(&self, labels: Labels) -> Held {
+    pub(super) fn queued(&self, labels: Labels<'_>) -> Held {
         hold(self.queued.with_label_values(&labels))
     }
 
-    pub(super) fn rejected(&self, [schema, level]: Labels, reason: &str) {
+    pub(super) fn rejected(&self, [schema, level]: Labels<'_>, reason: &str) {
         self.rejected
             .with_label_values(&[schema, level, reason])
             .inc();
     }
 
-    pub(super) fn waited(&self, [schema, level]: Labels, runs: bool, took: Duration) {
+    pub(super) fn waited(&self, [schema, level]: Labels<'_>, runs: bool, took: Duration) {
         self.wait
             .with_label_values(&[if runs { "true" } else { "false" }, schema, level])
             .observe(took.as_secs_f64());

@@ -4,7 +4,8 @@ use super::*;
 
 static SMALL: &[Level] = &[
     Level {
-        name: "a",
+        name: Cow::Borrowed("a"),
+        borrowing_percent: None,
         shares: 10,
         lendable_percent: 50,
         queues: 8,
@@ -12,7 +13,8 @@ static SMALL: &[Level] = &[
         queue_length: 3,
     },
     Level {
-        name: "b",
+        name: Cow::Borrowed("b"),
+        borrowing_percent: None,
         shares: 8,
         lendable_percent: 0,
         queues: 1,
@@ -20,7 +22,8 @@ static SMALL: &[Level] = &[
         queue_length: 2,
     },
     Level {
-        name: "c",
+        name: Cow::Borrowed("c"),
+        borrowing_percent: None,
         shares: 2,
         lendable_percent: 0,
         queues: 0,
@@ -129,8 +132,8 @@ fn hands_are_distinct_queues() {
 
 #[test]
 fn seats_are_never_exceeded_whatever_comes() {
-    let mut hall = Hall::new(crate::filters::flow::schema::LEVELS, 600);
-    let levels = crate::filters::flow::schema::LEVELS.len();
+    let defaults = crate::filters::flow::config::Config::new(Vec::new(), Vec::new()).levels;
+    let (mut hall, levels) = (Hall::new(&defaults, 600), defaults.len());
     let mut inside: Vec<Ticket> = Vec::new();
     let mut random = 88_172_645_463_325_252_u64;
     for _ in 0..50_000 {
@@ -154,4 +157,37 @@ fn seats_are_never_exceeded_whatever_comes() {
         assert!(inside.len() <= 600);
         assert_eq!(hall.running, inside.len());
     }
+}
+
+#[test]
+fn a_level_borrows_no_more_than_its_limit() {
+    let mut levels = SMALL.to_vec();
+    levels[B].borrowing_percent = Some(25);
+    assert_eq!(come(&mut Hall::new(&levels, 20), B, 7, 20), "10/2/8");
+}
+
+#[test]
+fn a_removed_level_drains_and_then_gives_up_its_position() {
+    let mut hall = Hall::new(SMALL, 20);
+    assert_eq!(come(&mut hall, B, 7, 15), "13/2/0");
+    let named = |name: &'static str| {
+        [
+            SMALL[A].clone(),
+            Level {
+                name: name.into(),
+                ..SMALL[C].clone()
+            },
+            SMALL[C].clone(),
+        ]
+    };
+    hall.configure(&named("d"));
+    assert_eq!((hall.position("b"), hall.position("d")), (Some(B), Some(3)));
+    let mut admitted = 0;
+    for _ in 0..15 {
+        hall.leave(Ticket { level: B, queue: 0 });
+        admitted += std::iter::from_fn(|| hall.next()).count();
+    }
+    assert_eq!((admitted, hall.running), (2, 0));
+    hall.configure(&named("e"));
+    assert_eq!((hall.position("e"), hall.levels.len()), (Some(B), 4));
 }
