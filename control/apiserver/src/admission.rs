@@ -5,7 +5,9 @@
 mod access;
 pub(crate) mod allocate;
 mod budget;
+mod certificates;
 mod definition;
+mod devices;
 mod growth;
 mod ingress;
 mod legacy_token;

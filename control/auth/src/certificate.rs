@@ -3,6 +3,9 @@
 //! ECDSA P-256 throughout. What a certificate is allowed to say is fixed by its [`Profile`]: of a signing request
 //! only the public key is believed. Validity begins five minutes early so that skewed clocks do not refuse it.
 
+mod approved;
+
+pub use approved::Approved;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,

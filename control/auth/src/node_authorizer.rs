@@ -3,6 +3,8 @@
 //! Follows upstream's `plugin/pkg/auth/authorizer/node` (with selectors). It is first in the chain and never denies:
 //! what it does not allow may still be allowed by RBAC.
 
+mod assigned;
+
 use crate::attributes::Attributes;
 use crate::authz::Decision;
 use crate::{policy, rbac};
@@ -17,6 +19,9 @@ pub trait NodeView {
     fn volume_of_claim(&self, namespace: &str, claim: &str) -> Option<String>;
     /// The UID of a registered Node.
     fn uid_of_node(&self, node: &str) -> Option<String>;
+    fn uid_of_service_account(&self, namespace: &str, name: &str) -> Option<String>;
+    /// The `spec.nodeName` of the object that a request names.
+    fn node_of(&self, request: &Attributes<'_>) -> Option<String>;
 }
 
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -120,6 +125,21 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
                 no("can only access CSINode with the same name as the requesting node")
             }
             _ => no("can only get, create, update, patch, or delete a CSINode"),
+        },
+        ("storage.k8s.io", "volumeattachments") => {
+            assigned::authorize(request, node, &["get"], view)
+        }
+        ("certificates.k8s.io", "podcertificaterequests") => {
+            assigned::authorize(request, node, &["create", "get", "list", "watch"], view)
+        }
+        ("resource.k8s.io", "resourceslices") => {
+            assigned::authorize(request, node, assigned::EVERY_VERB, view)
+        }
+        ("resource.k8s.io", "resourceclaims") => match (request.verb, request.subresource) {
+            ("get", "") => {
+                related(&|pod| in_namespace(pod) && assigned::uses_claim(pod, request.name))
+            }
+            _ => no("can only get individual resources of this type"),
         },
         ("", "nodes") => match (request.verb, request.subresource) {
             // Which node is left to admission: the name of a create is not known here.
@@ -331,6 +351,12 @@ mod tests {
         fn volume_of_claim(&self, _: &str, claim: &str) -> Option<String> {
             Some(format!("pv-{claim}"))
         }
+        fn uid_of_service_account(&self, _: &str, name: &str) -> Option<String> {
+            Some(format!("uid-{name}"))
+        }
+        fn node_of(&self, request: &Attributes<'_>) -> Option<String> {
+            request.name.strip_prefix("on-").map(str::to_owned)
+        }
         fn uid_of_node(&self, _: &str) -> Option<String> {
             None
         }
@@ -364,6 +390,40 @@ mod tests {
                 );
             }
             assert!(authorize(&ask("get", "pods", "p"), &view).is_allowed());
+        }
+    }
+
+    #[test]
+    fn a_node_reaches_only_objects_assigned_to_it() {
+        let pod = serde_json::json!({"metadata": {"namespace": "ns"}, "spec": {"nodeName": "n1", "resourceClaims": [{"resourceClaimName": "gpu"}]}});
+        let view = View(vec![serde_json::from_value(pod).unwrap()]);
+        let node = UserInfo::node("n1");
+        #[rustfmt::skip]
+        let cases = [
+            ("get", "storage.k8s.io", "volumeattachments", "on-n1", "", true),
+            ("get", "storage.k8s.io", "volumeattachments", "on-n2", "", false),
+            ("delete", "storage.k8s.io", "volumeattachments", "on-n1", "", false),
+            ("update", "resource.k8s.io", "resourceslices", "on-n1", "", true),
+            ("update", "resource.k8s.io", "resourceslices", "on-n2", "", false),
+            ("deletecollection", "resource.k8s.io", "resourceslices", "", "spec.nodeName=n1", true),
+            ("list", "resource.k8s.io", "resourceslices", "", "spec.nodeName!=n1", false),
+            ("get", "resource.k8s.io", "resourceclaims", "gpu", "", true),
+            ("get", "resource.k8s.io", "resourceclaims", "other", "", false),
+            ("create", "certificates.k8s.io", "podcertificaterequests", "", "", true),
+            ("watch", "certificates.k8s.io", "podcertificaterequests", "", "", false),
+        ];
+        for (verb, group, resource, name, fields, allowed) in cases {
+            let fields = &parse_fields(fields).unwrap();
+            let request = Attributes {
+                fields,
+                name,
+                ..Attributes::resource(&node, verb, group, resource, "ns")
+            };
+            assert_eq!(
+                authorize(&request, &view).is_allowed(),
+                allowed,
+                "{request:?}"
+            );
         }
     }
 

@@ -6,6 +6,7 @@ mod change;
 mod claim;
 mod node;
 mod pod;
+mod pod_certificate;
 mod token;
 
 use crate::node_authorizer::NodeView;
@@ -31,7 +32,7 @@ const RULES: &[(&str, &str, Rule)] = &[
     ("storage.k8s.io", "csinodes", csi_node),
     ("resource.k8s.io", "resourceslices", resource_slice),
     ("certificates.k8s.io", "certificatesigningrequests", signing_request),
-    ("certificates.k8s.io", "podcertificaterequests", |_| Err("pod certificates are not supported".into())),
+    ("certificates.k8s.io", "podcertificaterequests", pod_certificate::admit),
 ];
 
 pub fn admit<V: NodeView + RbacView>(change: &Change<'_>, view: &V) -> Result<(), String> {

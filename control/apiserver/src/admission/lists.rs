@@ -51,6 +51,8 @@ const JUDGE: &[(&str, Plugin)] = &[
     ("PodSecurity", Now(pod_security::enforce)),
     ("PodSecurityLabels", Now(pod_security::labels)),
     ("PriorityClass", Now(priority::classes)),
+    ("Certificates", Now(super::certificates::admit)),
+    ("DynamicResourceAllocation", Now(super::devices::admit)),
     ("RBACEscalation", Now(access::escalation)),
     ("PersistentVolumeClaimResize", Now(storage::resize)),
 ];

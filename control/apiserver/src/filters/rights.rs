@@ -6,6 +6,14 @@ use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::{Attributes, Decision};
 
+impl ApiServer {
+    /// The answer that a SubjectAccessReview would get.
+    #[must_use]
+    pub fn allows(&self, attributes: &Attributes<'_>) -> bool {
+        decide(self, attributes).is_allowed()
+    }
+}
+
 pub(crate) fn decide(api: &ApiServer, attributes: &Attributes<'_>) -> Decision {
     if attributes.user.is_master() {
         return Decision::Allow(String::new());

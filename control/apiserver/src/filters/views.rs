@@ -82,6 +82,19 @@ impl NodeView for View<'_> {
         Some(self.0.entry(&key)?.meta.uid.to_string())
     }
 
+    fn uid_of_service_account(&self, namespace: &str, name: &str) -> Option<String> {
+        self.service_account_uid(namespace, name)
+    }
+
+    fn node_of(&self, request: &caravel_auth::Attributes<'_>) -> Option<String> {
+        let row = caravel_api::kinds::by_resource(request.group, "v1", request.resource)?;
+        self.0
+            .entry(&row.key(request.namespace, request.name))?
+            .meta
+            .node
+            .clone()
+    }
+
     /// Only where both name each other: a claim may name any volume.
     fn volume_of_claim(&self, namespace: &str, name: &str) -> Option<String> {
         let claim = self.get::<PersistentVolumeClaim>(namespace, name)?;

@@ -26,7 +26,7 @@ impl Part {
     /// What a PUT or a PATCH at this target changes.
     pub(crate) fn at(target: &Target) -> Part {
         match target.subresource {
-            "status" => Part::Status,
+            "status" | "approval" => Part::Status,
             "ephemeralcontainers" => Part::Ephemeral,
             _ => Part::Main,
         }

@@ -21,6 +21,12 @@ impl NodeView for View {
     fn pods_on(&self, node: &str) -> Vec<Arc<Pod>> {
         (node == "n1").then(|| self.0.clone()).into_iter().collect()
     }
+    fn uid_of_service_account(&self, _: &str, name: &str) -> Option<String> {
+        Some(format!("uid-{name}"))
+    }
+    fn node_of(&self, request: &crate::Attributes<'_>) -> Option<String> {
+        request.name.strip_prefix("on-").map(str::to_owned)
+    }
     fn uid_of_node(&self, node: &str) -> Option<String> {
         Some(format!("uid-{node}"))
     }
@@ -98,6 +104,44 @@ fn tokens_a_node_may_ask_for() {
             (Err(why), Some(end)) => assert!(why.ends_with(end), "{why}"),
             (got, _) => panic!("{node} {uid} {audiences}: {got:?}"),
         }
+    }
+}
+
+#[test]
+fn certificates_a_node_may_request_for_a_pod() {
+    let view = View(object(json!({
+        "metadata": {"name": "p", "namespace": "ns", "uid": "u"},
+        "spec": {"serviceAccountName": "s", "volumes": [{"projected": {"sources": [{"podCertificate": {"signerName": "e.com/s"}}]}}]}
+    })));
+    for (field, value, refusal) in [
+        ("podName", "p", ""),
+        ("nodeName", "n2", "requesting node"),
+        ("nodeUID", "x", "requesting node"),
+        ("podUID", "x", "is not running"),
+        ("serviceAccountName", "x", "service account"),
+        ("serviceAccountUID", "x", "service account"),
+        ("signerName", "e.com/x", "does not mount"),
+    ] {
+        let mut spec = json!({"nodeName": "n1", "nodeUID": "uid-n1", "podName": "p", "podUID": "u", "serviceAccountName": "s", "serviceAccountUID": "uid-s", "signerName": "e.com/s"});
+        spec[field] = value.into();
+        let request: k8s_openapi::api::certificates::v1::PodCertificateRequest =
+            object(json!({"spec": spec}));
+        let change = Change {
+            user: &UserInfo::node("n1"),
+            operation: Operation::Create,
+            group: "certificates.k8s.io",
+            resource: "podcertificaterequests",
+            subresource: "",
+            namespace: "ns",
+            name: "r",
+            object: Some(&request),
+            old: None,
+        };
+        let why = admit(&change, &view).err().unwrap_or_default();
+        assert!(
+            why.contains(refusal) && why.is_empty() == refusal.is_empty(),
+            "{field}: {why}"
+        );
     }
 }
 
@@ -231,7 +275,7 @@ fn each_row_admits_and_refuses() {
         (Create, "/certificatesigningrequests/r", csr(serving, "system:node:n2"), "CN=system:node:n1"),
         (Create, "/certificatesigningrequests/r", csr("example.com/other", "anybody"), ""),
         (Create, "/certificatesigningrequests/r", json!({"/spec/signerName": serving}), "unable to parse"),
-        (Create, "ns/podcertificaterequests/r", same.clone(), "not supported"),
+        (Create, "ns/podcertificaterequests/r", same.clone(), "unexpected type"),
     ];
     let view = View(Arc::default());
     let mut refusing = std::collections::BTreeSet::new();

@@ -69,6 +69,7 @@ const ROWS: &[(&str, &[RuleRow])] = &[
         ("get create update delete", "core", "endpoints services"), ("get list", "core", "secrets"), EVENTS,
     ]),
     ("pod-garbage-collector", &[("list watch delete", "core", "pods"), ("get list", "core", "nodes"), ("patch", "core", "pods/status")]),
+    ("podcertificaterequestcleaner", &[("R delete", "certificates.k8s.io", "podcertificaterequests")]),
     ("pv-protection-controller", &[("R update", "core", "persistentvolumes"), EVENTS]),
     ("pvc-protection-controller", &[("R update", "core", "persistentvolumeclaims"), ("R", "core", "pods"), EVENTS]),
     ("replicaset-controller", &[
@@ -91,6 +92,9 @@ const ROWS: &[(&str, &[RuleRow])] = &[
         ("list watch", "core", "pods"), ("R", "apps", "statefulsets"), ("update", "apps", "statefulsets/status"), ("update", "apps", "statefulsets/finalizers"),
         ("create delete get patch update", "core", "pods"), ("R create delete patch update", "apps", "controllerrevisions"), ("get create", "core", "persistentvolumeclaims"), EVENTS,
         ("list watch update delete", "core", "persistentvolumeclaims"),
+    ]),
+    ("storage-version-migrator-controller", &[
+        ("list watch patch", "*", "*"), ("update", "storagemigration.k8s.io", "storageversionmigrations/status"), ("update", "apiextensions.k8s.io", "customresourcedefinitions/status"),
     ]),
     ("ttl-after-finished-controller", &[("R delete", "batch", "jobs"), EVENTS]),
     ("ttl-controller", &[("patch update list watch", "core", "nodes"), EVENTS]),

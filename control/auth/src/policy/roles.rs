@@ -38,6 +38,7 @@ const NODE: &[RuleRow] = &[
     (READ, "storage.k8s.io", "csidrivers"),
     ("create delete get patch update", "storage.k8s.io", "csinodes"),
     (READ, "node.k8s.io", "runtimeclasses"),
+    (READ, "certificates.k8s.io", "clustertrustbundles"),
 ];
 
 type Labels = &'static [(&'static str, &'static str)];
@@ -103,12 +104,17 @@ const ROLES: &[(&str, Labels, &[RuleRow])] = &[
         ("create", "core", "bindings pods/binding"), ("patch update", "core", "pods/status"), (READ, "core", "replicationcontrollers services"), (READ, "apps extensions", "replicasets"),
         (READ, "apps", "statefulsets"), (READ, "policy", "poddisruptionbudgets"), (READ, "core", "persistentvolumeclaims persistentvolumes"),
         ("create", "authentication.k8s.io", "tokenreviews"), ("create", "authorization.k8s.io", "subjectaccessreviews"), (READ, "storage.k8s.io", "csinodes csidrivers csistoragecapacities"), (READ, "core", "namespaces"),
+        (READ, "storage.k8s.io", "volumeattachments"), (READ, "resource.k8s.io", "deviceclasses devicetaintrules resourceslices"), ("R create delete patch update", "resource.k8s.io", "resourceclaims"),
+        ("R patch update", "resource.k8s.io", "resourceclaims/status"), ("patch update", "resource.k8s.io", "resourceclaims/binding"), ("update", "core", "pods/finalizers"),
     ]),
+    ("system:cluster-trust-bundle-discovery", &[], &[(READ, "certificates.k8s.io", "clustertrustbundles")]),
     ("system:node-proxier", &[], &[
         ("list watch", "core", "services endpoints"), (READ, "core", "nodes"), EVENTS, ("list watch", "discovery.k8s.io", "endpointslices"), (READ, "networking.k8s.io", "servicecidrs"),
     ]),
     // As metrics-server's manifests bring it.
     ("system:aggregated-metrics-reader", &[TO_VIEW, TO_EDIT, TO_ADMIN], &[(READ, "metrics.k8s.io", "pods nodes")]),
+    // Stays when metrics-server is uninstalled and takes that one with it.
+    ("caravel:metrics-reader", &[TO_VIEW], &[(READ, "metrics.k8s.io", "pods nodes")]),
     ("caravel:node", &[], &[(READ, "core", "namespaces"), (READ, "networking.k8s.io", "networkpolicies")]),
 ];
 
@@ -134,6 +140,7 @@ const BINDINGS: &[(&str, &str, &str)] = &[
     ("system:kube-scheduler", "system:kube-scheduler", "user:system:kube-scheduler"),
     ("system:volume-scheduler", "system:volume-scheduler", "user:system:kube-scheduler"),
     ("system:service-account-issuer-discovery", "system:service-account-issuer-discovery", "group:system:serviceaccounts"),
+    ("system:cluster-trust-bundle-discovery", "system:cluster-trust-bundle-discovery", "group:system:serviceaccounts"),
     // Who checks our tokens from outside has no identity here; the documents are public facts.
     ("caravel:service-account-issuer-discovery", "system:service-account-issuer-discovery", "group:system:unauthenticated"),
     ("caravel:node-proxier", "system:node-proxier", "group:system:nodes"),

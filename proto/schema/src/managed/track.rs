@@ -141,7 +141,7 @@ pub(super) fn difference(
 pub(super) fn is_reset(key: &str, writer: &Writer<'_>) -> bool {
     match writer.subresource {
         "" => key == "status" && writer.status_apart,
-        "status" => key == "spec",
+        "status" | "approval" => key == "spec",
         _ => false,
     }
 }

@@ -1,0 +1,182 @@
+//! Who may request administrative access to devices, allocate a claim, and report a driver's device state.
+//! Upstream: pkg/registry/resource/utils.go.
+
+use super::{Admission, New, Old};
+use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path};
+use caravel_auth::Attributes;
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::resource::v1::{
+    ResourceClaim, ResourceClaimSpec, ResourceClaimStatus, ResourceClaimTemplate,
+};
+use std::collections::BTreeSet;
+
+const GROUP: &str = "resource.k8s.io";
+const ADMIN_ACCESS: &str = "resource.kubernetes.io/admin-access";
+
+pub(super) fn admit(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let Some(object) = object
+        .as_deref()
+        .filter(|_| write.target.row.group == GROUP)
+    else {
+        return Ok(());
+    };
+    let (claim, template) = (
+        object.typed::<ResourceClaim>(),
+        object.typed::<ResourceClaimTemplate>(),
+    );
+    let checked = match (claim, old.and_then(|old| old.typed::<ResourceClaim>())) {
+        (Some(new), Some(old)) => status(
+            write,
+            &new.status.clone().unwrap_or_default(),
+            &old.status.clone().unwrap_or_default(),
+        ),
+        (Some(new), None) => requests(write, new.spec.as_ref()),
+        // A template's spec is immutable.
+        (None, _) => requests(
+            write,
+            template
+                .filter(|_| old.is_none())
+                .and_then(|it| it.spec.as_ref()?.spec.as_ref()),
+        ),
+    };
+    checked.map_err(|(path, why)| {
+        let errors = FieldErrors(vec![FieldError::forbidden(&Path::new(path), why)]);
+        ApiError::invalid(&write.target.row, &write.target.name, &errors)
+    })
+}
+
+/// A field's path, and why it may not be written.
+type Checked = Result<(), (&'static str, String)>;
+
+fn requests(write: &Admission<'_>, spec: Option<&ResourceClaimSpec>) -> Checked {
+    let requests = spec.and_then(|spec| spec.devices.as_ref()?.requests.as_ref());
+    let mut exact = requests
+        .into_iter()
+        .flatten()
+        .filter_map(|request| request.exactly.as_ref());
+    if exact.any(|request| request.admin_access == Some(true)) {
+        return admin_access(write, "spec.devices.requests");
+    }
+    Ok(())
+}
+
+fn admin_access(write: &Admission<'_>, path: &'static str) -> Checked {
+    let namespace = write
+        .snapshot
+        .entry(&Namespace::row().key("", &write.target.namespace));
+    if namespace.is_some_and(|it| {
+        it.meta
+            .labels
+            .get(ADMIN_ACCESS)
+            .is_some_and(|value| value == "true")
+    }) {
+        return Ok(());
+    }
+    Err((
+        path,
+        format!(
+            "admin access to devices requires the `{ADMIN_ACCESS}: true` label on the containing namespace"
+        ),
+    ))
+}
+
+fn has_admin_access(status: &ResourceClaimStatus) -> bool {
+    let results = status
+        .allocation
+        .as_ref()
+        .and_then(|it| it.devices.as_ref()?.results.as_ref());
+    results
+        .into_iter()
+        .flatten()
+        .any(|result| result.admin_access == Some(true))
+}
+
+fn status(write: &Admission<'_>, new: &ResourceClaimStatus, old: &ResourceClaimStatus) -> Checked {
+    if has_admin_access(new) && !has_admin_access(old) {
+        admin_access(write, "status.allocation.devices.results")?;
+    }
+    let may = |prefix: &str, subresource, namespace, name| {
+        ["update", "patch"].iter().any(|verb| {
+            let verb = format!("{prefix}{verb}");
+            let attributes =
+                Attributes::resource(write.user, &verb, GROUP, "resourceclaims", namespace);
+            write.api.allows(&attributes.sub(subresource).named(name))
+        })
+    };
+    if (&new.allocation, &new.reserved_for) != (&old.allocation, &old.reserved_for)
+        && !may("", "binding", "", "")
+    {
+        return Err(("status.allocation", r#"changing status.allocation or status.reservedFor requires resource="resourceclaims/binding" permission"#.to_owned()));
+    }
+    let node = write
+        .user
+        .extra
+        .get("authentication.kubernetes.io/node-name");
+    let on_node = write.user.as_service_account().is_some()
+        && node.is_some_and(|node| Some(node) == allocated_node(new));
+    let namespace = write.target.namespace.as_str();
+    for driver in changed_drivers(new, old) {
+        if !(may("arbitrary-node:", "driver", namespace, driver)
+            || on_node && may("associated-node:", "driver", namespace, driver))
+        {
+            return Err((
+                "status.devices",
+                format!(
+                    r#"changing status.devices requires resource="resourceclaims/driver" permission for {driver:?}"#
+                ),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The drivers of allocated devices whose state differs. Validation refuses the state of other devices.
+fn changed_drivers<'a>(
+    new: &'a ResourceClaimStatus,
+    old: &ResourceClaimStatus,
+) -> BTreeSet<&'a str> {
+    let results = new
+        .allocation
+        .as_ref()
+        .and_then(|it| it.devices.as_ref()?.results.as_ref());
+    // A valid allocation has no more.
+    let drivers = results
+        .into_iter()
+        .flatten()
+        .take(32)
+        .map(|result| result.driver.as_str());
+    let differs = |driver: &&str| {
+        let [new, old] = [new, old].map(|status| {
+            status
+                .devices
+                .iter()
+                .flatten()
+                .filter(|it| it.driver == *driver)
+        });
+        !new.eq(old)
+    };
+    drivers.filter(differs).collect()
+}
+
+/// The node's name, as the one-element list of a selector that names a single node.
+fn allocated_node(status: &ResourceClaimStatus) -> Option<&Vec<String>> {
+    let [term] = &status
+        .allocation
+        .as_ref()?
+        .node_selector
+        .as_ref()?
+        .node_selector_terms[..]
+    else {
+        return None;
+    };
+    match (term.match_fields.as_deref()?, &term.match_expressions) {
+        ([field], None) if field.key == "metadata.name" && field.operator == "In" => {
+            field.values.as_ref()
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,55 @@
+//! Kinds whose objects belong to one node by `spec.nodeName`, and the device claims of a node's pods.
+
+use super::NodeView;
+use crate::attributes::Attributes;
+use crate::authz::Decision;
+use k8s_openapi::api::core::v1::Pod;
+
+pub(super) const EVERY_VERB: &[&str] = &[
+    "create",
+    "delete",
+    "deletecollection",
+    "get",
+    "list",
+    "patch",
+    "update",
+    "watch",
+];
+
+/// Allows `verbs` on the node's own objects. Which node a new object names is left to admission.
+pub(super) fn authorize<V: NodeView + ?Sized>(
+    request: &Attributes<'_>,
+    node: &str,
+    verbs: &[&str],
+    view: &V,
+) -> Decision {
+    let selects_own = || {
+        request
+            .fields
+            .iter()
+            .any(|field| field.equal && field.path == "spec.nodeName" && field.value == node)
+    };
+    let (verb, resource) = (request.verb, request.resource);
+    Decision::NoOpinion(match verb {
+        _ if !request.subresource.is_empty() => {
+            format!("cannot authorize subresources of {resource}")
+        }
+        _ if !verbs.contains(&verb) => format!("nodes may not {verb} {resource}"),
+        "list" | "watch" | "deletecollection" if !selects_own() => {
+            format!("can only {verb} {resource} with nodeName field selector")
+        }
+        "get" | "update" | "patch" | "delete" if view.node_of(request).as_deref() != Some(node) => {
+            format!("no relationship found between node '{node}' and this object")
+        }
+        _ => return Decision::Allow(String::new()),
+    })
+}
+
+/// By the spec alone: a node can write its pods' status.
+pub(super) fn uses_claim(pod: &Pod, name: &str) -> bool {
+    let mut claims = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.resource_claims.iter().flatten());
+    claims.any(|claim| claim.resource_claim_name.as_deref() == Some(name))
+}
