@@ -13,6 +13,7 @@ server {
   ssl_certificate conf.d/tls.crt;
   ssl_certificate_key conf.d/tls.key;
   location = /protocols { return 200 '$http_sec_websocket_protocol'; }
+  location = /page { default_type text/html; return 200 '<a href="/new">'; }
   location = /old { return 302 /new; }
   location / { return 200 '$scheme $request_uri token=$http_authorization'; }
 }
@@ -42,12 +43,26 @@ is "$(via services/https:web:tls/proxy/x/)" 'https /x/ token='
 is "$(via services/web:plain/proxy/old)" 'http /new token='
 ok "pods and Services answer through the API, and a redirect stays behind it"
 
+is "$(via pods/web/proxy/page)" "<a href=\"/api/v1/namespaces/$NS/pods/web/proxy/new\">"
+has "$(kubectl get -v=6 --raw "/api/v1/namespaces/$NS/pods/web/proxy?a=b" 2>&1)" '301 Moved Permanently'
+node=$(k get pod web -o jsonpath='{.spec.nodeName}')
+has "$(kubectl get --raw "/api/v1/nodes/$node:10250/proxy/pods")" "$NS"
+shows 'only port 10250' kubectl get --raw "/api/v1/nodes/$node:10251/proxy/pods"
+ok "links stay behind the proxy, its root gets a slash, and a node can be named with its port"
+
 k create rolebinding edit --clusterrole=edit --serviceaccount="$NS:default"
 token=$(k create token default | tr -d '\n' | basenc --base64url -w0 | tr -d =)
 is "$(curl -sk --noproxy '*' --http1.1 -H 'Connection: Upgrade' -H 'Upgrade: websocket' \
   -H "Sec-WebSocket-Protocol: chat, base64url.bearer.authorization.k8s.io.$token" \
   "$(kubectl config view --minify -o jsonpath='{..server}')/api/v1/namespaces/$NS/pods/web/proxy/protocols")" chat
 ok "a browser's token does not reach the pod"
+
+log=$(curl -sik --noproxy '*' --http1.1 --max-time 20 -H 'Connection: Upgrade' -H 'Upgrade: websocket' -H "Authorization: Bearer $(k create token default)" \
+  -H 'Sec-WebSocket-Version: 13' -H 'Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==' -H 'Sec-WebSocket-Protocol: binary.k8s.io' \
+  "$(kubectl config view --minify -o jsonpath='{..server}')/api/v1/namespaces/$NS/pods/web/log" | tr -cd '[:print:]' || true)
+has "$log" 's3pPLMBiTxaQ9kYGzzhZRbK+xOo='
+has "$log" "$(k logs web --tail=1 | tr -cd '[:print:]')"
+ok "a pod's log is sent over a WebSocket"
 
 shows 'no service port "81"' via services/web:81/proxy/
 shows 'error trying to reach service' via pods/web:81/proxy/

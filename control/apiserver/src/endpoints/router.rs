@@ -4,14 +4,17 @@
 
 use crate::aggregation;
 use crate::aggregation::answered;
-use crate::connection::body::Body;
+use crate::aggregation::answered::handover;
+use crate::connection::body::{self, Body};
 use crate::encoding::respond;
+use crate::endpoints::components;
 use crate::endpoints::discovery;
 use crate::endpoints::health;
 use crate::endpoints::reviews;
 use crate::endpoints::subresource;
 use crate::endpoints::verbs;
 use crate::filters::rights;
+use crate::proxy::log_socket;
 use crate::proxy::node_proxy;
 use crate::proxy::pod_proxy;
 use crate::request::ask::Ask;
@@ -85,11 +88,18 @@ async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
 }
 
 /// (group, plural, what its users are told), as upstream's life-cycle markers have it.
-const DEPRECATED: &[(&str, &str, &str)] = &[(
-    "",
-    "endpoints",
-    "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice",
-)];
+const DEPRECATED: &[(&str, &str, &str)] = &[
+    (
+        "",
+        "endpoints",
+        "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice",
+    ),
+    (
+        "",
+        "componentstatuses",
+        "v1 ComponentStatus is deprecated in v1.19+",
+    ),
+];
 
 async fn resource(
     api: &Arc<ApiServer>,
@@ -100,6 +110,9 @@ async fn resource(
 ) -> Result<Response<Body>, ApiError> {
     let mut answer = match part {
         _ if !row.is_stored() => asked(api, ask, row, request).await,
+        None if row.kind == "APIService" && row.made.is_none() => {
+            Box::pin(api_service(api, ask, row, request)).await
+        }
         None => whole(api, ask, row, request).await,
         Some(part) => part_of(api, ask, row, part, request).await,
     };
@@ -111,6 +124,25 @@ async fn resource(
         respond::warn(response, &[text]);
     }
     answer
+}
+
+/// As [`whole`], with the entry of a built-in metrics API giving way to an installed one.
+async fn api_service(
+    api: &Arc<ApiServer>,
+    ask: &Ask,
+    row: &RowRef,
+    request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    if ask.info.verb != "create" {
+        handover::hide_from_helm(api, ask, row).await?;
+        return whole(api, ask, row, request).await;
+    }
+    let sent = verbs::read(request.into_body()).await?;
+    let create = || whole(api, ask, row, Request::new(body::full(sent.clone())));
+    match create().await {
+        Err(error) if handover::make_way(api, ask, &error).await? => create().await,
+        result => result,
+    }
 }
 
 /// Kinds that are not kept.
@@ -125,7 +157,10 @@ async fn asked(
             let pods = subresource::pods().into();
             subresource::binding(api, ask, target(ask, &pods, ""), request.into_body()).await
         }
-        ("create", _) => reviews::answer(api, ask, row, request.into_body()).await,
+        ("get" | "list", "componentstatuses") => components::answer(api, ask, row),
+        ("create", _) if row.has_verb("create") => {
+            reviews::answer(api, ask, row, request.into_body()).await
+        }
         (verb, _) => Err(ApiError::method_not_allowed(row, verb)),
     }
 }
@@ -170,7 +205,10 @@ async fn part_of(
     }
     let target = target(ask, row, sub.name);
     match (sub.name, info.verb.as_str()) {
-        ("log", _) => node_proxy::log(api, ask, &target).await,
+        ("log", _) => {
+            let log = node_proxy::log(api, ask, &target).await?;
+            log_socket::offer(log, request)
+        }
         ("exec" | "attach" | "portforward", _) => {
             // A WebSocket begins with a GET, and what it begins is no reading.
             rights::also(api, ask, "create")?;
@@ -180,11 +218,13 @@ async fn part_of(
             node_proxy::proxy(api, ask, &target, request).await
         }
         ("proxy", _) => pod_proxy::proxy(api, ask, &target, request).await,
-        ("status" | "ephemeralcontainers", "get") => verbs::read::get(api, ask, &target).await,
-        ("status" | "ephemeralcontainers", "update") => {
+        ("status" | "approval" | "ephemeralcontainers", "get") => {
+            verbs::read::get(api, ask, &target).await
+        }
+        ("status" | "approval" | "ephemeralcontainers", "update") => {
             verbs::change::replace(api, ask, &target, request.into_body()).await
         }
-        ("status" | "ephemeralcontainers", "patch") => {
+        ("status" | "approval" | "ephemeralcontainers", "patch") => {
             verbs::patch::patch(api, ask, &target, request.into_body()).await
         }
         ("finalize", _) => subresource::finalize(api, ask, &target, request.into_body()).await,

@@ -186,7 +186,7 @@ impl RequestInfo {
         };
         let goes_on = part.is_some_and(|part| part.name == "proxy");
         let kept = row.is_stored();
-        if !self.rest.is_empty() && !goes_on || named && !kept {
+        if !self.rest.is_empty() && !goes_on || named && !row.has_verb("get") {
             return Route::Nowhere;
         }
         match (row.is_namespaced(), below) {

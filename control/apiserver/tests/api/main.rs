@@ -4,6 +4,7 @@ mod answered;
 mod ask;
 mod audit;
 mod faults;
+mod kinds;
 mod policies;
 mod protobuf;
 mod requests;

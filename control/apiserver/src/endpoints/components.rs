@@ -1,0 +1,79 @@
+//! ComponentStatuses: the health of the store, the scheduler and the controllers, under the names that upstream gives them.
+
+use crate::aggregation::leader::Leads;
+use crate::connection::body::Body;
+use crate::encoding::respond;
+use crate::encoding::shape::{self, Include};
+use crate::request::ask::Ask;
+use crate::request::negotiate::Shape;
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::{ApiError, Row, Selector};
+use http::{Response, StatusCode};
+use serde_json::{Value, json};
+
+pub(crate) fn answer(api: &ApiServer, ask: &Ask, row: &Row) -> Result<Response<Body>, ApiError> {
+    let labels = Selector::parse(ask.query.text("labelSelector").unwrap_or_default())
+        .map_err(|bad| ApiError::bad_request(bad.to_string()))?;
+    let (info, mut items) = (&ask.info, components(api));
+    if let Some(field) = info
+        .fields
+        .iter()
+        .find(|field| field.path != "metadata.name")
+    {
+        return Err(ApiError::bad_request(format!(
+            "field label not supported: {}",
+            field.path
+        )));
+    }
+    items.retain(|item| {
+        let name = &item["metadata"]["name"];
+        let selected = info
+            .fields
+            .iter()
+            .all(|field| (*name == field.value) == field.equal);
+        selected
+            && labels.matches(&Default::default())
+            && (info.name.is_empty() || *name == info.name)
+    });
+    let encoded = |value: &Value| Bytes::from(value.to_string());
+    let include = Include::parse(ask.query.text("includeObject"))?;
+    let document = match (info.verb.as_str(), ask.accepted.shape) {
+        ("get", shape) => {
+            let item = items
+                .first()
+                .ok_or_else(|| ApiError::not_found(row, &info.name))?;
+            shape::one(row, encoded(item), shape, include)?
+        }
+        (_, Shape::Table) => shape::table(
+            row,
+            &Vec::from_iter(items.iter().map(encoded)),
+            json!({}),
+            include,
+            true,
+        )?,
+        _ => encoded(
+            &json!({"kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": items}),
+        ),
+    };
+    Ok(respond::document(StatusCode::OK, document, ask.accepted))
+}
+
+/// The scheduler and the controllers run on the leader.
+fn components(api: &ApiServer) -> Vec<Value> {
+    let leader = matches!((api.leader.who)(), Leads::Nobody).then_some("no server is the leader");
+    let store = (!api.store.status().healthy).then_some("the store has stopped after a disk error");
+    let all = [
+        ("controller-manager", leader),
+        ("etcd-0", store),
+        ("scheduler", leader),
+    ];
+    let statuses = all.map(|(name, error)| {
+        let condition = match error {
+            None => json!({"type": "Healthy", "status": "True", "message": "ok"}),
+            Some(error) => json!({"type": "Healthy", "status": "False", "error": error}),
+        };
+        json!({"kind": "ComponentStatus", "apiVersion": "v1", "metadata": {"name": name}, "conditions": [condition]})
+    });
+    statuses.into()
+}
