@@ -79,6 +79,10 @@ pub enum Action {
         how: Deletion,
         note: Option<Note>,
     },
+    /// Writes a CertificateSigningRequest's conditions (`approval`).
+    Approve { name: ObjectName, object: Value },
+    /// An empty patch, which stores the object in its kind's current storage version.
+    Rewrite { row: RowRef, name: ObjectName },
     /// Work on the objects of extension servers, which no snapshot shows.
     Extensions(Errand),
     /// Takes finalizers out of a namespace's spec (`namespaces/<name>/finalize`).
@@ -159,6 +163,13 @@ impl Action {
             row: K::row().into(),
             name: name_of(object),
             object: value(object),
+        }
+    }
+
+    pub fn approve<K: Kind>(request: &K) -> Self {
+        Action::Approve {
+            name: name_of(request),
+            object: value(request),
         }
     }
 
@@ -258,6 +269,8 @@ impl fmt::Display for Action {
                 write!(f, "orphan extensions of {owner}")
             }
             Action::Extensions(Errand::Collect) => write!(f, "collect extensions"),
+            Action::Approve { name, .. } => write!(f, "approve {name}"),
+            Action::Rewrite { row, name } => write!(f, "rewrite {} {name}", row.singular),
             Action::Finalize { namespace, .. } => write!(f, "finalize namespace {namespace}"),
             Action::Bind { pod, node, .. } => write!(f, "bind {pod} to {node}"),
             Action::Provision { node, volume } => {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use caravel_api::{ObjectName, time};
-use caravel_registry::aggregation::{group_version, service};
+use caravel_registry::aggregation::{MANAGED, group_version, is_managed};
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -29,7 +29,6 @@ pub const CONTROLLER: Row = Row {
     reconcile,
 };
 
-const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// A metrics API that is deleted comes back only after this, so that its replacement can be created.
 const PAUSE: Duration = Duration::from_secs(30);
 
@@ -59,13 +58,7 @@ fn reconcile(
         missing.insert(*served, 100);
     }
     for api in &existing {
-        let is_ours = service(api).is_none()
-            && api
-                .metadata
-                .labels
-                .as_ref()
-                .is_some_and(|labels| labels.contains_key(MANAGED));
-        if missing.remove(&group_version(api)).is_none() && is_ours {
+        if missing.remove(&group_version(api)).is_none() && is_managed(api) {
             let revision = api
                 .metadata
                 .resource_version

@@ -253,6 +253,18 @@ impl Hand for FakeHand {
             Action::UpdateStatus { row, name, object } => {
                 self.replace(&row, &name, object, true).await
             }
+            Action::Approve { name, object } => {
+                let row = caravel_api::kinds::by_kind(
+                    "certificates.k8s.io",
+                    "v1",
+                    "CertificateSigningRequest",
+                )
+                .ok_or_else(ApiError::no_such_resource)?;
+                self.replace(row, &name, object, true).await
+            }
+            Action::Rewrite { .. } => Err(ApiError::not_implemented(
+                "the fake store has no storage versions",
+            )),
             Action::Finalize { namespace, object } => {
                 let row = caravel_api::kinds::by_kind("", "v1", "Namespace")
                     .ok_or_else(ApiError::no_such_resource)?;

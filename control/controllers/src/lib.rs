@@ -10,12 +10,14 @@ pub mod api_service;
 pub mod autoscaling;
 pub mod batch;
 mod carry_out;
+pub mod certificates;
 pub mod deferred;
 pub mod event_expiry;
 pub mod events;
 pub mod extension;
 pub mod extension_servers;
 pub mod fake;
+pub mod flow_control;
 pub mod garbage;
 pub mod hand;
 pub mod identity;
@@ -85,6 +87,11 @@ pub static CONTROLLERS: &[Row] = &[
     policy::quota::CONTROLLER,
     policy::budget::CONTROLLER,
     policy::stale_disruption::CONTROLLER,
+    certificates::signing::CONTROLLER,
+    certificates::cleaner::SIGNING_REQUESTS,
+    certificates::cleaner::POD_REQUESTS,
+    flow_control::CONTROLLER,
+    storage::migration::CONTROLLER,
     api_service::CONTROLLER,
     garbage::CONTROLLER,
     extension_servers::CONTROLLER,

@@ -1,7 +1,9 @@
 //! What controllers are told about the cluster when they start. Defaults are upstream's.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::certificates::Issuer;
 use crate::identity::account_token::Signer;
 use crate::network::kubernetes::ApiService;
 use caravel_exporter::QueueMetrics;
@@ -13,6 +15,8 @@ pub struct Settings {
     pub root_ca: String,
     /// Signs service accounts' tokens; without it Secrets for them stay empty.
     pub signer: Option<Signer>,
+    /// Without it, CertificateSigningRequests are neither approved nor signed.
+    pub issuer: Option<Arc<dyn Issuer>>,
     /// What nodes' pod CIDRs are cut from.
     pub cluster_cidr: Ipv4Net,
     /// Prefix length of one node's pod CIDR.
@@ -45,6 +49,7 @@ impl Default for Settings {
         Settings {
             root_ca: String::new(),
             signer: None,
+            issuer: None,
             cluster_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 42, 0, 0), 16),
             node_mask: 24,
             node_grace_seconds: 50,

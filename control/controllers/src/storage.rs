@@ -5,6 +5,7 @@ pub mod claim;
 pub mod ephemeral;
 pub mod local_path;
 pub mod matching;
+pub mod migration;
 pub mod protection;
 pub mod reclaim;
 pub mod recycler;

@@ -56,6 +56,18 @@ pub(crate) async fn bootstrap(
         extension_authentication(authority),
     )
     .await?;
+    let bundle = json!({
+        "metadata": { "name": format!("kubernetes.io:kube-apiserver-serving:{}", &authority.ca_hash()[..24]) },
+        "spec": { "signerName": "kubernetes.io/kube-apiserver-serving", "trustBundle": authority.ca_pem() },
+    });
+    ensure(
+        &verbs,
+        "certificates.k8s.io",
+        "clustertrustbundles",
+        "",
+        bundle,
+    )
+    .await?;
     let class = local_path(api.store())?;
     ensure(&verbs, "storage.k8s.io", "storageclasses", "", class).await
 }

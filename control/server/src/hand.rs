@@ -44,6 +44,15 @@ fn account(controller: &str) -> &str {
     }
 }
 
+/// A CertificateSigningRequest's name may contain characters that a path may not.
+fn escaped(name: &str) -> String {
+    let escape = |byte: u8| match byte.is_ascii_alphanumeric() {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    name.bytes().map(escape).collect()
+}
+
 fn options(how: &Deletion) -> DeleteOptions {
     DeleteOptions {
         grace: how.grace_seconds,
@@ -86,6 +95,24 @@ impl Hand for ApiHand {
             Action::Delete { row, name, how, .. } => {
                 verbs
                     .delete(row, &name.namespace, &name.name, &options(&how))
+                    .await?
+            }
+            Action::Approve { name, object } => {
+                let path = format!(
+                    "/apis/certificates.k8s.io/v1/certificatesigningrequests/{}/approval",
+                    escaped(&name.name)
+                );
+                verbs.put(&path, &object).await?;
+                let revision = self.api.store().snapshot().revision();
+                return Ok(Applied {
+                    revision,
+                    name: name.name,
+                });
+            }
+            Action::Rewrite { row, name } => {
+                let nothing = Value::Object(serde_json::Map::new());
+                verbs
+                    .merge(row, &name.namespace, &name.name, "", &nothing)
                     .await?
             }
             Action::Finalize { object, .. } => {

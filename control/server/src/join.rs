@@ -4,6 +4,7 @@
 //! Later it renews its certificates without a token, by the ones that it has.
 
 mod claims;
+pub(crate) mod issuer;
 
 use caravel_api::{ObjectName, names, time};
 use caravel_apiserver::Peer as Connection;

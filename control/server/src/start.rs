@@ -9,6 +9,7 @@ use crate::config::ServerConfig;
 use crate::gathering::{self, Gathering};
 use crate::hand::ApiHand;
 use crate::join::JoinService;
+use crate::join::issuer::ClusterIssuer;
 use crate::kubeconfig;
 use crate::metrics::StoreMetrics;
 use crate::node_token;
@@ -85,6 +86,10 @@ async fn serve(
     let door = listen(door)?;
     let kubeconfig = kubeconfig::write(&authority, config, &store)?;
     let mut settings = settings(config, &store, &authority);
+    settings.issuer = Some(Arc::new(ClusterIssuer {
+        join: join(config, quorum),
+        api: api.clone(),
+    }));
     for group in gathering.apis() {
         settings.answered.extend(
             group
@@ -181,17 +186,10 @@ fn cannot_listen(address: SocketAddr) -> String {
     format!("cannot listen on {address}")
 }
 
-fn make_api(
-    config: &ServerConfig,
-    quorum: &Quorum,
-    gathering: &Gathering,
-    registry: &Registry,
-    stop: &CancellationToken,
-) -> Result<Arc<ApiServer>> {
-    let (store, authority) = (&quorum.store, &quorum.authority);
-    let join = JoinService {
-        store: store.clone(),
-        authority: authority.clone(),
+fn join(config: &ServerConfig, quorum: &Quorum) -> JoinService {
+    JoinService {
+        store: quorum.store.clone(),
+        authority: quorum.authority.clone(),
         cluster: ClusterConfig {
             cluster_cidr: config.cluster_cidr.to_string(),
             service_cidr: config.service_cidr.to_string(),
@@ -201,14 +199,26 @@ fn make_api(
             servers: Vec::new(),
         },
         names: config.tls_sans.clone(),
-    };
+    }
+}
+
+fn make_api(
+    config: &ServerConfig,
+    quorum: &Quorum,
+    gathering: &Gathering,
+    registry: &Registry,
+    stop: &CancellationToken,
+) -> Result<Arc<ApiServer>> {
+    let (store, authority) = (&quorum.store, &quorum.authority);
     let cluster = ClusterService::new(
         quorum.membership.clone(),
         config.name.clone(),
         config.data_dir.clone(),
         stop.clone(),
     );
-    let routes = join.routes().add_service(cluster.into_server());
+    let routes = join(config, quorum)
+        .routes()
+        .add_service(cluster.into_server());
     registry.register(StoreMetrics(store.clone()))?;
     Ok(ApiServer::new(Config {
         store: store.clone(),

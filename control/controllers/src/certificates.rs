@@ -1,0 +1,28 @@
+//! Controllers of certificate requests. Follows `pkg/controller/certificates`.
+
+use std::fmt;
+use std::time::Duration;
+
+use caravel_auth::Attributes;
+use caravel_registry::certificates::x509::Request;
+
+pub mod cleaner;
+pub mod signing;
+
+/// The cluster's CA and its authorizer.
+pub trait Issuer: Send + Sync {
+    /// The certificate in PEM for a request that its signer accepts, or why there can be none.
+    fn sign(
+        &self,
+        request: &Request,
+        usages: &[String],
+        lifetime: Duration,
+    ) -> Result<String, String>;
+    fn allows(&self, attributes: &Attributes<'_>) -> bool;
+}
+
+impl fmt::Debug for dyn Issuer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Issuer").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,102 @@
+//! Deletes certificate requests that are finished or were never handled.
+
+use caravel_api::{Kind, ObjectName, time};
+use caravel_registry::certificates::signing_request::{certificate, condition};
+use caravel_registry::certificates::x509;
+use caravel_store::{Snapshot, Undecodable};
+use jiff::Timestamp;
+use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, PodCertificateRequest};
+
+use crate::action::{Action, Plan};
+use crate::row::{Row, Situation, itself, on};
+
+const HOUR: i64 = 3600;
+
+pub const SIGNING_REQUESTS: Row = Row {
+    name: "certificatesigningrequest-cleaner",
+    identity: "certificate-controller",
+    workers: 1,
+    wakes: &[on::<CertificateSigningRequest>(itself)],
+    reconcile: |cluster, key, situation| expire(cluster, key, situation, expiry),
+};
+
+pub const POD_REQUESTS: Row = Row {
+    name: "podcertificaterequest-cleaner",
+    identity: "podcertificaterequestcleaner",
+    workers: 1,
+    wakes: &[on::<PodCertificateRequest>(itself)],
+    reconcile: |cluster, key, situation| {
+        expire(
+            cluster,
+            key,
+            situation,
+            |_: &PodCertificateRequest, created| time::after(created, HOUR / 2),
+        )
+    },
+};
+
+fn expire<K: Kind>(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    situation: &Situation<'_>,
+    expiry: fn(&K, Timestamp) -> Timestamp,
+) -> Result<Plan, Undecodable> {
+    let mut plan = Plan::nothing();
+    if let Some(object) = cluster.get::<K>(key)?
+        && object.metadata().deletion_timestamp.is_none()
+        && let Some(created) = &object.metadata().creation_timestamp
+    {
+        match expiry(&object, created.0) {
+            at if at <= situation.now => plan.push(Action::delete(&*object)),
+            at => plan.again(at),
+        }
+    }
+    Ok(plan)
+}
+
+/// An hour after a request was issued, denied or failed, or when its certificate expires; a day after its last progress otherwise.
+fn expiry(request: &CertificateSigningRequest, created: Timestamp) -> Timestamp {
+    let since = |kind| {
+        condition(request, kind).map(|it| it.last_update_time.as_ref().map_or(created, |at| at.0))
+    };
+    if let Some(at) = since("Denied").or_else(|| since("Failed")) {
+        return time::after(at, HOUR);
+    }
+    let approved = since("Approved").unwrap_or(created);
+    let Some(pem) = certificate(request) else {
+        return time::after(approved, 24 * HOUR);
+    };
+    let chain = x509::certificates(pem).unwrap_or_default();
+    let expires = chain
+        .first()
+        .and_then(|leaf| Timestamp::from_second(leaf.not_after).ok());
+    time::after(approved, HOUR).min(expires.unwrap_or(Timestamp::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::plan;
+
+    #[tokio::test]
+    async fn finished_requests_are_kept_for_an_hour_and_others_for_a_day() {
+        let deleted = "delete certificatesigningrequest r\n";
+        for (kind, hour, more, expected) in [
+            ("Other", 22, "", "again at 2026-01-01T12:00:00Z\n"),
+            ("Approved", 22, "", "again at 2026-01-01T22:00:00Z\n"),
+            ("Approved", 22, ", certificate: eA==", deleted),
+            ("Denied", 22, "", deleted),
+            ("Failed", 23, "", "again at 2026-01-01T00:30:00Z\n"),
+        ] {
+            let minute = if hour == 23 { 30 } else { 0 };
+            let object = format!(
+                "{{apiVersion: certificates.k8s.io/v1, kind: CertificateSigningRequest, metadata: {{name: r, creationTimestamp: '2025-12-31T12:00:00Z'}}, \
+                 status: {{conditions: [{{type: {kind}, lastUpdateTime: '2025-12-31T{hour}:{minute:02}:00Z'}}]{more}}}}}"
+            );
+            assert_eq!(
+                plan(&super::SIGNING_REQUESTS, "r", &[object]).await,
+                expected,
+                "{kind}"
+            );
+        }
+    }
+}

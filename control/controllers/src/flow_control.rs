@@ -1,0 +1,130 @@
+//! Keeps the default FlowSchemas and priority levels, and reports schemas whose level does not exist.
+//!
+//! Follows `pkg/registry/flowcontrol/ensurer` and the status updates of `apiserver/pkg/util/flowcontrol`.
+
+use caravel_api::{Kind, ObjectName, time};
+use caravel_registry::flowcontrol::defaults::{AUTO_UPDATE, LEVELS, SCHEMAS};
+use caravel_store::{Snapshot, Undecodable};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::flowcontrol::v1::{
+    FlowSchema, FlowSchemaCondition, PriorityLevelConfiguration,
+};
+
+use crate::action::{Action, Plan, name_of};
+use crate::row::{Changed, Row, Situation, on};
+
+pub const CONTROLLER: Row = Row {
+    name: "priority-and-fairness-config",
+    identity: "system:apiserver",
+    workers: 1,
+    // Namespaces, because a new cluster has neither of the others.
+    wakes: &[
+        on::<FlowSchema>(all),
+        on::<PriorityLevelConfiguration>(all),
+        on::<Namespace>(all),
+    ],
+    reconcile,
+};
+
+fn all(_: &Changed<'_>) -> Vec<ObjectName> {
+    vec![ObjectName::cluster("all")]
+}
+
+fn reconcile(
+    cluster: &Snapshot,
+    _: &ObjectName,
+    situation: &Situation<'_>,
+) -> Result<Plan, Undecodable> {
+    let mut actions = Vec::new();
+    for default in LEVELS.iter() {
+        actions.extend(restore(cluster, default, |level| {
+            level.spec.clone_from(&default.spec)
+        })?);
+    }
+    for default in SCHEMAS.iter() {
+        actions.extend(restore(cluster, default, |schema| {
+            schema.spec.clone_from(&default.spec)
+        })?);
+    }
+    if actions.is_empty() {
+        for schema in cluster.all::<FlowSchema>(None) {
+            actions.extend(dangling(cluster, &*schema?, situation.now));
+        }
+    }
+    Ok(Plan::of(actions))
+}
+
+fn restore<K: Kind>(
+    cluster: &Snapshot,
+    default: &K,
+    reset: impl Fn(&mut K),
+) -> Result<Option<Action>, Undecodable> {
+    let Some(found) = cluster.get::<K>(&name_of(default))? else {
+        return Ok(Some(Action::create(default)));
+    };
+    let annotations = found.metadata().annotations.as_ref();
+    if annotations
+        .and_then(|all| all.get(AUTO_UPDATE))
+        .is_none_or(|value| value != "true")
+    {
+        return Ok(None);
+    }
+    let mut wanted = (*found).clone();
+    reset(&mut wanted);
+    Ok((wanted != *found).then(|| Action::update(&wanted)))
+}
+
+fn dangling(cluster: &Snapshot, schema: &FlowSchema, now: Timestamp) -> Option<Action> {
+    let level = &schema.spec.priority_level_configuration.name;
+    let (status, reason, end) =
+        match cluster.entry(&PriorityLevelConfiguration::row().key("", level)) {
+            Some(_) => ("False", "Found", "and it exists"),
+            None => ("True", "NotFound", "but there is no such object"),
+        };
+    let message = Some(format!(
+        "This FlowSchema references the PriorityLevelConfiguration object named {level:?} {end}"
+    ));
+    let mut schema = schema.clone();
+    let conditions = schema
+        .status
+        .get_or_insert_default()
+        .conditions
+        .get_or_insert_default();
+    if conditions
+        .iter()
+        .any(|it| it.type_ == "Dangling" && it.message == message)
+    {
+        return None;
+    }
+    conditions.retain(|it| it.type_ != "Dangling");
+    conditions.push(FlowSchemaCondition {
+        type_: "Dangling".to_owned(),
+        status: Some(status.to_owned()),
+        reason: Some(reason.to_owned()),
+        message,
+        last_transition_time: Some(time::time(now)),
+    });
+    Some(Action::update_status(&schema))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::plan;
+
+    #[tokio::test]
+    async fn a_changed_default_is_restored_unless_it_opts_out() {
+        for (auto, restored) in [("true", true), ("false", false)] {
+            let level = format!(
+                "{{apiVersion: flowcontrol.apiserver.k8s.io/v1, kind: PriorityLevelConfiguration, metadata: {{name: system, annotations: {{{AUTO_UPDATE}: '{auto}'}}}}}}"
+            );
+            let plan = plan(&CONTROLLER, "all", &[level]).await;
+            assert_eq!(
+                plan.contains("update prioritylevelconfiguration system"),
+                restored
+            );
+            assert!(plan.contains("create flowschema catch-all\n"), "{plan}");
+        }
+    }
+}

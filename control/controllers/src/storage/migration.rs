@@ -1,0 +1,140 @@
+//! Carries out StorageVersionMigrations: rewrites the custom resources that are stored in an older version, then removes
+//! that version from the CRD's `status.storedVersions`. Built-in kinds have one storage version and need nothing.
+//!
+//! Follows `pkg/controller/storageversionmigrator`.
+
+use caravel_api::{ObjectName, RowRef, time};
+use caravel_store::{Entry, Snapshot, Undecodable};
+use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+
+use crate::action::{Action, Plan};
+use crate::row::{Row, Situation, itself, on};
+
+pub const CONTROLLER: Row = Row {
+    name: "storage-version-migrator",
+    identity: "storage-version-migrator-controller",
+    workers: 1,
+    wakes: &[on::<StorageVersionMigration>(itself)],
+    reconcile,
+};
+
+const BATCH: usize = 1000;
+
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    situation: &Situation<'_>,
+) -> Result<Plan, Undecodable> {
+    let Some(migration) = cluster.get::<StorageVersionMigration>(key)? else {
+        return Ok(Plan::nothing());
+    };
+    let conditions = migration
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
+    let is = |kind: &str| {
+        conditions
+            .clone()
+            .any(|it| it.type_ == kind && it.status == "True")
+    };
+    if is("Succeeded") || is("Failed") {
+        return Ok(Plan::nothing());
+    }
+    let report =
+        |kind, message| Plan::of(vec![status(&migration, kind, message, cluster, situation)]);
+    let target = migration.spec.clone().unwrap_or_default().resource;
+    let catalog = cluster.catalog();
+    let mut rows = catalog.rows().filter(|row| row.is_stored());
+    let Some(row) = rows.find(|row| row.group == *target.group && row.plural == *target.resource)
+    else {
+        return Ok(report(
+            "Failed",
+            "resource does not exist in discovery".to_owned(),
+        ));
+    };
+    let Some(made) = &row.made else {
+        return Ok(report("Succeeded", String::new()));
+    };
+    if !is("Running") {
+        return Ok(report("Running", String::new()));
+    }
+    let refusal = situation.last.refusal("rewrite");
+    if let Some(error) = refusal.filter(|error| matches!(error.code, 400 | 403 | 413 | 422)) {
+        return Ok(report(
+            "Failed",
+            caravel_api::field::abbreviated(&error.message).into_owned(),
+        ));
+    }
+    let version = made.storage_version();
+    let mut plan = Plan::of(rewrites(cluster, row, version));
+    if !plan.actions.is_empty() {
+        plan.again(time::after(situation.now, 1));
+        return Ok(plan);
+    }
+    if let Some(definition) =
+        cluster.get::<CustomResourceDefinition>(&ObjectName::cluster(row.group_resource()))?
+    {
+        let mut definition = (*definition).clone();
+        definition.status.get_or_insert_default().stored_versions = Some(vec![version.to_owned()]);
+        plan.push(Action::update_status(&definition));
+    }
+    plan.actions
+        .extend(report("Succeeded", String::new()).actions);
+    Ok(plan)
+}
+
+fn rewrites(cluster: &Snapshot, row: &RowRef, version: &str) -> Vec<Action> {
+    let current = format!("{}/{version}", row.group);
+    let is_old = |entry: &Entry| {
+        caravel_registry::stored_api_version(&entry.json).is_some_and(|stored| stored != current)
+    };
+    let old = cluster
+        .list(&row.prefix(None))
+        .filter(|entry| is_old(entry))
+        .take(BATCH);
+    old.map(|entry| Action::Rewrite {
+        row: row.clone(),
+        name: entry.key.object(),
+    })
+    .collect()
+}
+
+fn status(
+    migration: &StorageVersionMigration,
+    kind: &str,
+    message: String,
+    cluster: &Snapshot,
+    situation: &Situation<'_>,
+) -> Action {
+    let mut migration = migration.clone();
+    let status = migration.status.get_or_insert_default();
+    status
+        .resource_version
+        .get_or_insert_with(|| cluster.revision().to_string());
+    let (conditions, now) = (
+        status.conditions.get_or_insert_default(),
+        time::time(situation.now),
+    );
+    conditions.retain(|it| it.type_ != kind);
+    for running in conditions.iter_mut().filter(|it| it.type_ == "Running") {
+        (running.status, running.last_transition_time) = ("False".to_owned(), now.clone());
+    }
+    conditions.push(Condition {
+        type_: kind.to_owned(),
+        status: "True".to_owned(),
+        reason: format!(
+            "StorageVersionMigration{}",
+            if kind == "Running" {
+                "InProgress"
+            } else {
+                kind
+            }
+        ),
+        message,
+        observed_generation: None,
+        last_transition_time: now,
+    });
+    Action::update_status(&migration)
+}

@@ -1,0 +1,121 @@
+//! The cluster CA as the signer of CertificateSigningRequests.
+//!
+//! Clients trust this CA for the API, so a kubelet serving certificate gets only names and addresses that a joining node
+//! would get: never a server's, a Service's or another node's.
+
+use super::JoinService;
+use super::claims::{self, Claim, Others};
+use caravel_api::{clock, names};
+use caravel_apiserver::ApiServer;
+use caravel_auth::Attributes;
+use caravel_auth::certificate::Approved;
+use caravel_controllers::certificates::Issuer;
+use caravel_registry::certificates::signers;
+use caravel_registry::certificates::x509::Request;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) struct ClusterIssuer {
+    pub join: JoinService,
+    pub api: Arc<ApiServer>,
+}
+
+impl Issuer for ClusterIssuer {
+    fn sign(
+        &self,
+        request: &Request,
+        usages: &[String],
+        lifetime: Duration,
+    ) -> Result<String, String> {
+        let has = |usage: &str| usages.iter().any(|given| given == usage);
+        let approved = Approved {
+            subject: &request.subject,
+            public_key: &request.public_key,
+            dns_names: &request.dns_names,
+            ips: &request.ips,
+            emails: &request.emails,
+            uris: &request.uris,
+            serves: has("server auth"),
+            key_encipherment: has("key encipherment"),
+        };
+        if approved.serves {
+            may_serve(request, &self.join.others())?;
+        }
+        let signed =
+            self.join
+                .authority
+                .cluster_ca()
+                .sign_approved(&approved, clock::system(), lifetime);
+        signed.map_err(|error| error.to_string())
+    }
+
+    fn allows(&self, attributes: &Attributes<'_>) -> bool {
+        self.api.allows(attributes)
+    }
+}
+
+fn may_serve(request: &Request, others: &Others) -> Result<(), String> {
+    let node = signers::node_name(request).unwrap_or_default();
+    let granted = |name, addresses| {
+        let claim = Claim {
+            node: name,
+            addresses,
+            from: None,
+            known: name == node,
+        };
+        claims::granted(&claim, others).ok()
+    };
+    let refused = |name: &dyn std::fmt::Display| {
+        format!(
+            "subjectAltName {name} is not node {node:?}'s own: it is invalid or reserved, or belongs to a server, a Service or another node"
+        )
+    };
+    for name in &request.dns_names {
+        if !names::dns_subdomain(name).is_empty() || granted(name, &[]).is_none() {
+            return Err(refused(name));
+        }
+    }
+    for ip in &request.ips {
+        // Loopback addresses are left out of what is granted.
+        if granted(node, std::slice::from_ref(ip)).is_none_or(|granted| granted.is_empty()) {
+            return Err(refused(ip));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_serving_certificate_fits_only_its_node() {
+        let ip = |text: &str| text.parse().unwrap();
+        let others = Others {
+            names: vec!["api.example.com".into()],
+            servers: vec![ip("192.0.2.1")],
+            networks: vec!["10.43.0.0/16".parse().unwrap()],
+            domain: "cluster.local".into(),
+            nodes: vec![
+                ("a".into(), vec![ip("192.0.2.2")]),
+                ("b".into(), vec![ip("192.0.2.3")]),
+            ],
+        };
+        let own = "a a.example.com 192.0.2.2 192.0.2.9";
+        let foreign = "b api.example.com API.example.com *.example.com localhost kubernetes.default.svc kubernetes.default.svc. \
+            server-1.peer.caravel.internal 192.0.2.1 ::ffff:192.0.2.1 192.0.2.3 10.43.0.1 127.0.0.1";
+        for (names, allowed) in [(own, true), (foreign, false)] {
+            for name in names.split(' ') {
+                let mut request = Request {
+                    common_names: vec!["system:node:a".into()],
+                    ..Request::default()
+                };
+                match name.parse() {
+                    Ok(ip) => request.ips.push(ip),
+                    Err(_) => request.dns_names.push(name.into()),
+                }
+                assert_eq!(may_serve(&request, &others).is_ok(), allowed, "{name}");
+            }
+        }
+    }
+}
