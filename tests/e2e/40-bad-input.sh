@@ -45,10 +45,10 @@ has "$(cat "$dir/body")" 'User \"system:anonymous\" cannot list resource \"confi
 is "$(anonymous -o /dev/null -w '%{http_code}' -H 'Authorization: Bearer nonsense' "$maps")" 401 'a bad token'
 is "$(anonymous -o /dev/null -w '%{http_code}' "$server/livez")" 200 'anonymous health'
 ok '401 and 403 where they belong'
-# A body that is cut off, and a client that sends nothing: the server stays ready.
+# A body that stalls and is then cut off: the server stays ready.
 port=${server##*:} host=${server#https://} host=${host%:*}
 (printf 'POST /api/v1/namespaces/%s/configmaps HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n{"a"' "$NS"; read -rt 1 <> <(:) || true) |
-  openssl s_client -quiet -connect "$host:$port" -cert "$dir/client-certificate-data" -key "$dir/client-key-data" > /dev/null 2>&1 || true
+  openssl s_client -quiet -no_ign_eof -connect "$host:$port" -cert "$dir/client-certificate-data" -key "$dir/client-key-data" > /dev/null 2>&1 || true
 kubectl get --raw /readyz > /dev/null
 ok 'the server goes on after a body that was cut off'
 rm -rf "$dir"

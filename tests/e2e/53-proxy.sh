@@ -64,8 +64,11 @@ has "$log" 's3pPLMBiTxaQ9kYGzzhZRbK+xOo='
 has "$log" "$(k logs web --tail=1 | tr -cd '[:print:]')"
 ok "a pod's log is sent over a WebSocket"
 
-shows 'no service port "81"' via services/web:81/proxy/
-shows 'error trying to reach service' via pods/web:81/proxy/
+# kubectl retries each of these for ten seconds.
+shows 'no service port "81"' via services/web:81/proxy/ &
+no_port=$!
+shows 'error trying to reach service' via pods/web:81/proxy/ &
+unreachable=$!
 shows 'invalid pod request' via pods/ftp:web:21/proxy/
 shows NotFound via pods/nobody/proxy/
 shows Forbidden kubectl --as nobody get --raw "/api/v1/namespaces/$NS/pods/web/proxy/"
@@ -85,4 +88,6 @@ ports: [{name: "", port: 8080}]
 endpoints: [{addresses: [$address], nodeName: $node}]
 END
 shows 'no endpoints available' kubectl get --raw "/api/v1/namespaces/$NS-other/services/lure/proxy/"
+wait $no_port
+wait $unreachable
 ok "wrong ports, names and users are refused, and so is an endpoint in another namespace"
