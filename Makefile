@@ -7,13 +7,14 @@ CARAVEL := $(TARGET)/release/caravel
 LAB := /var/lib/caravel-lab/default
 IMAGES := /var/lib/caravel-lab/images
 export CARAVEL LAB IMAGES
+no_sabotage = ! grep -q CARAVEL_SABOTAGE $(1) || { echo "$(1) was built with the feature sabotage" >&2; exit 1; }
 
 .PHONY: help build up down test test-release sim fuzz lint conformance bench chaos vm deps images package
 
 help:
 	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer"
 	@echo "make down   stop that cluster and remove every trace of it"
-	@echo "make test   everything that is tested, on a debug build; PARTS=e2e ONLY='4*' for less"
+	@echo "make test   everything that is tested, on a debug build; PARTS=e2e ONLY='4*' for less, LABS=N at a time"
 	@echo "make test-release  the tests on real clusters, with the release program"
 	@echo "make sim    the quorum on simulated time, SEEDS=500 seeds of faults (minutes)"
 	@echo "make fuzz   mutated input for every parser, FUZZ_SECONDS=10 each"
@@ -31,6 +32,7 @@ deps:
 build: deps
 	@echo "==> building caravel (several minutes the first time)"
 	cargo build --release --locked -p caravel
+	@$(call no_sabotage,$(CARAVEL))
 	@ls -lh $(CARAVEL)
 
 images: deps
@@ -57,12 +59,14 @@ sim: deps
 
 FUZZ_SECONDS ?= 10
 FUZZ_SEED ?= $(shell date +%s)
-# With --workspace, the build of `make test` is reused.
+# As in tests/run-all, so that the build of `make test` is reused.
+TEST_BUILD := --workspace --locked --features caravel-sim/sabotage
 fuzz: deps
-	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_SEED=$(FUZZ_SEED) cargo test --workspace --locked --test fuzz -- --nocapture $(ONLY)
+	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_SEED=$(FUZZ_SEED) cargo test $(TEST_BUILD) --test fuzz -- --nocapture $(ONLY)
 
 package: deps
 	cargo build --profile dist --locked -p caravel
+	@$(call no_sabotage,$(TARGET)/dist/caravel)
 	@deploy/package/make-deb $(TARGET)/dist/caravel $(TARGET)/package
 
 lint:
@@ -77,7 +81,7 @@ bench: build images
 	@tests/bench/definitions
 
 chaos: build images
-	cargo build --locked --workspace --bin caravel-chaos
+	cargo build $(TEST_BUILD) --bin caravel-chaos
 	@tests/chaos/long $(ARGS)
 
 vm: build images

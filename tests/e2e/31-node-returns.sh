@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # A lab with the profile `fast` and old-style tokens: a silent node's pod is replaced, and a node that returns keeps the others.
+# seconds: 30
+# tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
-kubectl delete namespace "$NS" --wait=false > /dev/null
 work=$(mktemp -d)
 export LAB=$work/lab NS=default
 trap 'lab down > /dev/null 2>&1; rm -rf "$work"' EXIT

@@ -1,5 +1,7 @@
 #!/usr/bin/env bash
 # A node loses power, then shuts down in order. The restart policy decides what runs again, and the status tells what happened.
+# seconds: 25
+# tags: own-lab
 # shellcheck disable=SC2154 # own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 # shellcheck source=tests/e2e/own-lab.bash

@@ -1,5 +1,7 @@
 #!/usr/bin/env bash
 # Other software changes a node's machine. The node repairs what it can, and is NotReady with a reason for the rest.
+# seconds: 50
+# tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 # shellcheck source=tests/e2e/own-lab.bash
 source "$(dirname "${BASH_SOURCE[0]}")/own-lab.bash"

@@ -1,5 +1,7 @@
 #!/usr/bin/env bash
 # A pod fills its node's disk, then its inodes. The node evicts that pod and no other, and the pressure ends.
+# seconds: 65
+# tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 # shellcheck source=tests/e2e/own-lab.bash
 source "$(dirname "${BASH_SOURCE[0]}")/own-lab.bash"

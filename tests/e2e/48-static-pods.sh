@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Static pods from files and from a URL, through changes and restarts of the node; then eviction under memory pressure.
+# seconds: 70
+# tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
-kubectl delete namespace "$NS" --wait=false > /dev/null
 work=$(mktemp -d)
-LAB=$work/lab NS=default
+export LAB=$work/lab NS=default
 trap 'kill "$(< "$work/pid")" || true; lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
 lab up --isolated --servers 1 --nodes 1 --images "$IMAGES" --node-config 'manifest-url: http://127.0.0.1:18048/pod.yaml'
 eval "$(lab env)"

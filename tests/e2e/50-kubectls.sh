@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Every kubectl on this machine, old and new, does the everyday things; so does python's client, where it is there.
+# seconds: 60
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 refused() { # COMMAND...: fails, with a sentence
   local out

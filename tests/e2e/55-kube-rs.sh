@@ -2,7 +2,7 @@
 # kube-rs, unmodified, lists, watches and patches, and runs a controller for a derived kind. tests/run-all builds the client.
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
-client=${CARGO_TARGET_DIR:-target}/debug/kube-rs-client
+client=${KUBE_RS_CLIENT:-${CARGO_TARGET_DIR:-target}/debug/kube-rs-client}
 [[ -x $client ]] || die "there is no $client: run cargo build --workspace --bin kube-rs-client"
 remove() { kubectl delete crd greetings.kube-rs.example.com --ignore-not-found --timeout=60s > /dev/null; }
 remove

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Helm, unmodified, installs, tests, upgrades, rolls back and uninstalls: the example's chart, and the one that `helm create` writes.
 # A third chart brings its own kind in crds/.
+# seconds: 80
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 chart=$(dirname "${BASH_SOURCE[0]}")/../../examples/welcome
 helms=/var/lib/caravel-tests/helm

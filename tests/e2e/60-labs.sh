@@ -5,7 +5,7 @@ other=$(mktemp -d)/lab
 traces() { # ID: what that lab has in this machine, a line each
   ip -o link | grep -o "cvl${1}[^:@]*" || true
   grep -o "${other}[^ ]*" /proc/mounts || true
-  find /sys/fs/cgroup -maxdepth 3 -name "caravel-lab-$1*" 2> /dev/null
+  find /sys/fs/cgroup -maxdepth 3 -name "caravel-lab-$1*" 2> /dev/null || true
   nft list tables 2> /dev/null | grep -o "caravel_lab_$1" || true
   pgrep -af -- "$other" | grep -v pgrep || true
 }

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # `caravel uninstall` leaves nothing of a node: no process, mount, link, route, rule, cgroup or file. Nothing else is touched.
+# tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 other=$(mktemp -d)/lab
 clean() {

@@ -2,6 +2,7 @@
 # Profiles, gates, extenders, preemption across a restart, and explain-pending.
 # The server needs a configuration of its own, so it runs in a private network namespace. Its nodes are only objects:
 # a deleted pod stays Terminating until the test removes it.
+# tags: own-lab
 set -euo pipefail
 [[ ${1:-} == inside ]] || exec unshare -n bash "$0" inside
 ip link set lo up
@@ -53,7 +54,7 @@ python3 "$here/extender.py" 8888 > "$work/extender.log" 2>&1 &
 extender=$!
 start
 source "$here/lib.bash"
-trap cleanup EXIT
+kubectl create namespace "$NS" > /dev/null
 
 create() { printf -- '---\n%s\n' "$1" | k create --validate=false -f - > /dev/null; }
 pod() { # NAME LIMITS [SPEC]

@@ -2,9 +2,10 @@
 # A killed shim takes its container with it and nothing else, and the container is started again; the node's port
 # answers nobody whom the API server does not allow.
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
-k apply -f - > /dev/null <<'END'
+mark=36$$ # All labs on the machine share its process list.
+k apply -f - > /dev/null << END
 {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "two"}, "spec": {"terminationGracePeriodSeconds": 1, "containers": [
- {"name": "hit", "image": "busybox:1.36", "command": ["sleep", "3601"]}, {"name": "spared", "image": "busybox:1.36", "command": ["sleep", "3602"]}]}}
+ {"name": "hit", "image": "busybox:1.36", "command": ["sleep", "$mark"]}, {"name": "spared", "image": "busybox:1.36", "command": ["sleep", "3602"]}]}}
 END
 k wait --for=condition=Ready pod/two --timeout=60s > /dev/null
 node=$(k get pod two -o jsonpath='{.spec.nodeName}')
@@ -16,7 +17,7 @@ kill -9 "$shim"
 eventually 60 bash -c "[[ \$(kubectl -n $NS get pod two -o jsonpath='{.status.containerStatuses[?(@.name==\"hit\")].restartCount}') == 1 ]]"
 eventually 60 k wait --for=condition=Ready pod/two --timeout=1s
 is "$(of spared '.containerID}{.restartCount}{.state.running.startedAt')" "$spared" 'the other container'
-is "$(pgrep -fc '^sleep 3601')" 1 'processes of the container whose shim was killed'
+is "$(pgrep -fc "^sleep $mark\$")" 1 'processes of the container whose shim was killed'
 ok 'a killed shim: its container is started again, no process is left over, the other one is untouched'
 
 address=$(kubectl get node "$node" -o jsonpath='{.status.addresses[?(@.type=="InternalIP")].address}')

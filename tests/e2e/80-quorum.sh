@@ -1,5 +1,7 @@
 #!/usr/bin/env bash
 # Three servers: any of them serves, the leader dies, members come and go, and a backup brings the cluster back.
+# seconds: 25
+# tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 other=$(mktemp -d)/lab
 trap '"$CARAVEL" lab down --dir "$other" > /dev/null 2>&1; rm -rf "$(dirname "$other")"' EXIT

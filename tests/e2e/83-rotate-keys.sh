@@ -1,5 +1,7 @@
 #!/usr/bin/env bash
 # The key that all data is sealed with is replaced under load: used once every server holds it, the old one put aside.
+# seconds: 25
+# tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 other=$(mktemp -d)/lab load='' watch=''
 clean() {

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Faults under load on three servers, in short: what was acknowledged is there, what was read was right, no watcher missed
 # anything. All of it at length: make chaos.
+# seconds: 190
+# tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 top=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 if [[ -z ${CHAOS:-} ]]; then
   # With the whole workspace's features, as the crates' tests were built.
-  (cd "$top" && cargo build --quiet --locked --workspace --bin caravel-chaos)
+  (cd "$top" && cargo build --quiet --locked --workspace --features caravel-sim/sabotage --bin caravel-chaos)
   CHAOS=${CARGO_TARGET_DIR:-$top/target}/debug/caravel-chaos
 fi
 other=$(mktemp -d)/lab

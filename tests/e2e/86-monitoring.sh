@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Monitors feed custom metrics; Debian's Prometheus scrapes the lab by deploy/monitoring, and every panel has data.
 # PROMETHEUS names a build with Kubernetes discovery; Debian's has none, and gets its targets in files.
+# seconds: 50
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 shipped=$(dirname "${BASH_SOURCE[0]}")/../../deploy/monitoring
 dir=$(mktemp -d) prometheus=

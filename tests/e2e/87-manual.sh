@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Every caravel and kubectl command of docs/install.md and docs/operate.md, as written, with the Debian package's program on three emptied hosts of a lab.
 # These have no systemd, so the daemons are started as `caravel install` says for that case.
+# seconds: 25
+# tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
-kubectl delete namespace "$NS" --wait=false > /dev/null
 docs=$(dirname "${BASH_SOURCE[0]}")/../../docs
 work=$(mktemp -d)
 LAB=$work/lab

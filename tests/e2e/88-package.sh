@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # The package's maintainer scripts, against a systemctl that records its calls: an upgrade restarts the running daemons only.
+# tags: own-lab
 set -Eeuo pipefail
 trap 'echo "failed at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
 scripts=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../../deploy/package")

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # For tests that damage or reconfigure hosts. After `own_lab`, kubectl and `lab` address a new lab, which is removed at the end.
 own_lab() { # OPTIONS OF `caravel lab up`
-  kubectl delete namespace "$NS" --wait=false > /dev/null
+  [[ $TAGS == *own-lab* ]] || kubectl delete namespace "$NS" --wait=false > /dev/null
   work=$(mktemp -d)
   export LAB=$work/lab
   trap 'leave_own_lab $?' EXIT

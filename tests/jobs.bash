@@ -1,0 +1,120 @@
+# shellcheck shell=bash
+# Runs jobs side by side and prints each one's log, whole, when it ends. The caller sets $work, LABS and CARAVEL.
+#
+#   class       runs
+#   sensitive   first, and never beside a heavy or background job
+#   normal      whenever fewer than LABS jobs run
+#   heavy       likewise, after the sensitive jobs
+#   background  one at a time at the lowest priority, after the sensitive jobs; it has no lab and does not count
+# shellcheck disable=SC2154 # the caller sets $work
+job_titles=() job_classes=() job_commands=() job_began=() job_queue=()
+declare -A job_running=() # process group -> job
+
+add_job() { # CLASS SECONDS TITLE COMMAND...: the longest jobs start first
+  job_queue+=("$([[ $1 == sensitive ]] && echo 1 || echo 0) $2 ${#job_titles[@]}")
+  job_classes+=("$1") job_titles+=("$3") job_commands+=("${*@Q}")
+}
+
+record() { printf '%-4s %4d s  %s\n' "$@" >> "$work/results"; } # VERDICT SECONDS TITLE
+
+# Nodes call syncfs when they unpack an image, so on a shared file system one lab would stall the Raft logs of all others. Each
+# job gets its own, backed by memory. It is ext4: on tmpfs, no test could tell a Secret volume from a directory on the disk.
+mount_scratch() { # DIRECTORY
+  local image=$work/memory/disk
+  mountpoint -q "$work/memory" || { mkdir -p "$work/memory" && mount -t tmpfs -o size=90% caravel-test "$work/memory"; } || return
+  truncate -s 8G "$image" && mkfs.ext4 -q -m 0 -O ^has_journal -E nodiscard "$image" && mount -o loop,noinit_itable "$image" "$1"
+  local status=$?
+  rm -f "$image"
+  return $status
+}
+
+start_job() { # JOB
+  local dir=$work/$1
+  mkdir "$dir"
+  [[ ${job_classes[$1]} == background ]] || mount_scratch "$dir" || echo "no loop device: ${job_titles[$1]} runs on the shared disk"
+  job_began[$1]=$SECONDS
+  set -m # A process group for each job.
+  (
+    set +m
+    export TMPDIR=$dir KUBECACHEDIR=$dir/kube-cache
+    [[ ${job_classes[$1]} != background ]] || renice -n 19 -p $BASHPID > /dev/null
+    eval "set -- ${job_commands[$1]}"
+    "${@:4}"
+  ) < /dev/null > "$dir.log" 2>&1 &
+  set +m
+  job_running[$!]=$1
+}
+
+# Removes whatever the job has left, also when it was killed.
+sweep_job() { # JOB
+  local dir=$work/$1 lab status=0
+  for lab in "$dir"/lab "$dir"/*/lab; do
+    [[ ! -f $lab/lab.json ]] || "$CARAVEL" lab down --dir "$lab" > "$work/down.log" 2>&1 || { cat "$work/down.log" && status=1; }
+  done
+  ! mountpoint -q "$dir" || umount --lazy "$dir"
+  # Hosts of other labs have copies of the mount, which go with its mount point.
+  rm -rf --one-file-system "$dir"
+  return $status
+}
+
+finish_job() { # PROCESS-GROUP
+  local job=${job_running[$1]} verdict=ok
+  wait "$1" || verdict=FAIL
+  kill -KILL -- "-$1" 2> /dev/null
+  printf '\n==> %s\n' "${job_titles[job]}"
+  cat "$work/$job.log"
+  [[ $verdict == ok || ! -d $work/$job/lab/logs ]] || tail -n 15 "$work/$job"/lab/logs/*.log
+  sweep_job "$job" || verdict=FAIL
+  unset "job_running[$1]"
+  record $verdict $((SECONDS - job_began[job])) "${job_titles[job]}"
+  tail -n 1 "$work/results"
+}
+
+may_start() { # JOB
+  local other labs=0 background=0 sensitive=0
+  for other in "${job_running[@]}"; do
+    if [[ ${job_classes[other]} == background ]]; then background=1; else labs=$((labs + 1)); fi
+  done
+  for other in "${job_running[@]}" "${waiting[@]}"; do [[ ${job_classes[other]} != sensitive ]] || sensitive=1; done
+  case ${job_classes[$1]} in
+    background) ((!sensitive && !background)) ;;
+    heavy) ((!sensitive && labs < LABS)) ;;
+    *) ((labs < LABS)) ;;
+  esac
+}
+
+run_jobs() {
+  local waiting=() i group
+  ((${#job_queue[@]})) || return 0
+  mapfile -t waiting < <(printf '%s\n' "${job_queue[@]}" | sort -k1,1nr -k2,2nr -k3,3n | cut -d' ' -f3)
+  job_queue=()
+  while ((${#waiting[@]} + ${#job_running[@]})); do
+    for i in "${!waiting[@]}"; do
+      may_start "${waiting[i]}" || continue
+      start_job "${waiting[i]}"
+      unset "waiting[i]"
+    done
+    # Not `wait -n`, which misses a job that ended before it was called.
+    sleep 0.3
+    for group in "${!job_running[@]}"; do kill -0 "$group" 2> /dev/null || finish_job "$group"; done
+  done
+}
+
+descendants() { # PID
+  local child
+  for child in $(pgrep -P "$1"); do echo "$child" && descendants "$child"; done
+}
+
+# `timeout` moves its command to another process group, so descendants are signalled too.
+stop_jobs() {
+  local group pids=()
+  for group in "${!job_running[@]}"; do mapfile -t -O ${#pids[@]} pids < <(echo "-$group" && descendants "$group"); done
+  if ((${#pids[@]})); then
+    kill -TERM -- "${pids[@]}"
+    for _ in {1..50}; do kill -0 -- "${pids[@]}" && sleep 0.2; done
+    kill -KILL -- "${pids[@]}"
+    wait
+  fi 2> /dev/null
+  for group in "${!job_running[@]}"; do sweep_job "${job_running[$group]}"; done
+  ! mountpoint -q "$work/memory" || umount --lazy "$work/memory"
+}
