@@ -3,8 +3,11 @@
 //! Pure functions of a Pod or its spec.
 
 pub mod placement;
+pub mod policy_feed;
 pub mod qos;
+pub mod resize;
 pub mod resources;
+pub mod restart;
 pub mod spec;
 pub mod status;
 pub mod unsupported;

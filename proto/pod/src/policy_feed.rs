@@ -1,0 +1,99 @@
+//! The stream from which a node learns what it needs to enforce NetworkPolicies: one JSON [`Update`] per line.
+//!
+//! It carries a pod's labels, IP and named ports, and never the rest of its spec. Format: `docs/adr/021-*`.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::spec::long_running;
+use crate::status::is_terminal;
+
+pub const PATH: &str = "/caravel/v1/network-policy";
+/// An idle stream repeats its [`Update::Synced`] this often.
+pub const HEARTBEAT: Duration = Duration::from_secs(5);
+
+/// The first member is the object's key, `namespace/name` or a namespace's name. `None` removes the object.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Update {
+    Policy(String, Option<Box<RawValue>>),
+    Namespace(String, Option<BTreeMap<String, String>>),
+    Pod(String, Option<Peer>),
+    /// Every change of a policy or a namespace up to this revision has been sent.
+    Synced(u64),
+}
+
+/// What a NetworkPolicy can match of a pod.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    pub namespace: String,
+    pub ip: Ipv4Addr,
+    pub labels: BTreeMap<String, String>,
+    pub ports: Vec<NamedPort>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedPort {
+    pub name: String,
+    pub protocol: String,
+    pub port: u16,
+}
+
+impl Peer {
+    /// `None` for a pod without an IP of its own: on the host network, not started, or terminated.
+    pub fn of(pod: &Pod) -> Option<Self> {
+        let ip = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+        let on_host = pod.spec.as_ref()?.host_network == Some(true);
+        (!on_host && !is_terminal(pod)).then(|| Self::at(pod, ip))
+    }
+
+    pub fn at(pod: &Pod, ip: Ipv4Addr) -> Self {
+        let containers = pod.spec.iter().flat_map(long_running);
+        let ports = containers.flat_map(|container| container.ports.iter().flatten());
+        let ports = ports.filter_map(|port| {
+            Some(NamedPort {
+                name: port.name.clone()?,
+                protocol: port.protocol.clone().unwrap_or_else(|| "TCP".into()),
+                port: u16::try_from(port.container_port).ok()?,
+            })
+        });
+        Self {
+            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            ip,
+            labels: pod.metadata.labels.clone().unwrap_or_default(),
+            ports: ports.collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_line_has_labels_ip_and_named_ports_only() {
+        let line = |host_network: bool, phase: &str| {
+            let pod = json!({
+                "metadata": {"namespace": "a", "labels": {"app": "db"}, "annotations": {"x": "secret"}},
+                "spec": {"hostNetwork": host_network, "containers": [{"name": "c", "args": ["secret"],
+                    "ports": [{"containerPort": 1}, {"name": "sql", "containerPort": 5432}]}]},
+                "status": {"podIP": "10.42.0.2", "phase": phase},
+            });
+            let peer = Peer::of(&serde_json::from_value(pod).unwrap());
+            serde_json::to_string(&Update::Pod("a/p".into(), peer)).unwrap()
+        };
+        assert_eq!(
+            line(false, "Running"),
+            r#"{"pod":["a/p",{"namespace":"a","ip":"10.42.0.2","labels":{"app":"db"},"ports":[{"name":"sql","protocol":"TCP","port":5432}]}]}"#
+        );
+        assert_eq!(line(true, "Running"), r#"{"pod":["a/p",null]}"#);
+        assert_eq!(line(false, "Failed"), r#"{"pod":["a/p",null]}"#);
+    }
+}

@@ -1,0 +1,145 @@
+//! A pod's resources during an in-place resize. The spec holds what is desired, `allocatedResources` of the status what the
+//! node has admitted, and `resources` of the status what the cgroups enforce.
+//!
+//! Upstream: `UseStatusResources` of `k8s.io/component-helpers/resource`.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, ResourceRequirements};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
+
+use crate::resources::{ResourceList, limited, read, requested};
+use crate::spec::{containers, containers_mut};
+use crate::status::condition;
+
+/// The condition of a resize that the node has not admitted: `Deferred` or `Infeasible`.
+pub const PENDING: &str = "PodResizePending";
+/// The condition of a resize that is admitted and not yet in force.
+pub const IN_PROGRESS: &str = "PodResizeInProgress";
+pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
+
+type List = Option<BTreeMap<String, Written>>;
+
+/// The resizable resources whose request or limit differs.
+pub fn changed(
+    old: Option<&ResourceRequirements>,
+    new: Option<&ResourceRequirements>,
+) -> Vec<&'static str> {
+    if old == new {
+        return Vec::new();
+    }
+    let lists = [
+        (requested(old), requested(new)),
+        (limited(old), limited(new)),
+    ];
+    let differs = |name: &&str| (lists.iter()).any(|(old, new)| old.get(*name) != new.get(*name));
+    RESIZABLE.into_iter().filter(differs).collect()
+}
+
+/// Whether two specs of one pod differ in CPU or memory.
+pub fn is_resized(old: &PodSpec, new: &PodSpec) -> bool {
+    let pairs = containers(old).zip(containers(new));
+    pairs
+        .map(|(old, new)| (&old.resources, &new.resources))
+        .chain([(&old.resources, &new.resources)])
+        .any(|(old, new)| !changed(old.as_ref(), new.as_ref()).is_empty())
+}
+
+pub fn container_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
+    let status = pod.status.as_ref()?;
+    let lists = [&status.container_statuses, &status.init_container_statuses];
+    lists
+        .into_iter()
+        .flatten()
+        .flatten()
+        .find(|it| it.name == name)
+}
+
+/// Only a resize changes the resources of a spec, and it raises the generation.
+pub fn may_be_resized(pod: &Pod) -> bool {
+    pod.metadata.generation.is_some_and(|it| it > 1)
+}
+
+/// The spec that schedulers and quotas count: until a resize is complete, the larger of the old and the new resources.
+pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
+    let spec = pod.spec.as_ref()?;
+    let Some(status) = pod.status.as_ref().filter(|_| may_be_resized(pod)) else {
+        return Some(Cow::Borrowed(spec));
+    };
+    // A verdict on an earlier spec must not hide the current one from a quota.
+    let infeasible = condition(pod, PENDING).is_some_and(|it| {
+        it.reason.as_deref() == Some("Infeasible")
+            && it.observed_generation >= pod.metadata.generation
+    });
+    let reserve = |desired: &mut Option<ResourceRequirements>,
+                   allocated: &List,
+                   actual: &Option<ResourceRequirements>| {
+        let (Some(desired), Some(actual)) = (desired, actual) else {
+            return;
+        };
+        if infeasible {
+            desired.clone_from(actual);
+        }
+        raise(&mut desired.requests, &read(allocated.as_ref()));
+        raise(&mut desired.requests, &requested(Some(actual)));
+        raise(&mut desired.limits, &limited(Some(actual)));
+    };
+    let mut spec = spec.clone();
+    for container in containers_mut(&mut spec) {
+        if let Some(it) = container_status(pod, &container.name) {
+            reserve(
+                &mut container.resources,
+                &it.allocated_resources,
+                &it.resources,
+            );
+        }
+    }
+    reserve(
+        &mut spec.resources,
+        &status.allocated_resources,
+        &status.resources,
+    );
+    Some(Cow::Owned(spec))
+}
+
+fn raise(list: &mut List, to: &ResourceList) {
+    let own = read(list.as_ref());
+    for name in RESIZABLE {
+        if let Some(amount) = to.get(name).filter(|it| own.get(name) < Some(*it)) {
+            (list.get_or_insert_default()).insert(name.to_owned(), (*amount).into());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::resources::requests;
+
+    #[test]
+    fn the_largest_size_is_reserved() {
+        // desired, allocated, actual, the generation found infeasible, reserved
+        for (desired, allocated, actual, infeasible, expected) in [
+            ("2", "1", "1", None, 2),
+            ("1", "2", "2", None, 2),
+            ("1", "1", "3", None, 3),
+            ("9", "2", "1", Some(3), 2),
+            ("9", "1", "1", Some(2), 9),
+        ] {
+            let pending = infeasible.map(|generation| {
+                json!([{"type": PENDING, "status": "True", "reason": "Infeasible", "observedGeneration": generation}])
+            });
+            let pod = json!({
+                "metadata": {"generation": 3},
+                "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": desired}}}]},
+                "status": {"conditions": pending, "containerStatuses": [{"name": "c",
+                    "allocatedResources": {"cpu": allocated}, "resources": {"requests": {"cpu": actual}}}]},
+            });
+            let pod = serde_json::from_value(pod).unwrap();
+            assert_eq!(requests(&reserved(&pod).unwrap())["cpu"].value(), expected);
+        }
+    }
+}
