@@ -6,6 +6,7 @@ pub(crate) mod documents;
 pub(crate) mod grpc;
 pub(crate) mod health;
 pub(crate) mod pages;
+pub(crate) mod policy_feed;
 pub(crate) mod reviews;
 pub(crate) mod router;
 pub(crate) mod subresource;

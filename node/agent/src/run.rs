@@ -121,6 +121,8 @@ pub async fn run_with(
         services_known,
         pods_known: false.into(),
         rules_changed: changed.clone(),
+        policy_feed: Default::default(),
+        policies: watch::Sender::default(),
         demands: watch::Sender::default(),
         health: watch::Sender::new(Health::starting()),
         reported_health: watch::Sender::default(),
@@ -186,6 +188,12 @@ pub async fn run_with(
         }
     });
     tasks.start(lease::keep(world.clone()));
+    let following = world.clone();
+    tasks.start(async move {
+        let follow = following.policy_feed.follow(&following.api);
+        following.shutdown.run_until_cancelled(follow).await;
+    });
+    tasks.start(network::policies::keep(world.clone(), slices.clone()));
     let cluster = Cluster {
         services,
         slices,

@@ -6,4 +6,5 @@ pub(crate) mod claims;
 pub(crate) mod credentials;
 pub(crate) mod followed;
 pub(crate) mod objects;
+pub(crate) mod policy_feed;
 pub(crate) mod static_pods;

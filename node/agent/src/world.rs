@@ -18,8 +18,10 @@ use tokio_util::sync::CancellationToken;
 use crate::container::hosts::Surroundings;
 use crate::machine::Machine;
 use crate::machine::health::Health;
+use crate::machine::network::policies::InForce;
 use crate::sources::api::Api;
 use crate::sources::objects::ObjectCache;
+use crate::sources::policy_feed::Feed;
 use crate::status::events::Events;
 use crate::status::termination::Demand;
 use crate::{NodeConfig, Pods};
@@ -44,6 +46,8 @@ pub(crate) struct World {
     pub pods_known: std::sync::atomic::AtomicBool,
     /// Host ports and the like are compiled from the pods: this asks for it.
     pub rules_changed: Arc<tokio::sync::Notify>,
+    pub policy_feed: Feed,
+    pub policies: watch::Sender<InForce>,
     /// The pods that the node wants stopped, by UID. A pod's actor removes its entry when it exits.
     pub demands: watch::Sender<BTreeMap<String, Demand>>,
     pub health: watch::Sender<Health>,

@@ -31,11 +31,14 @@ pub async fn leave(bridge: &str, dns: Option<Ipv4Addr>) -> Result<(), NetworkErr
     }
     crate::forward::remove();
     // It fails where there is no such table.
-    let _ = Command::new("nft")
-        .args(["delete", "table", "ip", "caravel"])
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status();
+    let policy = crate::policy::TABLE;
+    for (family, table) in [("ip", "caravel"), ("ip", policy), ("bridge", policy)] {
+        let _ = Command::new("nft")
+            .args(["delete", "table", family, table])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status();
+    }
     Ok(())
 }

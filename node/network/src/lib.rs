@@ -1,5 +1,5 @@
 //! The network of one machine: pod addresses and links, routes to the other nodes' pods, and the
-//! packet rules that make Services and host ports work.
+//! packet rules that make Services, host ports and NetworkPolicies work.
 //!
 //! Decisions (`ipam`, `services::compile`, `services::diff`, `routes::plan`) are pure; the kernel is
 //! reached only through `links` (netlink) and `services::nft`. Pods hang on one bridge, each with a
@@ -13,6 +13,7 @@ pub mod links;
 mod monitor;
 pub mod netns;
 pub mod pods;
+pub mod policy;
 pub mod routes;
 pub mod services;
 pub mod sysctl;

@@ -30,7 +30,17 @@ impl Monitor {
     /// Changes to Caravel's nftables table, by any process.
     pub fn rules() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
-        Self::open(SockProtocol::NetlinkNetFilter, &groups, names_our_table)
+        Self::open(SockProtocol::NetlinkNetFilter, &groups, |it| {
+            names_table(it, "caravel")
+        })
+    }
+
+    /// Changes to the NetworkPolicy tables, by any process.
+    pub fn policies() -> io::Result<Self> {
+        let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
+        Self::open(SockProtocol::NetlinkNetFilter, &groups, |it| {
+            names_table(it, crate::policy::TABLE)
+        })
     }
 
     fn open(
@@ -82,8 +92,10 @@ impl Monitor {
 }
 
 /// Every nftables notification carries its table's name as attribute 1.
-fn names_our_table(datagram: &[u8]) -> bool {
-    let attribute = [&12u16.to_ne_bytes()[..], &1u16.to_ne_bytes(), b"caravel\0"].concat();
+fn names_table(datagram: &[u8], table: &str) -> bool {
+    // The attribute's header and the name's terminator count too.
+    let length = u16::try_from(table.len() + 5).unwrap_or(0).to_ne_bytes();
+    let attribute = [&length[..], &1u16.to_ne_bytes(), table.as_bytes(), b"\0"].concat();
     let mut windows = datagram.windows(attribute.len());
     windows.any(|window| window == attribute)
 }

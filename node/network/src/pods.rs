@@ -145,6 +145,12 @@ impl PodNetwork {
         self.ipam.lock().await.get(uid)
     }
 
+    /// The address of every pod, by UID.
+    pub async fn addresses(&self) -> Vec<(String, Ipv4Addr)> {
+        let ipam = self.ipam.lock().await;
+        ipam.pods().map(|(uid, ip)| (uid.to_owned(), ip)).collect()
+    }
+
     /// Disconnects every pod that is not in `keep`: what a crash left behind.
     pub async fn retain(&self, keep: impl Fn(&str) -> bool) -> Result<(), NetworkError> {
         let stale: Vec<String> = self
@@ -210,7 +216,7 @@ async fn prepare(links: &Links, config: &NetworkConfig) -> Result<u32, NetworkEr
 }
 
 /// At most 15 bytes, and different for different pods of one machine: 52 bits of the UID.
-fn veth_name(uid: &str) -> String {
+pub(crate) fn veth_name(uid: &str) -> String {
     let hex: String = uid
         .chars()
         .filter(char::is_ascii_alphanumeric)

@@ -10,6 +10,7 @@ use crate::encoding::respond;
 use crate::endpoints::components;
 use crate::endpoints::discovery;
 use crate::endpoints::health;
+use crate::endpoints::policy_feed;
 use crate::endpoints::reviews;
 use crate::endpoints::subresource;
 use crate::endpoints::verbs;
@@ -82,6 +83,7 @@ async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
         "healthz" | "livez" | "readyz" => health::check(api, ask, path),
         "metrics" if path == "/metrics" => health::metrics(api),
         "metrics" if path == "/metrics/state" => health::state(api).await,
+        "caravel" if path == caravel_pod::policy_feed::PATH => policy_feed::serve(api, ask).await,
         ".well-known" | "openid" => discovery::identity(api, path),
         _ => Err(ApiError::no_such_resource()),
     }

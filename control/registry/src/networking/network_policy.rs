@@ -1,12 +1,206 @@
-//! NetworkPolicies. Writes are refused: nothing would enforce them.
+//! NetworkPolicies. Follows `pkg/apis/networking/validation`; nodes enforce them (`node/network/src/policy`).
 
 use caravel_api::FieldErrors;
-use k8s_openapi::api::networking::v1::NetworkPolicy;
+use ipnet::IpNet;
+use k8s_openapi::api::networking::v1::{
+    IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort,
+};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use crate::found::{At, Found};
 use crate::strategy::Strategy;
+use crate::{labels, names};
+
+const TYPES: &[&str] = &["Ingress", "Egress"];
 
 impl Strategy for NetworkPolicy {
+    const GENERATION: bool = true;
+
+    fn apply_defaults(&mut self) {
+        let spec = self.spec.get_or_insert_default();
+        spec.pod_selector.get_or_insert_default();
+        let ingress = spec.ingress.iter_mut().flatten().map(|it| &mut it.ports);
+        let egress = spec.egress.iter_mut().flatten().map(|it| &mut it.ports);
+        for port in ingress.chain(egress).flatten().flatten() {
+            port.protocol.get_or_insert_with(|| "TCP".into());
+        }
+        let types = spec.policy_types.get_or_insert_default();
+        if types.is_empty() {
+            types.push("Ingress".into());
+            if spec.egress.as_ref().is_some_and(|rules| !rules.is_empty()) {
+                types.push("Egress".into());
+            }
+        }
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
     fn validate(&self) -> FieldErrors {
-        crate::unserved::refusal("NetworkPolicy")
+        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let Some(spec) = &self.spec else {
+            return found.into_errors();
+        };
+        if let Some(selector) = &spec.pod_selector {
+            labels::validate_selector(&mut found, selector, &at.child("podSelector"));
+        }
+        let ingress = spec.ingress.iter().flatten().enumerate();
+        let ingress = ingress.map(|(index, it)| ("ingress", index, &it.ports, "from", &it.from));
+        let egress = spec.egress.iter().flatten().enumerate();
+        let egress = egress.map(|(index, it)| ("egress", index, &it.ports, "to", &it.to));
+        for (direction, index, ports, side, peers) in ingress.chain(egress) {
+            let list = at.child(direction);
+            let at = list.index(index);
+            for (index, one) in ports.iter().flatten().enumerate() {
+                port(&mut found, one, &at.child("ports").index(index));
+            }
+            for (index, one) in peers.iter().flatten().enumerate() {
+                peer(&mut found, one, &at.child(side).index(index));
+            }
+        }
+        let at = at.child("policyTypes");
+        let types = spec.policy_types.as_deref().unwrap_or_default();
+        if types.len() > TYPES.len() {
+            found.invalid(&at, types, "may not specify more than two policyTypes");
+            return found.into_errors();
+        }
+        for (index, name) in types.iter().enumerate() {
+            if !TYPES.contains(&name.as_str()) {
+                found.not_supported(&at.index(index), name.as_str(), TYPES);
+            }
+        }
+        found.into_errors()
+    }
+}
+
+fn port(found: &mut Found, port: &NetworkPolicyPort, at: &At) {
+    let protocols = ["TCP", "UDP", "SCTP"];
+    if let Some(other) = (port.protocol.as_deref()).filter(|it| !protocols.contains(it)) {
+        found.not_supported(&at.child("protocol"), other, &protocols);
+    }
+    let (first_at, end_at) = (at.child("port"), at.child("endPort"));
+    let number = |found: &mut Found, at: &At, port: i32| {
+        found.number_faults(at, port.into(), names::port_number(port));
+    };
+    match (&port.port, port.end_port) {
+        (None, None) => {}
+        (None, Some(end)) => {
+            let why = "may not be specified when `port` is not specified";
+            found.invalid(&end_at, end, why);
+        }
+        (Some(IntOrString::String(name)), end) => {
+            if let Some(end) = end {
+                let why = "may not be specified when `port` is non-numeric";
+                found.invalid(&end_at, end, why);
+            }
+            found.faults(&first_at, name, names::port_name(name));
+        }
+        (Some(IntOrString::Int(first)), end) => {
+            number(found, &first_at, *first);
+            if let Some(end) = end {
+                if end < *first {
+                    found.invalid(&end_at, *first, "must be greater than or equal to `port`");
+                }
+                number(found, &end_at, end);
+            }
+        }
+    }
+}
+
+fn peer(found: &mut Found, peer: &NetworkPolicyPeer, at: &At) {
+    for (name, selector) in [
+        ("podSelector", &peer.pod_selector),
+        ("namespaceSelector", &peer.namespace_selector),
+    ] {
+        if let Some(selector) = selector {
+            labels::validate_selector(found, selector, &at.child(name));
+        }
+    }
+    let selects = peer.pod_selector.is_some() || peer.namespace_selector.is_some();
+    match &peer.ip_block {
+        None if selects => {}
+        None => found.required(at, "must specify a peer"),
+        Some(one) => {
+            block(found, one, &at.child("ipBlock"));
+            if selects {
+                found.forbidden(at, "may not specify both ipBlock and another peer");
+            }
+        }
+    }
+}
+
+fn block(found: &mut Found, block: &IPBlock, at: &At) {
+    if block.cidr.is_empty() {
+        return found.required(&at.child("cidr"), "");
+    }
+    found.faults(&at.child("cidr"), &block.cidr, names::cidr(&block.cidr));
+    let Ok(cidr) = block.cidr.parse::<IpNet>() else {
+        return;
+    };
+    let list = at.child("except");
+    for (index, text) in block.except.iter().flatten().enumerate() {
+        let at = list.index(index);
+        found.faults(&at, text, names::cidr(text));
+        if let Ok(except) = text.parse::<IpNet>()
+            && (!cidr.contains(&except) || cidr.prefix_len() >= except.prefix_len())
+        {
+            found.invalid(&at, text.as_str(), "must be a strict subset of `cidr`");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn defaulted(spec: Value) -> NetworkPolicy {
+        let mut policy: NetworkPolicy = serde_json::from_value(json!({"spec": spec})).unwrap();
+        policy.apply_defaults();
+        policy
+    }
+
+    #[test]
+    fn defaults() {
+        assert_eq!(
+            json!(defaulted(json!({"egress": [{"ports": [{}]}]})).spec),
+            json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"], "egress": [{"ports": [{"protocol": "TCP"}]}]})
+        );
+        let types = defaulted(json!({"egress": []})).spec.unwrap().policy_types;
+        assert_eq!(types.unwrap(), ["Ingress"]);
+    }
+
+    #[test]
+    fn validation() {
+        let block =
+            |except| json!({"to": [{"ipBlock": {"cidr": "10.0.0.0/8", "except": [except]}}]});
+        #[rustfmt::skip] // a table
+        let cases = [
+            (block("10.1.0.0/16"), None),
+            (json!({"ports": [{"port": 1, "endPort": 65535}, {"port": "http"}], "to": [{"podSelector": {}}]}), None),
+            (block("10.0.0.0/8"), Some("to[0].ipBlock.except[0]: Invalid value: \"10.0.0.0/8\": must be a strict subset")),
+            (block("11.0.0.0/16"), Some("must be a strict subset")),
+            (block("::/64"), Some("must be a strict subset")),
+            (block("10.1.0.0"), Some("must be a valid CIDR")),
+            (json!({"to": [{}]}), Some("spec.egress[0].to[0]: Required value: must specify a peer")),
+            (json!({"to": [{"podSelector": {}, "ipBlock": {"cidr": "::/0"}}]}), Some("may not specify both")),
+            (json!({"to": [{"namespaceSelector": {"matchLabels": {"a b": ""}}}]}), Some("namespaceSelector.matchLabels")),
+            (json!({"ports": [{"protocol": "ICMP"}]}), Some("protocol: Unsupported value")),
+            (json!({"ports": [{"port": 0}]}), Some("ports[0].port: Invalid value: 0")),
+            (json!({"ports": [{"port": 9, "endPort": 8}]}), Some("greater than or equal to `port`")),
+            (json!({"ports": [{"port": "http", "endPort": 8}]}), Some("non-numeric")),
+            (json!({"ports": [{"endPort": 8}]}), Some("`port` is not specified")),
+        ];
+        for (rule, expected) in cases {
+            let errors = defaulted(json!({"egress": [rule]})).validate();
+            let errors: Vec<String> = errors.0.iter().map(ToString::to_string).collect();
+            assert_eq!(errors.len(), usize::from(expected.is_some()), "{errors:?}");
+            assert!(
+                expected.is_none_or(|it| errors[0].contains(it)),
+                "{errors:?}"
+            );
+        }
     }
 }

@@ -1,9 +1,11 @@
-//! Keeps the machine's network at what the cluster says: `links` the pod range and routes, `rules` Services and host ports.
+//! Keeps the machine's network at what the cluster says: `links` the pod range and routes, `rules` Services and host ports,
+//! `policies` NetworkPolicies.
 //!
 //! Watches Services, EndpointSlices and Nodes once for everybody.
 
 mod kernel;
 pub(crate) mod links;
+pub(crate) mod policies;
 pub(crate) mod rules;
 
 use std::sync::Arc;

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::plan::PullPolicy;
 use crate::container::hosts;
 use crate::container::spec;
+use crate::machine::network::policies;
 use crate::sources::api::{code, told};
 use crate::sources::claims;
 use crate::sources::credentials;
@@ -71,6 +72,7 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
         .attach(&netns, &uid)
         .await
         .map_err(|e| e.to_string())?;
+    policies::cover(world, pod, attached.ip).await?;
     Ok(Made {
         netns: Some(netns),
         ip: Some(IpAddr::V4(attached.ip)),
@@ -332,6 +334,7 @@ async fn clean_up_once(world: &World, pod: &Pod, containers: &[String]) -> Resul
         .map_err(|e| e.to_string())?;
     world.objects.forget(&world.api, &uid);
     world.rules_changed.notify_one();
+    world.policy_feed.changed.notify_one();
     Ok(())
 }
 

@@ -322,6 +322,7 @@ impl Bound {
         self.follow_statics().await;
         self.world.pods_known.store(true, Ordering::Release);
         self.world.rules_changed.notify_one();
+        self.world.policy_feed.changed.notify_one();
     }
 
     /// Takes down what the runtime has, and no actor has taken.

@@ -83,6 +83,11 @@ impl Events {
         self.tell(about, kind, reason, message.into());
     }
 
+    /// A warning about any object.
+    pub fn warn(&self, about: ObjectReference, reason: &str, message: String) {
+        self.tell(about, Kind::Warning, reason, message);
+    }
+
     /// A warning about this node, for callers that do not have its object.
     pub fn warn_node(&self, name: &str, reason: &str, message: String) {
         let mut node = Node::default();

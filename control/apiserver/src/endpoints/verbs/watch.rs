@@ -109,7 +109,7 @@ pub(crate) async fn watch(
 }
 
 /// Until the clock or the server ends a watch. Made once, so that no timer is set for each event.
-fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()> {
+pub(crate) fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()> {
     let (ending, mut contact) = (api.ending.clone(), api.store.contact());
     let deadline = tokio::time::sleep(timeout);
     async move {

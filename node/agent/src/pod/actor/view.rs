@@ -56,6 +56,8 @@ impl Actor {
                         .map(|restart| log(&known.name, restart)),
                 });
         }
+        let before = self.world.pods.by_uid(self.uid());
+        let relabelled = before.is_none_or(|it| it.pod.metadata.labels != pod.metadata.labels);
         self.world.pods.put(PodView {
             uid: self.uid().to_owned(),
             pod: Arc::new(pod),
@@ -67,5 +69,8 @@ impl Actor {
             reported: self.seen.written || self.seen.gone,
             cleaned: self.seen.cleaned,
         });
+        if relabelled {
+            self.world.policy_feed.changed.notify_one();
+        }
     }
 }

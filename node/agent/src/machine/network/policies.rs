@@ -1,0 +1,192 @@
+//! Reconciles the NetworkPolicy rules, and holds a new pod back until they cover it.
+//!
+//! The previous daemon's rules stay in force until this one knows the policies and all pods of the node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use caravel_network::Monitor;
+use caravel_network::policy::{Enforcer, Machine, Objects, compile};
+use caravel_network::services::Nft;
+use caravel_pod::policy_feed::Peer;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::runtime::reflector::{ObjectRef, Store};
+
+use super::kernel::Events;
+use crate::sources::followed::number;
+use crate::sources::policy_feed::Known;
+use crate::sources::static_pods::is_static;
+use crate::tasks::blocking;
+use crate::world::World;
+
+/// Limits the rate at which another process can make the node rebuild its tables.
+const SETTLE: Duration = Duration::from_millis(250);
+const RETRY: Duration = Duration::from_secs(1);
+const PERIOD: Duration = Duration::from_secs(60);
+/// A pod waits this long before it reports why.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// What the kernel's rules cover.
+#[derive(Default)]
+pub(crate) struct InForce {
+    revision: u64,
+    /// By UID. `None` where pods need no rules of their own, because there is no policy.
+    pods: Option<BTreeMap<String, Ipv4Addr>>,
+    error: Option<String>,
+}
+
+/// Waits until every policy that is older than the pod applies to it. The pod has its IP and no container yet.
+pub(crate) async fn cover(world: &World, pod: &Pod, ip: Ipv4Addr) -> Result<(), String> {
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let revision = match is_static(uid) {
+        true => 1,
+        false => number(pod.metadata.resource_version.as_deref()),
+    };
+    let covers = |it: &InForce| {
+        it.revision >= revision && (it.pods.as_ref()).is_none_or(|all| all.get(uid) == Some(&ip))
+    };
+    world.policy_feed.changed.notify_one();
+    let mut in_force = world.policies.subscribe();
+    if (tokio::time::timeout(PATIENCE, in_force.wait_for(covers)).await).is_ok() {
+        return Ok(());
+    }
+    let error = world.policies.borrow().error.clone();
+    let why = error.unwrap_or_else(|| "the node has not received them from the API server".into());
+    Err(format!("network policies are not in force: {why}"))
+}
+
+/// Until the daemon stops.
+pub(crate) async fn keep(world: Arc<World>, slices: Store<EndpointSlice>) {
+    let events = Events::new(Monitor::policies());
+    let mut network = world.network.clone();
+    let mut enforcer = Enforcer::new(Nft);
+    let mut timer = tokio::time::interval(PERIOD);
+    let (mut last, mut reported) = (None::<(Arc<Objects>, Machine)>, BTreeSet::new());
+    loop {
+        let Known { objects, revision } = world.policy_feed.known.lock().clone();
+        if events.drain() {
+            enforcer.invalidate();
+            last = None;
+        }
+        let mut error = None;
+        let needs_rules = objects.as_ref().is_some_and(|it| !it.policies.is_empty());
+        if let Some(machine) = machine(&world, &slices, needs_rules).await {
+            let ips = machine.pods.iter().map(|(uid, it)| (uid.clone(), it.0));
+            let pods = needs_rules.then(|| ips.collect());
+            let is_applied = |objects: &Arc<Objects>| {
+                (last.as_ref()).is_some_and(|it| Arc::ptr_eq(&it.0, objects) && it.1 == machine)
+            };
+            if let Some(objects) = objects.filter(|it| !is_applied(it)) {
+                let inputs = (objects.clone(), machine.clone());
+                let (result, over_budget);
+                (enforcer, result, over_budget) = blocking(move || {
+                    let mut compiled = compile(&objects, &machine);
+                    let over_budget = std::mem::take(&mut compiled.over_budget);
+                    let result = enforcer.sync(compiled);
+                    (enforcer, result, over_budget)
+                })
+                .await;
+                if matches!(result, Ok(true)) {
+                    // These are the node's own changes.
+                    events.drain();
+                }
+                report(&world, &inputs.0, over_budget.difference(&reported));
+                reported = over_budget;
+                error = result.err().map(|error| error.to_string());
+                last = error.is_none().then_some(inputs);
+            }
+            world.policies.send_modify(|in_force| {
+                if error.is_none() {
+                    (in_force.revision, in_force.pods) = (revision, pods);
+                } else if error != in_force.error {
+                    let cause = error.as_deref().unwrap_or_default();
+                    let message = format!("NetworkPolicy rules cannot be applied: {cause}");
+                    tracing::warn!("{message}");
+                    (world.events).warn_node(&world.config.name, "NetworkPolicyFailed", message);
+                }
+                in_force.error.clone_from(&error);
+            });
+        }
+        tokio::select! {
+            () = world.shutdown.cancelled() => return,
+            () = world.policy_feed.changed.notified(), if error.is_none() => {}
+            () = tokio::time::sleep(RETRY), if error.is_some() => {}
+            Ok(()) = network.changed() => {}
+            () = events.changed() => {
+                tracing::warn!("another process changed the nftables tables `caravel-policy`: restoring them");
+                enforcer.invalidate();
+                last = None;
+                tokio::time::sleep(SETTLE).await;
+            }
+            _ = timer.tick() => {
+                last = None;
+                enforcer = blocking(move || {
+                    enforcer.check();
+                    enforcer
+                })
+                .await;
+            }
+        }
+    }
+}
+
+/// `None` until the node's pods are known.
+async fn machine(
+    world: &World,
+    slices: &Store<EndpointSlice>,
+    needs_rules: bool,
+) -> Option<Machine> {
+    let network = world.network.borrow().clone()?;
+    let mut machine = Machine {
+        range: network.range(),
+        pods: BTreeMap::new(),
+        dns: world.config.cluster_dns,
+        api: world.config.api_for_pods,
+        api_aliases: Vec::new(),
+    };
+    if needs_rules {
+        if !world.pods_known.load(Ordering::Acquire) {
+            return None;
+        }
+        for (uid, ip) in network.addresses().await {
+            let pod = world.pods.by_uid(&uid).map(|view| Peer::at(&view.pod, ip));
+            machine.pods.insert(uid, (ip, pod));
+        }
+        machine.api_aliases = api_aliases(world, slices);
+    }
+    Some(machine)
+}
+
+fn api_aliases(world: &World, slices: &Store<EndpointSlice>) -> Vec<SocketAddrV4> {
+    let address =
+        |ip: &str, port: i32| Some(SocketAddrV4::new(ip.parse().ok()?, port.try_into().ok()?));
+    let service = (world.services).get(&ObjectRef::new("kubernetes").within("default"));
+    let cluster_ip = service.and_then(|it| address(it.spec.as_ref()?.cluster_ip.as_ref()?, 443));
+    let mut aliases = Vec::from_iter(cluster_ip);
+    if let Some(slice) = slices.get(&ObjectRef::new("kubernetes").within("default")) {
+        for port in slice.ports.iter().flatten().filter_map(|it| it.port) {
+            let ips = slice
+                .endpoints
+                .iter()
+                .flatten()
+                .flat_map(|it| &it.addresses);
+            aliases.extend(ips.filter_map(|ip| address(ip, port)));
+        }
+    }
+    aliases
+}
+
+fn report<'a>(world: &World, objects: &Objects, over_budget: impl Iterator<Item = &'a String>) {
+    for policy in over_budget.filter_map(|key| objects.policies.get(key)) {
+        let message = format!(
+            "The policies of this namespace are too large for node {}: this one isolates its pods there and allows nothing",
+            world.config.name
+        );
+        let about = kube::Resource::object_ref(&**policy, &());
+        world.events.warn(about, "PolicyTooLarge", message);
+    }
+}

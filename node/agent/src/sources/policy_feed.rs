@@ -1,0 +1,108 @@
+//! Follows the API server's stream of NetworkPolicies and their peers. What is known stays known while no server answers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_network::policy::Objects;
+use caravel_pod::policy_feed::{HEARTBEAT, PATH, Update};
+use futures::{AsyncBufReadExt, StreamExt};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::sources::api::{Api, code};
+
+const RETRY: Duration = Duration::from_millis(500);
+/// Between a stream that the server ended and the next.
+const RESUME: Duration = Duration::from_millis(10);
+const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies?limit=1";
+
+#[derive(Default)]
+pub(crate) struct Feed {
+    pub known: Mutex<Known>,
+    /// Also notified when a pod of this node gets or loses its IP, or changes its labels.
+    pub changed: Notify,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Known {
+    /// `None` until a stream has been complete once.
+    pub objects: Option<Arc<Objects>>,
+    /// Every policy up to this revision is in `objects`. The maximum while the server is of a release without NetworkPolicy.
+    pub revision: u64,
+}
+
+impl Feed {
+    pub async fn follow(&self, api: &Api) {
+        loop {
+            let Err(error) = self.stream(api).await else {
+                tokio::time::sleep(RESUME).await;
+                continue;
+            };
+            let is_refused = matches!(error.downcast_ref().and_then(code), Some(403 | 404));
+            // The request also moves to another server if this one is down.
+            if lacks_policies(api).await && is_refused {
+                self.known.lock().revision = u64::MAX;
+                self.changed.notify_one();
+            } else {
+                tracing::warn!(%error, "the stream of NetworkPolicies was interrupted");
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    async fn stream(&self, api: &Api) -> anyhow::Result<()> {
+        let (client, request) = (api.client(), http::Request::get(PATH).body(Vec::new())?);
+        let body = api.request(client.request_stream(request)).await?;
+        let mut lines = std::pin::pin!(body.lines());
+        let (mut updates, mut is_first) = (Vec::new(), true);
+        while let Some(line) = tokio::time::timeout(HEARTBEAT * 3, lines.next()).await? {
+            match serde_json::from_str(&line?)? {
+                Update::Synced(revision) => {
+                    let is_whole = std::mem::take(&mut is_first);
+                    self.apply(std::mem::take(&mut updates), is_whole, revision)?;
+                }
+                update => updates.push(update),
+            }
+        }
+        anyhow::ensure!(!is_first, "the stream ended before it was complete");
+        Ok(())
+    }
+
+    /// `is_whole`: the updates replace what was known.
+    fn apply(&self, updates: Vec<Update>, is_whole: bool, revision: u64) -> anyhow::Result<()> {
+        let mut known = self.known.lock();
+        let before = known.objects.clone().filter(|_| !is_whole);
+        let mut objects = before.unwrap_or_default();
+        for update in updates {
+            let objects = Arc::make_mut(&mut objects);
+            match update {
+                Update::Policy(key, json) => {
+                    let policy = json.map(|json| caravel_codec::from_slice(json.get().as_bytes()));
+                    set(&mut objects.policies, key, policy.transpose()?);
+                }
+                Update::Namespace(name, labels) => set(&mut objects.namespaces, name, labels),
+                Update::Pod(key, peer) => set(&mut objects.pods, key, peer),
+                Update::Synced(_) => {}
+            }
+        }
+        let objects = Some(objects);
+        *known = Known { objects, revision };
+        self.changed.notify_one();
+        Ok(())
+    }
+}
+
+fn set<T>(all: &mut std::collections::BTreeMap<String, Arc<T>>, key: String, value: Option<T>) {
+    match value {
+        Some(value) => all.insert(key, Arc::new(value)),
+        None => all.remove(&key),
+    };
+}
+
+async fn lacks_policies(api: &Api) -> bool {
+    let Ok(request) = http::Request::get(POLICIES).body(Vec::new()) else {
+        return false;
+    };
+    let response = api.request(api.client().request_text(request)).await;
+    response.is_err_and(|error| code(&error) == Some(404))
+}

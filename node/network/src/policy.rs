@@ -1,0 +1,51 @@
+//! NetworkPolicy on one machine: from policies, namespaces and pods to nftables rules.
+//!
+//! `compile` filters routed packets, `bridge` keeps pods from bypassing that filter, and `Enforcer` applies the difference to
+//! the last rules as one transaction. The tables are separate from the Services' table and exist only while a policy does.
+
+mod bridge;
+mod compile;
+mod enforcer;
+mod matches;
+mod ranges;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+
+use caravel_pod::policy_feed::Peer;
+use ipnet::Ipv4Net;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+
+pub use compile::{Compiled, compile};
+pub use enforcer::Enforcer;
+
+/// The name of both tables, in the families `ip` and `bridge`.
+pub(crate) const TABLE: &str = "caravel-policy";
+
+/// The cluster's objects that policies are evaluated against. Policies and pods are keyed by `namespace/name`.
+#[derive(Clone, Debug, Default)]
+pub struct Objects {
+    pub policies: BTreeMap<String, Arc<NetworkPolicy>>,
+    /// The labels of each namespace.
+    pub namespaces: BTreeMap<String, Arc<BTreeMap<String, String>>>,
+    pub pods: BTreeMap<String, Arc<Peer>>,
+}
+
+/// What the rules depend on of this machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Machine {
+    /// The node's pod range. For IPs in it `pods` counts, not what the API says.
+    pub range: Ipv4Net,
+    /// By UID, every pod that has an IP. A pod of which nothing else is known is isolated.
+    pub pods: BTreeMap<String, (Ipv4Addr, Option<Peer>)>,
+    /// The node's DNS server, which policies select as the pod `k8s-app=kube-dns` of `kube-system`.
+    pub dns: Ipv4Addr,
+    /// The node's load balancer for the API servers.
+    pub api: SocketAddrV4,
+    /// The addresses of the Service `default/kubernetes` and of its endpoints: a rule that allows one of them allows `api`.
+    pub api_aliases: Vec<SocketAddrV4>,
+}

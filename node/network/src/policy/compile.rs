@@ -1,0 +1,182 @@
+//! From NetworkPolicies to the rules for this machine's pods. Pure.
+//!
+//! A verdict map leads from a pod's IP to its chain, which jumps to a chain for each policy that selects the pod and then drops.
+//! The filter runs after the Services' DNAT and before masquerading. Packets that the node itself sends, such as probes, pass no
+//! hook of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use caravel_pod::policy_feed::Peer;
+use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec};
+
+use super::matches::{BUDGET, Builder, OverBudget, RULE, hash, selector};
+use super::table::Table;
+use super::{Machine, Objects, bridge};
+
+/// The rules of one machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Compiled {
+    /// Empty while the cluster has no policy.
+    pub(super) tables: Vec<Table>,
+    /// Policies beyond their namespace's budget, by key. They isolate their pods and allow nothing.
+    pub over_budget: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Direction {
+    Ingress,
+    Egress,
+}
+
+type Rule<'a> = (&'a [NetworkPolicyPeer], &'a [NetworkPolicyPort]);
+
+impl Direction {
+    const BOTH: [Self; 2] = [Self::Ingress, Self::Egress];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Ingress => "ingress",
+            Self::Egress => "egress",
+        }
+    }
+
+    fn peer_field(self) -> &'static str {
+        match self {
+            Self::Ingress => "ip saddr",
+            Self::Egress => "ip daddr",
+        }
+    }
+
+    /// `None` if the policy does not isolate in this direction.
+    fn rules(self, spec: &NetworkPolicySpec) -> Option<Vec<Rule<'_>>> {
+        fn list<T>(list: &Option<Vec<T>>) -> &[T] {
+            list.as_deref().unwrap_or_default()
+        }
+        let mut types = spec.policy_types.iter().flatten();
+        types.find(|it| it.eq_ignore_ascii_case(self.name()))?;
+        Some(match self {
+            Self::Ingress => (list(&spec.ingress).iter())
+                .map(|rule| (list(&rule.from), list(&rule.ports)))
+                .collect(),
+            Self::Egress => (list(&spec.egress).iter())
+                .map(|rule| (list(&rule.to), list(&rule.ports)))
+                .collect(),
+        })
+    }
+}
+
+pub fn compile(objects: &Objects, machine: &Machine) -> Compiled {
+    let mut compiled = Compiled::default();
+    if objects.policies.is_empty() {
+        return compiled;
+    }
+    let local = || machine.pods.values().filter_map(|(_, pod)| pod.as_ref());
+    let remote = (objects.pods.values()).filter(|pod| !machine.range.contains(&pod.ip));
+    let mut pods: BTreeMap<&str, Vec<&Peer>> = BTreeMap::new();
+    for pod in remote.map(AsRef::as_ref).chain(local()) {
+        pods.entry(&pod.namespace).or_default().push(pod);
+    }
+    let mut builder = Builder {
+        objects,
+        machine,
+        pods,
+        table: Table::new("ip"),
+        budget: 0,
+    };
+    // The jumps of each isolated pod.
+    let mut isolated: BTreeMap<(Direction, Ipv4Addr), Vec<String>> = BTreeMap::new();
+    for (ip, _) in machine.pods.values().filter(|(_, pod)| pod.is_none()) {
+        isolated.extend(Direction::BOTH.map(|direction| ((direction, *ip), Vec::new())));
+    }
+    for namespace in local().map(|pod| &pod.namespace).collect::<BTreeSet<_>>() {
+        builder.budget = BUDGET;
+        let own: Vec<&Peer> = local().filter(|it| it.namespace == *namespace).collect();
+        // `0` is the character after `/`.
+        let keys = format!("{namespace}/")..format!("{namespace}0");
+        for (key, policy) in objects.policies.range(keys) {
+            let Some(spec) = &policy.spec else { continue };
+            let selector = selector(spec.pod_selector.as_ref());
+            let selected = own.iter().filter(|pod| selector.matches(&pod.labels));
+            let selected: Vec<Ipv4Addr> = selected.map(|pod| pod.ip).collect();
+            for direction in Direction::BOTH.into_iter().filter(|_| !selected.is_empty()) {
+                let Some(rules) = direction.rules(spec) else {
+                    continue;
+                };
+                // A key may be longer than a chain's name.
+                let chain = format!("{}/{key:.128}/{}", direction.name(), hash(key));
+                let built = (builder.spend(selected.len() * RULE)).and_then(|()| {
+                    policy_chain(&mut builder, &chain, namespace, direction, &rules)
+                });
+                if built.is_err() {
+                    compiled.over_budget.insert(key.clone());
+                }
+                for ip in &selected {
+                    let jumps = isolated.entry((direction, *ip)).or_default();
+                    jumps.extend(built.is_ok().then(|| format!("jump {chain}")));
+                }
+            }
+        }
+    }
+    let ips = isolated.keys().map(|(_, ip)| *ip).collect();
+    let mut table = builder.table;
+    dispatch(&mut table, isolated);
+    compiled.tables = vec![table, bridge::table(machine, &ips)];
+    compiled
+}
+
+/// Adds the chain that accepts what a policy allows in one direction.
+fn policy_chain(
+    builder: &mut Builder<'_>,
+    chain: &str,
+    namespace: &str,
+    direction: Direction,
+    rules: &[Rule<'_>],
+) -> Result<(), OverBudget> {
+    let accept = |matched: &String| format!("{matched}accept");
+    let mut body = Vec::new();
+    for (index, (peers, ports)) in rules.iter().enumerate() {
+        let of_peers = builder.peers(namespace, peers, direction.peer_field())?;
+        let of_ports = builder.ports(ports)?;
+        let of_node = match direction {
+            Direction::Egress => builder.node_services(namespace, peers, ports),
+            Direction::Ingress => Vec::new(),
+        };
+        builder.spend((of_peers.len() + of_ports.len() + of_node.len()) * RULE)?;
+        let verdict = match &of_ports[..] {
+            [only] if only.len() < 100 => accept(only),
+            several => {
+                let name = format!("{chain}/{index}");
+                (builder.table).chain(&name, several.iter().map(accept).collect());
+                format!("jump {name}")
+            }
+        };
+        body.extend(of_peers.iter().map(|peer| format!("{peer}{verdict}")));
+        body.extend(of_node.iter().map(accept));
+    }
+    builder.table.chain(chain, body);
+    Ok(())
+}
+
+/// Adds the base chains and the pods' chains. A packet between two local pods must pass both forward chains.
+fn dispatch(table: &mut Table, isolated: BTreeMap<(Direction, Ipv4Addr), Vec<String>>) {
+    let name = |(direction, ip): &(Direction, Ipv4Addr)| format!("pod/{ip}/{}", direction.name());
+    for direction in Direction::BOTH {
+        let pods = isolated.keys().filter(|pod| pod.0 == direction);
+        let elements = pods.map(|pod| format!("{} : goto {}", pod.1, name(pod)));
+        let map = format!("{}-pods", direction.name());
+        table.set(&map, "ipv4_addr : verdict", elements);
+    }
+    for (pod, mut rules) in isolated {
+        // A pod always reaches itself, also through a Service.
+        rules.push(format!("{} {} accept", pod.0.peer_field(), pod.1));
+        rules.push("drop".into());
+        table.chain(&name(&pod), rules);
+    }
+    let established = "ct state established,related accept";
+    let egress = [established, "ip saddr vmap @egress-pods"];
+    table.base_chain("to-node", "input priority -20", &egress);
+    table.base_chain("from-pod", "forward priority -20", &egress);
+    let ingress = [established, "ip daddr vmap @ingress-pods"];
+    table.base_chain("to-pod", "forward priority -19", &ingress);
+}

@@ -1,0 +1,110 @@
+//! An nftables table of named sets and chains, and the script that turns one state of it into another. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::TABLE;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Table {
+    pub family: &'static str,
+    pub sets: BTreeMap<String, Set>,
+    pub chains: BTreeMap<String, Chain>,
+}
+
+/// A set, or a map if its type has a `:`. A name always has the same type.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Set {
+    pub of: &'static str,
+    pub elements: BTreeSet<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Chain {
+    /// Of a base chain: `forward priority 0`.
+    pub hook: Option<&'static str>,
+    pub rules: Vec<String>,
+}
+
+impl Table {
+    pub fn new(family: &'static str) -> Self {
+        Self {
+            family,
+            ..Self::default()
+        }
+    }
+
+    pub fn set(&mut self, name: &str, of: &'static str, elements: impl Iterator<Item = String>) {
+        let elements = elements.collect();
+        self.sets.insert(name.to_owned(), Set { of, elements });
+    }
+
+    pub fn chain(&mut self, name: &str, rules: Vec<String>) {
+        (self.chains).insert(name.to_owned(), Chain { hook: None, rules });
+    }
+
+    pub fn base_chain(&mut self, name: &str, hook: &'static str, rules: &[&str]) {
+        let rules = rules.iter().map(|rule| (*rule).to_owned()).collect();
+        let hook = Some(hook);
+        self.chains.insert(name.to_owned(), Chain { hook, rules });
+    }
+
+    /// The commands that lead from `old` to this table. Without `old`, whatever the kernel has is replaced.
+    pub fn script(&self, old: Option<&Table>) -> String {
+        let (table, empty) = (format!("{} {TABLE}", self.family), Table::default());
+        let mut lines = Vec::new();
+        let old = old.unwrap_or_else(|| {
+            lines.push(format!("{}add table {table}", removal(self.family)));
+            &empty
+        });
+        for (name, set) in absent(&self.sets, &old.sets) {
+            let kind = if set.of.contains(':') { "map" } else { "set" };
+            lines.push(format!("add {kind} {table} {name} {{ type {}; }}", set.of));
+        }
+        let changed = || {
+            let all = self.chains.iter();
+            all.filter(|(name, chain)| old.chains.get(*name) != Some(chain))
+        };
+        lines.extend(changed().map(|(name, chain)| match chain.hook {
+            _ if old.chains.contains_key(name) => format!("flush chain {table} {name}"),
+            Some(hook) => format!("add chain {table} {name} {{ type filter hook {hook}; }}"),
+            None => format!("add chain {table} {name}"),
+        }));
+        for (name, chain) in changed() {
+            let rules = chain.rules.iter();
+            lines.extend(rules.map(|rule| format!("add rule {table} {name} {rule}")));
+        }
+        let none = BTreeSet::new();
+        for (name, set) in &self.sets {
+            let before = old.sets.get(name).map_or(&none, |set| &set.elements);
+            let removed = before.difference(&set.elements);
+            let removed: Vec<&str> = removed.filter_map(|it| it.split(" : ").next()).collect();
+            let added = set.elements.difference(before).map(String::as_str);
+            for (verb, elements) in [("delete", removed), ("add", added.collect())] {
+                if !elements.is_empty() {
+                    let elements = elements.join(", ");
+                    lines.push(format!("{verb} element {table} {name} {{ {elements} }}"));
+                }
+            }
+        }
+        // All are flushed first, because they refer to each other.
+        for verb in ["flush", "delete"] {
+            let unused = absent(&old.chains, &self.chains);
+            lines.extend(unused.map(|(name, _)| format!("{verb} chain {table} {name}")));
+        }
+        let unused = absent(&old.sets, &self.sets);
+        lines.extend(unused.map(|(name, _)| format!("delete set {table} {name}")));
+        lines.into_iter().map(|line| line + "\n").collect()
+    }
+}
+
+/// Succeeds whether or not the table exists.
+pub(super) fn removal(family: &str) -> String {
+    format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n")
+}
+
+fn absent<'a, T>(
+    these: &'a BTreeMap<String, T>,
+    from: &'a BTreeMap<String, T>,
+) -> impl Iterator<Item = (&'a String, &'a T)> {
+    these.iter().filter(|(name, _)| !from.contains_key(*name))
+}
