@@ -73,7 +73,8 @@ impl PodView {
     pub fn read(pod: &Pod) -> PodView {
         let metadata = &pod.metadata;
         let empty = Default::default();
-        let spec = pod.spec.as_ref().unwrap_or(&empty);
+        let reserved = caravel_pod::resize::reserved(pod);
+        let spec = reserved.as_deref().unwrap_or(&empty);
         let namespace = metadata.namespace.clone().unwrap_or_default();
         let labels = metadata.labels.clone().unwrap_or_default();
         let ports = long_running(spec)

@@ -14,6 +14,8 @@ use caravel_api::Quantity;
 use caravel_pod::placement::{NodeRules, is_tolerated};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
+use crate::pod::resize::Pending;
+
 pub(crate) use requests::Requests;
 pub use sysctls::Sysctls;
 
@@ -83,6 +85,40 @@ pub(crate) fn admit(
         ));
     }
     Ok(())
+}
+
+/// Whether a pod that runs here may have its new CPU and memory. What it does not ask more of is never an obstacle.
+pub(crate) fn admit_resize(
+    new: &Pod,
+    old: &Pod,
+    node: &Node,
+    others: &[&Pod],
+) -> Result<(), Pending> {
+    let allocatable = node.status.as_ref().and_then(|it| it.allocatable.as_ref());
+    let allocatable = caravel_pod::resources::read(allocatable);
+    let (new, old, mut used) = (Requests::of(new), Requests::of(old), Requests::default());
+    others
+        .iter()
+        .for_each(|other| used.add(&Requests::of(other)));
+    let mut result = Ok(());
+    for (name, wanted) in new.iter().filter(|(name, wanted)| *wanted > old.get(name)) {
+        let most = allocatable
+            .get(name)
+            .map_or(0, |it| requests::amount(name, it));
+        if wanted > most {
+            return Err(Pending {
+                reason: "Infeasible",
+                message: format!(
+                    "Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {most}"
+                ),
+            });
+        }
+        if wanted > most.saturating_sub(used.get(name)) {
+            let refusal = short(name, wanted, used.get(name), most);
+            result = result.and(Err(Pending::deferred(refusal.message)));
+        }
+    }
+    result
 }
 
 fn fits(pod: &Pod, node: &Node, others: &[&Pod]) -> Result<(), Refusal> {

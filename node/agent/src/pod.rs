@@ -14,6 +14,7 @@ pub(crate) mod phase;
 pub(crate) mod plan;
 mod probe;
 mod recovery;
+pub(crate) mod resize;
 mod start;
 pub(crate) mod status;
 pub(crate) mod steps;

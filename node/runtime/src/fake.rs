@@ -228,6 +228,18 @@ impl Runtime for Fake {
         Ok(())
     }
 
+    async fn update_sandbox(
+        &self,
+        pod_uid: &str,
+        resources: Resources,
+    ) -> Result<(), RuntimeError> {
+        let mut state = self.state.lock();
+        let sandbox = (state.sandboxes.get_mut(pod_uid))
+            .ok_or_else(|| RuntimeError::NoSandbox(pod_uid.to_owned()))?;
+        sandbox.spec.resources = resources;
+        Ok(())
+    }
+
     fn exits(&self) -> broadcast::Receiver<ContainerExit> {
         self.exits.subscribe()
     }

@@ -111,6 +111,12 @@ pub trait Runtime: Send + Sync + 'static {
     /// Changes limits of a running container in place.
     async fn update(&self, id: &str, resources: crate::spec::Resources)
     -> Result<(), RuntimeError>;
+    /// Changes the CPU and memory of a pod's own cgroup in place.
+    async fn update_sandbox(
+        &self,
+        pod_uid: &str,
+        resources: crate::spec::Resources,
+    ) -> Result<(), RuntimeError>;
 
     /// A hint for each container that ends; a receiver that lags must list again.
     fn exits(&self) -> broadcast::Receiver<ContainerExit>;

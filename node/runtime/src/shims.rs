@@ -32,6 +32,7 @@ mod cleaner;
 mod exec;
 mod program;
 mod recovery;
+mod resize;
 mod tasks;
 mod terminal;
 
@@ -538,9 +539,11 @@ impl Runtime for Shims {
     }
 
     async fn update(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
-        self.hierarchy
-            .limit(&self.order(id)?.group, &resources)
-            .map_err(RuntimeError::io(format!("resizing container {id}")))
+        self.resize_container(id, resources).await
+    }
+
+    async fn update_sandbox(&self, uid: &str, resources: Resources) -> Result<(), RuntimeError> {
+        self.resize_sandbox(uid, resources).await
     }
 
     fn exits(&self) -> broadcast::Receiver<ContainerExit> {

@@ -12,6 +12,7 @@ pub mod label_keys;
 pub mod normalise;
 pub mod placement;
 pub mod probe;
+pub mod resize;
 pub mod security;
 pub mod spec;
 pub mod status;

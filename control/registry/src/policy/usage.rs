@@ -141,7 +141,7 @@ pub fn of_object(row: &Row, object: &dyn Any, now: Timestamp) -> ResourceList {
     let mut used = of_count(row, 1);
     let one = Quantity::from_value(1);
     if let Some(pod) = object.downcast_ref::<Pod>()
-        && let Some(spec) = &pod.spec
+        && let Some(spec) = &caravel_pod::resize::reserved(pod)
         && !status::is_terminal(pod)
         && counts_until(pod).is_none_or(|until| now < until)
     {

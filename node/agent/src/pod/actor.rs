@@ -5,6 +5,7 @@
 
 mod demands;
 mod outcomes;
+mod resizing;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,7 @@ use super::order;
 use super::plan::{self, Step, plan};
 use super::probe::{Verdict, Which};
 use super::recovery;
+use super::resize::{Change, Pending};
 use super::start;
 use super::status::{self, SHOW_PULL_ERROR, status};
 use super::steps;
@@ -50,6 +52,15 @@ const LOOK: Duration = Duration::from_secs(60);
 pub(crate) struct Handed {
     pub pod: Arc<Pod>,
     pub gone: bool,
+    /// A resize that is not admitted. `pod` has the resources from before it.
+    pub pending: Option<Pending>,
+}
+
+impl Handed {
+    pub fn new(pod: Arc<Pod>, gone: bool) -> Self {
+        let pending = None;
+        Self { pod, gone, pending }
+    }
 }
 
 /// What this machine makes of a pod that is handed to it.
@@ -72,6 +83,7 @@ enum Done {
     Deleted,
     Wrote(Box<PodStatus>, Result<(), kube::Error>),
     Refreshed(Result<(), String>),
+    Resized(Box<Change>, Result<(), String>),
     Probed,
     OverLimit(String),
     Removed,
@@ -124,6 +136,7 @@ impl Actor {
             suspended: world.health.borrow().is_shutting_down().then_some(0),
             ..recovery::recover(&pod, &found, sandbox.as_ref(), node_ip, now)
         };
+        seen.resize.pending.clone_from(&handed.pending);
         if seen.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
             seen.termination = marker::termination(&world.config.data_dir, uid);
@@ -402,7 +415,18 @@ impl Actor {
         self.seen.gone |= new.gone;
         let downward = self.pod.metadata.labels != new.pod.metadata.labels
             || self.pod.metadata.annotations != new.pod.metadata.annotations;
-        if downward {
+        self.seen.resize.pending = new.pending;
+        let specs = self.pod.spec.as_ref().zip(new.pod.spec.as_ref());
+        let resized = specs.is_some_and(|(old, new)| caravel_pod::resize::is_resized(old, new));
+        if resized {
+            (self.world.events).pod(
+                &new.pod,
+                Kind::Normal,
+                "ResizeStarted",
+                "Pod resize started",
+            );
+        }
+        if downward || resized {
             self.relabelled = true;
         }
         let ready = |status: &Option<PodStatus>| {
@@ -440,6 +464,7 @@ impl Actor {
                     Done::Volumes(steps::volumes(&world, &pod).await)
                 });
             }
+            Step::Resize => self.resize(),
             Step::GetImage {
                 container,
                 image,
@@ -468,6 +493,7 @@ impl Actor {
                 let attempts = self.seen.attempts.get_mut(&container);
                 let removed = attempts.and_then(|all| all.extract_if(.., |a| a.id == id).next());
                 self.seen.probes.remove(&id);
+                self.seen.resize.containers.remove(&id);
                 tasks::step(&mut self.jobs, async move {
                     if let Err(error) = world.runtime.remove(&id).await {
                         tracing::warn!(container = id, %error, "old container not removed");

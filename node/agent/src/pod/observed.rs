@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use caravel_runtime::{ContainerState, Exit};
 use jiff::Timestamp;
 
+use super::resize::Resize;
 use crate::admission::Refusal;
 use crate::status::termination::Termination;
 
@@ -42,6 +43,7 @@ pub(crate) struct Observed {
     /// By container name, oldest attempt first. At most two are kept.
     pub attempts: BTreeMap<String, Vec<Attempt>>,
     pub images: BTreeMap<String, ImageState>,
+    pub resize: Resize,
     /// Why a container could not be made, until it can.
     pub failures: BTreeMap<String, StartFailure>,
     /// By container id.
@@ -114,6 +116,8 @@ pub(crate) struct Attempt {
     pub start_failed: bool,
     /// It ran in a sandbox that no longer exists: before a reboot, or with an address that the node has lost.
     pub stale: bool,
+    /// It is stopped for a resize, and restarts whatever its exit code.
+    pub resized: bool,
 }
 
 /// Why a container must not go on, and how long it may take to end.

@@ -2,8 +2,11 @@
 //!
 //! Pure. What has become absent is sent as null; conditions merge by type, so that other owners' stay.
 
+use caravel_pod::resize::may_be_resized;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Value, json};
+
+use crate::status::conditions::RESIZE;
 
 /// Fields that the node takes back when they become empty.
 const CLEARED: [&str; 5] = [
@@ -24,6 +27,11 @@ pub(crate) fn patch(pod: &Pod, status: &PodStatus) -> Value {
             for condition in conditions.iter_mut().filter_map(Value::as_object_mut) {
                 for name in ["reason", "message"] {
                     condition.entry(name).or_insert(Value::Null);
+                }
+            }
+            for kind in RESIZE.into_iter().filter(|_| may_be_resized(pod)) {
+                if !conditions.iter().any(|it| it["type"] == kind) {
+                    conditions.push(json!({"type": kind, "$patch": "delete"}));
                 }
             }
         }

@@ -134,30 +134,13 @@ fn is_abandoned(spec: &PodSpec, seen: &Observed) -> bool {
 /// Whether an attempt that has ended is followed by another.
 pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: &Attempt) -> bool {
     let code = last.exit().map_or(0, |exit| exit.code);
-    let failed = code != 0;
-    let mut rules = container
-        .restart_policy_rules
-        .iter()
-        .flatten()
-        .filter_map(|rule| rule.exit_codes.as_ref());
-    if rules.any(|codes| {
-        codes.values.iter().flatten().any(|value| *value == code) == (codes.operator == "In")
-    }) {
-        return true;
-    }
-    let policy = container
-        .restart_policy
-        .as_deref()
-        .or(spec.restart_policy.as_deref())
-        .unwrap_or("Always");
+    let by_policy = caravel_pod::restart::should_restart(spec, container, code);
     match role {
         Role::Sidecar => true,
         Role::Ephemeral => false,
-        Role::Init => failed && policy != "Never",
-        Role::Main => match policy {
-            "Never" => false,
-            "OnFailure" => failed,
-            _ => true,
-        },
+        // Only a rule repeats an init container that succeeded.
+        Role::Init if code == 0 => caravel_pod::restart::has_rule(container, code),
+        Role::Init => by_policy,
+        Role::Main => by_policy || last.resized,
     }
 }

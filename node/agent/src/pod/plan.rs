@@ -10,6 +10,7 @@ use super::backoff;
 use super::observed::{Attempt, ImageState, Observed, Stage};
 use super::order::{self, Role};
 use super::phase::{self, restarts};
+use super::resize;
 use super::status;
 use crate::status::termination::Cause;
 
@@ -17,6 +18,8 @@ use crate::status::termination::Cause;
 pub(crate) enum Step {
     CreateSandbox,
     SetUpVolumes,
+    /// Write the allocated resources to the cgroups.
+    Resize,
     /// `pull` is false where the image only has to be looked up.
     GetImage {
         container: String,
@@ -74,6 +77,9 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let mut steps = Vec::new();
     retry(&seen.sandbox, now, Step::CreateSandbox, &mut steps);
     retry(&seen.volumes, now, Step::SetUpVolumes, &mut steps);
+    if resize::is_due(spec, seen) {
+        retry(&seen.resize.stage, now, Step::Resize, &mut steps);
+    }
     if let Some(deadline) = phase::deadline(pod) {
         steps.push(Step::Again(deadline));
     }
@@ -176,6 +182,11 @@ fn one(
                 grace(pod),
                 format!("Container {name} definition changed, will be restarted"),
             ));
+        } else if resize::needs_restart(container, &last.id, seen) {
+            steps.push(stop(
+                grace(pod),
+                format!("Container {name} resize requires restart"),
+            ));
         }
         return;
     }
@@ -222,7 +233,8 @@ fn one(
         ImageState::Failed { again, .. } if *again > now => steps.push(Step::Again(*again)),
         ImageState::Failed { .. } => steps.push(get_image(container)),
         ImageState::Present => {
-            if seen.sandbox.is_ready() && seen.volumes.is_ready() {
+            let is_resizing = resize::holds_starts(spec, seen) || steps.contains(&Step::Resize);
+            if seen.sandbox.is_ready() && seen.volumes.is_ready() && !is_resizing {
                 steps.push(Step::Start {
                     container: name.clone(),
                     restart,
@@ -272,7 +284,8 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
 /// The pod's way out: stop what runs, give everything back, and, if it is being deleted, take the object away.
 fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let mut steps = stop_all(pod, spec, seen, now);
-    if seen.runs() || seen.sandbox == Stage::Making || seen.volumes == Stage::Making {
+    let stages = [&seen.sandbox, &seen.volumes, &seen.resize.stage];
+    if seen.runs() || stages.contains(&&Stage::Making) {
         return steps;
     }
 

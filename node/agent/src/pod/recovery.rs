@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
 
 use super::observed::{Attempt, Observed, Probes, Stage, label};
+use super::resize::cpu_and_memory;
 use crate::status::termination::Termination;
 
 const SCHEME: &str = "caravel://";
@@ -33,6 +34,9 @@ pub(super) fn recover(
             false => reported.and_then(|ip| ip.parse().ok()),
         };
         seen.sandbox = seen.ip.map_or(Stage::Absent, |_| Stage::Ready(()));
+        seen.resize.pod = Some(cpu_and_memory(&sandbox.spec.resources));
+        seen.resize.pod_level = pod.spec.as_ref().and_then(|it| it.resources.clone());
+        seen.resize.is_uncertain = caravel_pod::resize::may_be_resized(pod);
     }
     for container in found {
         let Some(name) = container.labels().get(label::CONTAINER) else {
@@ -46,6 +50,11 @@ pub(super) fn recover(
             ready: status.is_some_and(|it| it.ready),
         };
         seen.probes.insert(attempt.id.clone(), probes);
+        // Without a status of its own, a container counts as started with what is allocated now.
+        let mut all = pod.spec.iter().flat_map(caravel_pod::spec::containers);
+        let resources = (status.and_then(|it| it.resources.clone()))
+            .or_else(|| all.find(|it| it.name == *name)?.resources.clone());
+        (seen.resize.containers).insert(attempt.id.clone(), resources.unwrap_or_default());
         seen.attempts.entry(name.clone()).or_default().push(attempt);
     }
     // A pod in a final phase never runs again, and its status stays as it is.
@@ -101,6 +110,7 @@ fn recorded(found: &Found, now: Timestamp) -> Attempt {
         seen: now,
         start_failed: false,
         stale: false,
+        resized: false,
     };
     if found.earlier_boot {
         attempt.mark_stale();
@@ -141,6 +151,7 @@ fn reported(
             asked: status.image.clone(),
             message: ended.and_then(|it| it.message.clone()),
             seen: now,
+            resized: false,
             start_failed: reason == Some("StartError"),
             stale: sandbox_since
                 .is_none_or(|since| exit.started_at.as_second() < since.as_second()),

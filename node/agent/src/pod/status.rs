@@ -17,6 +17,7 @@ use super::observed::{Attempt, ImageState, Observed, Stage};
 use super::order::{self, Role};
 use super::phase::{self, Phase};
 use super::plan::image;
+use super::resize;
 use crate::status::conditions::{self, Facts};
 
 /// How long a failed pull is shown as such before it is shown as waiting for the next.
@@ -117,6 +118,9 @@ pub(crate) fn status(
         disruption: (seen.termination.as_ref())
             .filter(|it| it.cause.is_disruption())
             .map(|it| it.message.clone()),
+        resize_pending: seen.resize.pending.clone().filter(|_| !phase.over()),
+        resizing: (!phase.over() && resize::is_in_progress(spec, seen))
+            .then(|| seen.resize.error.clone().map_or(Ok(()), Err)),
         unready: unready
             .filter(|s| !s.ready)
             .map(|s| s.name.clone())
@@ -151,6 +155,12 @@ pub(crate) fn status(
                 .unwrap_or_else(|| qos::class(spec).to_owned()),
         ),
         observed_generation: pod.metadata.generation,
+        allocated_resources: spec.resources.as_ref().and_then(|it| it.requests.clone()),
+        resources: seen
+            .resize
+            .pod_level
+            .clone()
+            .or_else(|| spec.resources.clone()),
         init_container_statuses: init,
         container_statuses: main,
         ephemeral_container_statuses: ephemeral,
@@ -248,6 +258,7 @@ fn container(
         Role::Ephemeral => false,
         Role::Sidecar | Role::Main => started && probes.is_some_and(|p| p.ready),
     };
+    let actual = (last.filter(|_| running)).and_then(|it| seen.resize.containers.get(&it.id));
     ContainerStatus {
         name: spec.name.clone(),
         image: last.map_or_else(|| image(spec).to_owned(), |a| a.image.clone()),
@@ -262,11 +273,13 @@ fn container(
         started: Some(started),
         state: Some(state),
         last_state,
-        // Nothing is resized in place: what was asked for is what it has.
         allocated_resources: spec.resources.as_ref().and_then(|r| r.requests.clone()),
         resources: Some(ResourceRequirements {
             claims: None,
-            ..spec.resources.clone().unwrap_or_default()
+            ..actual
+                .or(spec.resources.as_ref())
+                .cloned()
+                .unwrap_or_default()
         }),
         volume_mounts: mounts(spec),
         ..ContainerStatus::default()

@@ -38,6 +38,8 @@ const HANDLERS: [&str; 4] = ["caravel", "crun", "runc", "youki"];
 pub(crate) struct Made {
     pub netns: Option<PathBuf>,
     pub ip: Option<IpAddr>,
+    /// Of the pod's cgroup.
+    pub resources: caravel_runtime::Resources,
 }
 
 /// Namespaces, cgroup and address.
@@ -56,8 +58,10 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
         .create_sandbox(spec)
         .await
         .map_err(|e| e.to_string())?;
+    let resources = super::resize::cpu_and_memory(&sandbox.spec.resources);
     if host_network {
         return Ok(Made {
+            resources,
             netns: None,
             ip: Some(world.config.node_ip),
         });
@@ -74,6 +78,7 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
         .map_err(|e| e.to_string())?;
     policies::cover(world, pod, attached.ip).await?;
     Ok(Made {
+        resources,
         netns: Some(netns),
         ip: Some(IpAddr::V4(attached.ip)),
     })

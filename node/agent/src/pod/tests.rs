@@ -2,6 +2,7 @@
 
 mod ending;
 mod reboot;
+mod resize;
 
 use caravel_runtime::{ContainerState, Exit, Started};
 use jiff::Timestamp;
@@ -46,6 +47,7 @@ fn attempt(restart: u32, streak: u32, state: ContainerState) -> Attempt {
         seen: at(0),
         start_failed: false,
         stale: false,
+        resized: false,
     }
 }
 
@@ -109,6 +111,7 @@ fn shown(steps: &[Step]) -> String {
     let one = |step: &Step| match step {
         Step::CreateSandbox => "sandbox".into(),
         Step::SetUpVolumes => "volumes".into(),
+        Step::Resize => "resize".into(),
         Step::GetImage {
             container, policy, ..
         } => format!("image {container} {policy:?}"),

@@ -3,6 +3,7 @@
 //! Keyed by UID: two pods of one name are two pods. A pod that the API server no longer knows is ended, never kept. One
 //! that is new is taken or refused here, one after the other, so that no two are counted against the same room.
 
+mod resizes;
 mod statics;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +47,8 @@ pub(crate) struct Bound {
     running: JoinSet<(String, bool)>,
     /// Of the actors' pods, those that this node has refused: they take no room.
     refused: BTreeSet<String>,
+    /// The pods whose resize is pending, as the API has them.
+    resizes: BTreeMap<String, Arc<Pod>>,
     /// What the runtime had when this daemon began, by pod UID, until an actor takes it.
     containers: BTreeMap<String, Vec<Container>>,
     sandboxes: BTreeMap<String, Sandbox>,
@@ -90,6 +93,7 @@ impl Bound {
             actors: BTreeMap::new(),
             running: JoinSet::new(),
             refused: BTreeSet::new(),
+            resizes: BTreeMap::new(),
             containers,
             sandboxes,
             statics,
@@ -133,6 +137,7 @@ impl Bound {
                         None => break,
                     },
                 }
+                self.retry_resizes();
             }
             tokio::select! {
                 () = shutdown.cancelled() => return self.end().await,
@@ -168,10 +173,7 @@ impl Bound {
                     .as_ref()
                     .and_then(|uid| self.actors.get(uid))
                 {
-                    actor.send_replace(Handed {
-                        pod: Arc::new(pod),
-                        gone: true,
-                    });
+                    actor.send_replace(Handed::new(Arc::new(pod), true));
                 }
             }
         }
@@ -181,13 +183,13 @@ impl Bound {
         let Some(uid) = pod.metadata.uid.clone() else {
             return;
         };
-        let handed = Handed {
-            pod: Arc::new(pod),
-            gone: false,
-        };
-        match self.actors.get(&uid) {
-            Some(actor) => drop(actor.send_replace(handed)),
+        match self.actors.get(&uid).cloned() {
+            Some(actor) => {
+                let current = actor.borrow().clone();
+                actor.send_replace(self.allocate(&uid, Arc::new(pod), &current));
+            }
             None => {
+                let handed = self.recover_allocation(&uid, Arc::new(pod));
                 let refused = self.refusal(&uid, &handed.pod).await;
                 self.begin(uid, handed, refused);
             }
@@ -365,14 +367,7 @@ impl Bound {
                 spec: Some(Default::default()),
                 status: None,
             };
-            self.begin(
-                uid,
-                Handed {
-                    pod: Arc::new(pod),
-                    gone: true,
-                },
-                None,
-            );
+            self.begin(uid, Handed::new(Arc::new(pod), true), None);
         }
     }
 }

@@ -1,10 +1,12 @@
 //! A pod's conditions as its node sees them. Pure; upstream: pkg/kubelet/status/generate.go.
 
 use caravel_api::time;
+use caravel_pod::resize;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 
 use crate::pod::phase::Phase;
+use crate::pod::resize::Pending;
 use crate::status::termination::DISRUPTION_REASON;
 
 pub(crate) struct Facts {
@@ -15,6 +17,9 @@ pub(crate) struct Facts {
     pub unready: Vec<String>,
     /// Why the node stops the pod, if the pod is not at fault.
     pub disruption: Option<String>,
+    pub resize_pending: Option<Pending>,
+    /// A resize is in progress; `Err` if its last attempt failed.
+    pub resizing: Option<Result<(), String>>,
 }
 
 /// The types that the node writes; every other condition belongs to somebody else.
@@ -25,6 +30,9 @@ pub(crate) const OWN: [&str; 5] = [
     "ContainersReady",
     "PodScheduled",
 ];
+
+/// The node's too, and present only while they are true.
+pub(crate) const RESIZE: [&str; 2] = [resize::PENDING, resize::IN_PROGRESS];
 
 struct Verdict {
     status: bool,
@@ -97,8 +105,20 @@ pub(crate) fn conditions(
         reason: Some(DISRUPTION_REASON),
         message: Some(message),
     });
+    let pending = facts.resize_pending.clone().map(|pending| Verdict {
+        status: true,
+        reason: Some(pending.reason),
+        message: Some(pending.message),
+    });
+    let resizing = facts.resizing.clone().map(|result| Verdict {
+        status: true,
+        reason: result.is_err().then_some("Error"),
+        message: result.err(),
+    });
+    let of_resize = RESIZE.into_iter().zip([pending, resizing]);
     OWN.into_iter()
         .zip(verdicts)
+        .chain(of_resize.filter_map(|(kind, verdict)| Some((kind, verdict?))))
         .chain(disruption.map(|verdict| ("DisruptionTarget", verdict)))
         .map(|(kind, verdict)| condition(pod, kind, verdict, previous, now))
         .collect()

@@ -26,6 +26,7 @@ use crate::pod::storage;
 use crate::probes::handler;
 use crate::sources::api::code;
 use crate::sources::static_pods::{is_static, mirror};
+use crate::status::conditions::{OWN, RESIZE};
 use crate::status::events::Kind;
 use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
 use crate::tasks;
@@ -77,6 +78,7 @@ impl Actor {
         let (sender, receiver) = watch::channel(deadline);
         self.deadlines.insert(id.clone(), sender);
         self.seen.stopping.insert(id.clone(), until);
+        self.note_resize_restart(name, &id);
         // Readiness is probed to the end: endpoints tell whether an ending pod still serves.
         for (which, probe) in self.probes.get(&id).into_iter().flat_map(|(_, all)| all) {
             if *which != Which::Readiness {
@@ -134,6 +136,9 @@ impl Actor {
             Done::Sandbox(Ok(made)) => {
                 self.seen.sandbox = Stage::Ready(());
                 self.seen.ip = made.ip;
+                self.seen.resize.pod = Some(made.resources);
+                self.seen.resize.pod_level =
+                    self.pod.spec.as_ref().and_then(|it| it.resources.clone());
                 self.netns = made.netns;
                 self.world.rules_changed.notify_one();
             }
@@ -229,6 +234,7 @@ impl Actor {
                 };
                 self.follow(Demand::Terminate(termination), now);
             }
+            Done::Resized(change, result) => self.resized(*change, result, now),
             Done::Probed | Done::Removed => {}
         }
     }
@@ -254,11 +260,14 @@ impl Actor {
             seen: now,
             start_failed: false,
             stale: false,
+            resized: false,
         };
         match result {
             Ok(running) => {
                 self.seen.failures.remove(&name);
                 self.told.remove(&name);
+                let resources = start.container.resources.clone().unwrap_or_default();
+                (self.seen.resize.containers).insert(start.id.clone(), resources);
                 attempt.image = running.image;
                 attempt.image_id = running.image_id;
                 self.stop_signals.insert(name.clone(), running.stop_signal);
@@ -528,7 +537,7 @@ pub(super) fn same(written: &PodStatus, new: &PodStatus) -> bool {
     let own = |status: &PodStatus| {
         let mut status = status.clone();
         if let Some(conditions) = &mut status.conditions {
-            conditions.retain(|c| crate::status::conditions::OWN.contains(&c.type_.as_str()));
+            conditions.retain(|c| OWN.iter().chain(&RESIZE).any(|own| c.type_ == *own));
             conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
             for condition in conditions {
                 condition.last_probe_time = None;

@@ -1,0 +1,178 @@
+//! The subresource `resize`: it changes a pod's CPU and memory and their resize policies, and nothing else.
+//!
+//! Follows `podResizeStrategy` and `ValidatePodResize`.
+
+use caravel_api::FieldErrors;
+use caravel_api::storage::annotation;
+use caravel_pod::qos;
+use caravel_pod::resize::RESIZABLE;
+use caravel_pod::resources::{limited, requested};
+use caravel_pod::spec::{containers, containers_mut, is_sidecar};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
+
+use super::{spec_of, whole};
+use crate::found::{At, Found};
+
+fn lists(spec: &PodSpec) -> [(&'static str, &[Container]); 2] {
+    let init = spec.init_containers.as_deref().unwrap_or_default();
+    [("containers", &spec.containers), ("initContainers", init)]
+}
+
+/// Makes `new` the old pod with the new resources. Other lists of containers are kept, for `validate` to refuse.
+pub fn prepare(new: &mut Pod, old: &Pod) {
+    let wanted = new.spec.take().unwrap_or_default();
+    let owners = new.metadata.managed_fields.take();
+    new.clone_from(old);
+    new.metadata.managed_fields = owners;
+    let spec = new.spec.get_or_insert_default();
+    let mut found = Found::new();
+    order(&mut found, &wanted, spec);
+    if found.is_empty() {
+        for (container, wanted) in containers_mut(spec).zip(containers(&wanted)) {
+            container.resources.clone_from(&wanted.resources);
+            container.resize_policy.clone_from(&wanted.resize_policy);
+        }
+    } else {
+        (spec.containers, spec.init_containers) = (wanted.containers, wanted.init_containers);
+    }
+    spec.resources = wanted.resources;
+    if new.spec != old.spec {
+        new.metadata.generation = Some(old.metadata.generation.unwrap_or(0) + 1);
+    }
+}
+
+pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
+    let (mut found, at) = (Found::new(), At::Root.child("spec"));
+    let (after, before) = (spec_of(new), spec_of(old));
+    if annotation(&old.metadata, "kubernetes.io/config.mirror").is_some() {
+        found.forbidden(&at, "static pods cannot be resized");
+    } else if before.os.as_ref().is_some_and(|os| os.name == "windows") {
+        found.forbidden(&at, "windows pods cannot be resized");
+    }
+    order(&mut found, after, before);
+    if !found.is_empty() {
+        return found.into_errors();
+    }
+    whole(&mut found, new);
+    if qos::class(after) != qos::class(before) {
+        let why = "Pod QOS Class may not change as a result of resizing";
+        found.invalid(&at, qos::class(before), why);
+    }
+    let (now, was) = (after.resources.as_ref(), before.resources.as_ref());
+    removals(&mut found, now, was, "pod-level resource", &at);
+    if fixed(now) != fixed(was) {
+        found.forbidden(
+            &at,
+            "only cpu and memory resources are mutable at pod-level",
+        );
+    }
+    for ((list, after), (_, before)) in lists(after).into_iter().zip(lists(before)) {
+        let (is_init, list) = (list == "initContainers", at.child(list));
+        for (index, (new, old)) in after.iter().zip(before).enumerate() {
+            let (now, was, one) = (
+                new.resources.as_ref(),
+                old.resources.as_ref(),
+                list.index(index),
+            );
+            removals(&mut found, now, was, "resource", &one);
+            match is_init {
+                _ if fixed(now) == fixed(was) => {}
+                true => found.forbidden(
+                    &one,
+                    "only cpu and memory resources for init or sidecar containers are mutable",
+                ),
+                false => found.forbidden(&at, "only cpu and memory resources are mutable"),
+            }
+            let mut policies = new.resize_policy.iter().flatten();
+            let restarts = policies.any(|it| it.restart_policy == "RestartContainer");
+            if is_init && !is_sidecar(new) && restarts && new != old {
+                let why = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
+                found.forbidden(&one, why);
+            }
+        }
+    }
+    found.into_errors()
+}
+
+fn order(found: &mut Found, new: &PodSpec, old: &PodSpec) {
+    let spec = At::Root.child("spec");
+    for ((list, new), (_, old)) in lists(new).into_iter().zip(lists(old)) {
+        let at = spec.child(list);
+        if new.len() != old.len() {
+            found.forbidden(&at, format!("{list} may not be added or removed on resize"));
+            continue;
+        }
+        for index in (0..new.len()).filter(|index| new[*index].name != old[*index].name) {
+            let why = format!("{list} may not be renamed or reordered on resize");
+            found.forbidden(&at.index(index).child("name"), why);
+        }
+    }
+}
+
+type Resources<'a> = Option<&'a ResourceRequirements>;
+
+fn removals(found: &mut Found, new: Resources<'_>, old: Resources<'_>, what: &str, at: &At) {
+    for (list, new, old) in [
+        ("requests", requested(new), requested(old)),
+        ("limits", limited(new), limited(old)),
+    ] {
+        if old.keys().any(|name| !new.contains_key(name)) {
+            let why = format!("{what} {list} cannot be removed");
+            found.forbidden(&at.child("resources").child(list), why);
+        }
+    }
+}
+
+/// What a resize may not change.
+fn fixed(resources: Resources<'_>) -> impl PartialEq {
+    let lists = [requested(resources), limited(resources)].map(|mut list| {
+        list.retain(|name, _| !RESIZABLE.contains(&name.as_str()));
+        list
+    });
+    (lists, resources.and_then(|it| it.claims.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::strategy::Strategy;
+
+    fn pod(name: &str, image: &str, resources: &Value) -> Pod {
+        let container = json!({"name": name, "image": image, "resources": resources});
+        let pod = json!({"metadata": {"generation": 1}, "spec": {"containers": [container]}});
+        let mut pod: Pod = serde_json::from_value(pod).unwrap();
+        pod.apply_defaults();
+        pod
+    }
+
+    #[test]
+    fn only_cpu_and_memory_change() {
+        let old = pod("c", "old", &json!({"requests": {"cpu": "1"}}));
+        #[rustfmt::skip] // a table
+        let cases = [
+            ("c", json!({"requests": {"cpu": "2", "memory": "1Gi"}, "limits": {"cpu": "3"}}), None),
+            ("d", json!({"requests": {"cpu": "2"}}), Some("may not be renamed")),
+            ("c", json!({"requests": {"memory": "1Gi"}}), Some("resource requests cannot be removed")),
+            ("c", json!({"limits": {"cpu": "1", "memory": "1Gi"}}), Some("QOS Class may not change")),
+            ("c", json!({"requests": {"cpu": "1", "ephemeral-storage": "1Gi"}}), Some("only cpu and memory")),
+            ("c", json!({"requests": {"cpu": "2"}, "limits": {"cpu": "1"}}), Some("must be less than or equal")),
+        ];
+        for (name, resources, expected) in cases {
+            let mut new = pod(name, "new", &resources);
+            prepare(&mut new, &old);
+            let errors = Vec::from_iter(validate(&new, &old).0.iter().map(ToString::to_string));
+            if let Some(expected) = expected {
+                assert!(
+                    errors.len() == 1 && errors[0].contains(expected),
+                    "{errors:?}"
+                );
+            } else {
+                assert!(errors.is_empty(), "{errors:?}");
+                assert_eq!(new.spec, pod("c", "old", &resources).spec);
+                assert_eq!(new.metadata.generation, Some(2));
+            }
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Begins the step that resizes a pod's cgroups, and records its outcome.
+
+use jiff::{SignedDuration, Timestamp};
+
+use super::{Actor, Done};
+use crate::pod::observed::Stage;
+use crate::pod::resize::{self, Change};
+use crate::status::events::Kind;
+use crate::tasks;
+
+const RETRY: SignedDuration = SignedDuration::from_secs(2);
+
+impl Actor {
+    pub(super) fn resize(&mut self) {
+        let Some(spec) = &self.pod.spec else { return };
+        let change = Box::new(resize::change(spec, &self.seen));
+        self.seen.resize.stage = Stage::Making;
+        let (world, uid) = (self.world.clone(), self.uid().to_owned());
+        tasks::step(&mut self.jobs, async move {
+            let result = resize::apply(&*world.runtime, &uid, &change).await;
+            Done::Resized(change, result)
+        });
+    }
+
+    /// A container that is stopped for a resize restarts at once.
+    pub(super) fn note_resize_restart(&mut self, name: &str, id: &str) {
+        let container = self.container(name);
+        if container.is_some_and(|it| resize::needs_restart(&it, id, &self.seen))
+            && let Some(last) = self
+                .seen
+                .attempts
+                .get_mut(name)
+                .and_then(|all| all.last_mut())
+        {
+            (last.resized, last.streak) = (true, 0);
+        }
+    }
+
+    pub(super) fn resized(&mut self, change: Change, result: Result<(), String>, now: Timestamp) {
+        let (state, events) = (&mut self.seen.resize, &self.world.events);
+        if let Err(message) = result {
+            if state.error.is_none() {
+                events.pod(
+                    &self.pod,
+                    Kind::Warning,
+                    "ResizeError",
+                    format!("Pod resize error: {message}"),
+                );
+            }
+            // Some cgroups may have been written.
+            (state.error, state.is_uncertain) = (Some(message.clone()), true);
+            let again = now.saturating_add(RETRY).unwrap_or(now);
+            state.stage = Stage::Failed { message, again };
+            return;
+        }
+        let was_resized = !std::mem::take(&mut state.is_uncertain);
+        if state.error.take().is_some() || was_resized {
+            events.pod(
+                &self.pod,
+                Kind::Normal,
+                "ResizeCompleted",
+                "Pod resize completed",
+            );
+        }
+        (state.pod, state.pod_level) = (Some(change.to), change.pod_level);
+        let containers = change.containers.into_iter();
+        state.containers = containers
+            .map(|(id, it)| (id, it.resources.unwrap_or_default()))
+            .collect();
+        state.stage = Stage::Absent;
+    }
+}

@@ -1,0 +1,155 @@
+//! Brings the cgroups of a running pod to the resources that the node has allocated to it.
+//!
+//! Containers whose resize policy demands it are stopped first, then `apply` writes the cgroups, then containers may start again.
+//! Follows `doPodResizeAction` of pkg/kubelet/kuberuntime.
+
+use std::collections::BTreeMap;
+
+use caravel_pod::resize::changed;
+use caravel_pod::spec::containers;
+use caravel_runtime::{Resources, Runtime};
+use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
+
+use super::observed::{Attempt, Observed, Stage};
+use crate::container::qos;
+
+/// Why the node has not admitted a resize.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Pending {
+    pub reason: &'static str,
+    pub message: String,
+}
+
+impl Pending {
+    pub fn deferred(message: String) -> Self {
+        let reason = "Deferred";
+        Self { reason, message }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Resize {
+    pub pending: Option<Pending>,
+    /// What the pod's cgroup enforces, once it has one.
+    pub pod: Option<Resources>,
+    /// `spec.resources` as of that cgroup.
+    pub pod_level: Option<ResourceRequirements>,
+    /// What each container's cgroup enforces, by container ID.
+    pub containers: BTreeMap<String, ResourceRequirements>,
+    /// The previous daemon may have written cgroups and not the status, so all are written again.
+    pub is_uncertain: bool,
+    /// Never `Ready`.
+    pub stage: Stage<()>,
+    /// Why the last attempt failed, until one succeeds.
+    pub error: Option<String>,
+}
+
+/// What `apply` is to write.
+#[derive(Clone, Debug)]
+pub(crate) struct Change {
+    pub from: Resources,
+    pub to: Resources,
+    pub pod_level: Option<ResourceRequirements>,
+    /// The running containers, by ID.
+    pub containers: Vec<(String, Container)>,
+}
+
+/// A pod's cgroup without the limits that a resize leaves alone.
+pub(super) fn cpu_and_memory(resources: &Resources) -> Resources {
+    Resources {
+        pids: None,
+        ..resources.clone()
+    }
+}
+
+fn running<'a>(
+    spec: &'a PodSpec,
+    seen: &'a Observed,
+) -> impl Iterator<Item = (&'a Container, &'a Attempt)> {
+    containers(spec).filter_map(|it| Some((it, seen.last(&it.name).filter(|it| it.running())?)))
+}
+
+/// The resources in which a running container differs from its allocation.
+fn outdated(container: &Container, id: &str, seen: &Observed) -> Vec<&'static str> {
+    let actual = seen.resize.containers.get(id);
+    actual.map_or_else(Vec::new, |it| {
+        changed(Some(it), container.resources.as_ref())
+    })
+}
+
+pub(super) fn needs_restart(container: &Container, id: &str, seen: &Observed) -> bool {
+    container.resize_policy.iter().flatten().any(|policy| {
+        policy.restart_policy == "RestartContainer"
+            && outdated(container, id, seen).contains(&policy.resource_name.as_str())
+    })
+}
+
+/// Whether any cgroup differs from the allocation.
+pub(super) fn is_in_progress(spec: &PodSpec, seen: &Observed) -> bool {
+    let Some(pod) = &seen.resize.pod else {
+        return false;
+    };
+    *pod != qos::pod(spec)
+        || !changed(seen.resize.pod_level.as_ref(), spec.resources.as_ref()).is_empty()
+        || running(spec, seen).any(|(it, last)| !outdated(it, &last.id, seen).is_empty())
+}
+
+/// Whether the cgroups are to be written now.
+pub(super) fn is_due(spec: &PodSpec, seen: &Observed) -> bool {
+    (seen.resize.is_uncertain || is_in_progress(spec, seen))
+        && seen.sandbox.is_ready()
+        && seen.starting.is_empty()
+        && !running(spec, seen).any(|(it, last)| needs_restart(it, &last.id, seen))
+}
+
+/// A container's limits may not exceed its pod's, so it starts after the pod's cgroup is written. One that cannot shrink is no obstacle.
+pub(super) fn holds_starts(spec: &PodSpec, seen: &Observed) -> bool {
+    match seen.resize.stage {
+        Stage::Making => true,
+        _ => seen.resize.error.is_none() && is_in_progress(spec, seen),
+    }
+}
+
+pub(super) fn change(spec: &PodSpec, seen: &Observed) -> Change {
+    let all = running(spec, seen).map(|(it, last)| (last.id.clone(), it.clone()));
+    Change {
+        from: seen.resize.pod.clone().unwrap_or_default(),
+        to: qos::pod(spec),
+        pod_level: spec.resources.clone(),
+        containers: all.collect(),
+    }
+}
+
+/// The pod's cgroup grows before the containers' and shrinks after them. No memory limit goes below what is in use.
+pub(super) async fn apply(runtime: &dyn Runtime, uid: &str, change: &Change) -> Result<(), String> {
+    let Change { from, to, .. } = change;
+    // `None` is unlimited.
+    let larger = |a: Option<i64>, b: Option<i64>| a.zip(b).map(|(a, b)| a.max(b));
+    let grown = Resources {
+        cpu_quota: larger(from.cpu_quota, to.cpu_quota),
+        memory_limit: larger(from.memory_limit, to.memory_limit),
+        ..to.clone()
+    };
+    let failed = |error: caravel_runtime::RuntimeError| error.to_string();
+    runtime.update_sandbox(uid, grown).await.map_err(failed)?;
+    for (id, container) in &change.containers {
+        let stats = runtime.stats(id).await.map_err(failed)?;
+        let whose = format!("container {:?}", container.name);
+        check_usage(&whose, &qos::container(container), &stats)?;
+    }
+    check_usage("pod", to, &runtime.pod_stats(uid).await.map_err(failed)?)?;
+    for (id, container) in &change.containers {
+        (runtime.update(id, qos::container(container)).await).map_err(failed)?;
+    }
+    (runtime.update_sandbox(uid, to.clone()).await).map_err(failed)
+}
+
+fn check_usage(whose: &str, new: &Resources, now: &caravel_runtime::Stats) -> Result<(), String> {
+    let (usage, before) = (now.memory_working_set, now.memory_limit.unwrap_or(u64::MAX));
+    match new.memory_limit.map(i64::unsigned_abs) {
+        Some(limit) if limit < before && limit <= usage => Err(format!(
+            "cannot decrease memory limits: attempting to set {whose} memory limit ({limit}) below current usage ({usage})"
+        )),
+        _ => Ok(()),
+    }
+}

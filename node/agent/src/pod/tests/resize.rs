@@ -1,0 +1,56 @@
+//! Stories of in-place resizes.
+
+use super::*;
+use crate::container::qos;
+use crate::pod::resize::Pending;
+
+fn sized(cpu: &str, memory: &str) -> Pod {
+    pod(
+        json!({"restartPolicy": "OnFailure", "containers": [{"name": "main", "image": "a:1",
+        "resizePolicy": [{"resourceName": "memory", "restartPolicy": "RestartContainer"}],
+        "resources": {"requests": {"cpu": cpu}, "limits": {"memory": memory}}}]}),
+    )
+}
+
+/// A container that started with one CPU and 1Gi.
+fn started(attempt: Attempt) -> Observed {
+    let spec = sized("1", "1Gi").spec.unwrap();
+    let mut seen = with(ready(), "main", vec![attempt]);
+    seen.resize.pod = Some(qos::pod(&spec));
+    let resources = spec.containers[0].resources.clone().unwrap();
+    seen.resize.containers.insert("id0".into(), resources);
+    seen
+}
+
+#[test]
+fn a_resize_restarts_only_where_the_policy_says_so() {
+    let steps = |pod: &Pod, seen: &Observed| shown(&plan(pod, seen, at(9)));
+    let seen = started(running(0));
+    assert_eq!(steps(&sized("1000m", "1Gi"), &seen), "");
+    assert_eq!(steps(&sized("2", "1Gi"), &seen), "resize");
+    let larger = sized("1", "2Gi");
+    assert_eq!(
+        steps(&larger, &seen),
+        "stop id0 30s (Container main resize requires restart)"
+    );
+    let mut stopped = started(Attempt {
+        resized: true,
+        ..ended(0, 0, 0, 0, 5)
+    });
+    assert_eq!(steps(&larger, &stopped), "resize");
+    stopped.resize.pod = larger.spec.as_ref().map(qos::pod);
+    assert_eq!(steps(&larger, &stopped), "start main 1/1");
+}
+
+#[test]
+fn the_status_tells_allocated_from_actual() {
+    let mut seen = started(running(0));
+    seen.resize.pending = Some(Pending::deferred("no room".into()));
+    let status = json!(status(&sized("2", "1Gi"), &seen, None, at(9)));
+    let container = &status["containerStatuses"][0];
+    assert_eq!(container["allocatedResources"]["cpu"], "2");
+    assert_eq!(container["resources"]["requests"]["cpu"], "1");
+    let conditions = &status["conditions"];
+    assert_eq!(conditions[5]["reason"], "Deferred");
+    assert_eq!(conditions[6]["type"], "PodResizeInProgress");
+}

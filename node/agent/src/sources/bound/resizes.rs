@@ -1,0 +1,125 @@
+//! Admits in-place resizes, one after the other like new pods. An actor's pod always has the resources that the node has
+//! allocated to it; a resize that does not fit waits here. Follows pkg/kubelet/allocation.
+
+use std::sync::Arc;
+
+use caravel_pod::resize::{container_status, is_resized, may_be_resized};
+use caravel_pod::spec::{containers, containers_mut, priority};
+use k8s_openapi::api::core::v1::Pod;
+use kube::runtime::reflector::ObjectRef;
+
+use super::Bound;
+use crate::admission;
+use crate::pod::actor::Handed;
+use crate::pod::resize::Pending;
+use crate::status::events::Kind;
+
+impl Bound {
+    /// What the actor gets of a new version of its pod.
+    pub(super) fn allocate(&mut self, uid: &str, desired: Arc<Pod>, current: &Handed) -> Handed {
+        self.resizes.remove(uid);
+        let pending = (differs(&current.pod, &desired) && !self.refused.contains(uid))
+            .then(|| self.obstacle(uid, &desired, &current.pod))
+            .flatten();
+        if let Some(pending) = pending.as_ref().filter(|it| {
+            current
+                .pending
+                .as_ref()
+                .is_none_or(|old| old.message != it.message)
+        }) {
+            let reason = format!("Resize{}", pending.reason);
+            let message = format!("Pod resize {}: {}", pending.reason, pending.message);
+            (self.world.events).pod(&desired, Kind::Warning, &reason, message);
+        }
+        let mut pod = desired.clone();
+        if pending.is_some() {
+            pod = Arc::new(with_resources_of(&desired, &current.pod));
+            self.resizes.insert(uid.to_owned(), desired);
+        }
+        Handed {
+            pod,
+            gone: false,
+            pending,
+        }
+    }
+
+    /// What the first actor of a pod gets. After a restart of the daemon, the status tells what was allocated.
+    pub(super) fn recover_allocation(&mut self, uid: &str, desired: Arc<Pod>) -> Handed {
+        let mut handed = Handed::new(desired.clone(), false);
+        if may_be_resized(&desired) {
+            let reported = as_reported(&desired);
+            if differs(&reported, &desired) {
+                handed.pod = Arc::new(reported);
+                handed.pending = Some(Pending::deferred("The node is starting".into()));
+                self.resizes.insert(uid.to_owned(), desired);
+            }
+        }
+        handed
+    }
+
+    /// Room may have been freed. Pods of higher priority come first.
+    pub(super) fn retry_resizes(&mut self) {
+        let mut waiting = Vec::from_iter(std::mem::take(&mut self.resizes));
+        waiting.sort_by_key(|(_, pod)| std::cmp::Reverse(pod.spec.as_ref().map(priority)));
+        for (uid, desired) in waiting {
+            let current = self.actors.get(&uid).map(|actor| actor.borrow().clone());
+            let Some(current) = current.filter(|it| !it.gone) else {
+                continue;
+            };
+            let handed = self.allocate(&uid, desired, &current);
+            if let Some(actor) = self
+                .actors
+                .get(&uid)
+                .filter(|_| handed.pending != current.pending)
+            {
+                actor.send_replace(handed);
+            }
+        }
+    }
+
+    fn obstacle(&self, uid: &str, new: &Pod, old: &Pod) -> Option<Pending> {
+        let others = self.actors.iter().filter(|(other, _)| *other != uid);
+        let others = Vec::from_iter(others.filter_map(|(uid, actor)| self.counts(uid, actor)));
+        let others: Vec<&Pod> = others.iter().map(AsRef::as_ref).collect();
+        let node = self.nodes.get(&ObjectRef::new(&self.world.config.name));
+        admission::admit_resize(
+            new,
+            old,
+            node.as_deref().unwrap_or(&self.registered),
+            &others,
+        )
+        .err()
+    }
+}
+
+fn differs(a: &Pod, b: &Pod) -> bool {
+    (a.spec.as_ref().zip(b.spec.as_ref())).is_some_and(|(a, b)| is_resized(a, b))
+}
+
+fn with_resources_of(pod: &Pod, other: &Pod) -> Pod {
+    let mut pod = pod.clone();
+    if let Some((spec, other)) = pod.spec.as_mut().zip(other.spec.as_ref()) {
+        spec.resources.clone_from(&other.resources);
+        for (container, other) in containers_mut(spec).zip(containers(other)) {
+            container.resources.clone_from(&other.resources);
+        }
+    }
+    pod
+}
+
+/// The pod with the resources that its status shows.
+fn as_reported(pod: &Pod) -> Pod {
+    let mut reported = pod.clone();
+    if let Some(spec) = &mut reported.spec {
+        if let Some(actual) = pod.status.as_ref().and_then(|it| it.resources.clone()) {
+            spec.resources = Some(actual);
+        }
+        for container in containers_mut(spec) {
+            let status = container_status(pod, &container.name);
+            if let Some(actual) = status.and_then(|it| it.resources.clone()) {
+                container.resources = Some(actual);
+            }
+        }
+    }
+    reported
+}
