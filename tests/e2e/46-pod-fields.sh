@@ -82,9 +82,7 @@ is "$(k get service named -o jsonpath='{..nodePort}')" 31946
 shows 'already allocated' balancer second 31946
 shows 'not in the valid range' balancer low 10250
 shows 'IPv6 is not configured' k create service clusterip six --tcp=80 --clusterip=fd00::5
-shows 'ports[0].hostIP: Caravel does not support' k run local --dry-run=server --image=busybox:1.36 --override-type=strategic \
-  --overrides='{"spec":{"containers":[{"name":"local","ports":[{"containerPort":80,"hostPort":8046,"hostIP":"127.0.0.1"}]}]}}'
-ok "named node ports are reserved; IPv6 is refused; a loopback host port gets a warning"
+ok "named node ports are reserved; IPv6 is refused"
 
 k create -f - << 'END'
 apiVersion: batch/v1

@@ -92,7 +92,6 @@ pub fn unsupported(row: &Row, object: &Value) -> Vec<Unsupported> {
     if let Some(pod) = pod_in(row) {
         walk(object, crate::fields::types(row), &At::Root, &mut found);
         apparmor_annotations(object, pod, &mut found);
-        loopback_ports(object, pod, &mut found);
     }
     found.0
 }
@@ -130,42 +129,6 @@ fn apparmor_annotations(object: &Value, pod: &str, found: &mut Found) {
                     .as_str()
                     .is_some_and(|it| it.starts_with("localhost/")),
             );
-        }
-    }
-}
-
-/// Packets from the loopback range reach a pod only if the node gives up the kernel's guard of that range.
-fn loopback_ports(object: &Value, pod: &str, found: &mut Found) {
-    let Some(spec) = object
-        .pointer(&format!("{pod}/spec"))
-        .filter(|spec| spec["hostNetwork"] != true)
-    else {
-        return;
-    };
-    fn items(list: &Value) -> impl Iterator<Item = (usize, &Value)> {
-        list.as_array().into_iter().flatten().enumerate()
-    }
-    for list in ["containers", "initContainers"] {
-        let field = format!("{pod}/spec/{list}")[1..].replace('/', ".");
-        for (container, one) in items(&spec[list]) {
-            for (index, port) in items(&one["ports"]) {
-                if port["hostPort"].is_number()
-                    && port["hostIP"]
-                        .as_str()
-                        .is_some_and(|ip| ip.starts_with("127."))
-                {
-                    found.add(
-                        &At::Root
-                            .child(&field)
-                            .index(container)
-                            .child("ports")
-                            .index(index)
-                            .child("hostIP"),
-                        "host ports on a loopback address",
-                        false,
-                    );
-                }
-            }
         }
     }
 }

@@ -54,16 +54,17 @@ pub fn compile(cluster: &ServiceSet) -> RuleSet {
         rules
             .chains
             .insert(chain.clone(), translate(&target, &protocol, None));
-        match port.host_ip.filter(|ip| !ip.is_unspecified()) {
-            Some(ip) => rules.services.insert(
-                format!("{protocol} . {ip} . {}", port.host_port),
-                format!("goto {chain}"),
-            ),
-            None => rules.nodeports.insert(
-                format!("{protocol} . {}", port.host_port),
-                format!("goto {chain}"),
-            ),
-        };
+        let ip = port.host_ip.filter(|ip| !ip.is_unspecified());
+        let (number, verdict) = (port.host_port, format!("goto {chain}"));
+        if ip.is_none() {
+            (rules.nodeports).insert(format!("{protocol} . {number}"), verdict.clone());
+        }
+        // `nodeports` leaves out the loopback range.
+        let ip = ip.unwrap_or(Ipv4Addr::LOCALHOST);
+        // No pod may take over the port on which the node reaches the API servers.
+        if !(ip.is_loopback() && number == cluster.api.port()) {
+            (rules.services).insert(format!("{protocol} . {ip} . {number}"), verdict);
+        }
     }
     rules
 }

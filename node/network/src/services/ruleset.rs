@@ -53,6 +53,7 @@ impl RuleSet {
 ///
 /// `cluster` is the range of all pods. Traffic that leaves it, that comes to a Service from outside it, or
 /// that a pod sends to itself by way of a Service, is masqueraded (mark 0x4000), as upstream does.
+/// Host ports on loopback need `route_localnet` on the bridge; the chain `martians` does the check that this disables.
 pub(crate) fn base(cluster: &ipnet::Ipv4Net, services: &BTreeSet<ipnet::Ipv4Net>) -> String {
     // Dropped, not rejected: the Service may be new, and the client's next packet gets through.
     let drop = |range| {
@@ -73,6 +74,9 @@ add rule ip caravel no-endpoint reject
 add chain ip caravel dispatch
 add rule ip caravel dispatch meta l4proto . ip daddr . th dport vmap @services
 add rule ip caravel dispatch ip daddr != 127.0.0.0/8 fib daddr type local meta l4proto . th dport vmap @nodeports
+add chain ip caravel martians {{ type filter hook prerouting priority raw; policy accept; }}
+add rule ip caravel martians iif != lo ip saddr 127.0.0.0/8 drop
+add rule ip caravel martians iif != lo ip daddr 127.0.0.0/8 drop
 add chain ip caravel prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
 add rule ip caravel prerouting jump dispatch
 add chain ip caravel output {{ type nat hook output priority -110; policy accept; }}
@@ -80,6 +84,7 @@ add rule ip caravel output jump dispatch
 add chain ip caravel postrouting {{ type nat hook postrouting priority srcnat; policy accept; }}
 add rule ip caravel postrouting meta mark & 0x4000 == 0x4000 masquerade fully-random
 add rule ip caravel postrouting ip saddr {cluster} ip daddr != {cluster} ip daddr != 224.0.0.0/4 fib saddr type != local masquerade fully-random
+add rule ip caravel postrouting ip saddr 127.0.0.0/8 ip daddr {cluster} ct status dnat masquerade fully-random
 add chain ip caravel refuse
 add rule ip caravel refuse meta l4proto . ip daddr . th dport vmap @refused
 add rule ip caravel refuse fib daddr type local meta l4proto . th dport vmap @refusedports

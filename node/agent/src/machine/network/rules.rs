@@ -50,6 +50,7 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
             if events.drain() {
                 proxy.invalidate();
             }
+            let has_host_ports = !set.host_ports.is_empty();
             let (result, has_table);
             (proxy, result, has_table) = blocking(move || {
                 let result = proxy.sync(compile(&set));
@@ -61,6 +62,7 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
                 // These are the node's own changes.
                 events.drain();
             }
+            route_loopback(&world.config.bridge, has_host_ports && has_table);
             failures = result.as_ref().map_or(failures.saturating_add(1), |_| 0);
             let problem = result
                 .err()
@@ -104,6 +106,16 @@ fn wanted(world: &World, cluster: &Cluster) -> Option<ServiceSet> {
         dns_ip: world.config.cluster_dns,
         api: world.config.api_for_pods,
     })
+}
+
+/// Lets packets from and to the loopback range cross the bridge, only while a host port needs it and the rules guard it.
+fn route_loopback(bridge: &str, enabled: bool) {
+    let name = format!("net.ipv4.conf.{bridge}.route_localnet");
+    if let Err(error) = caravel_network::sysctl::set(&name, if enabled { "1" } else { "0" })
+        && enabled
+    {
+        tracing::warn!(%error, "host ports are not reachable on loopback");
+    }
 }
 
 async fn check(mut proxy: ServiceProxy<Nft>, pods: ipnet::Ipv4Net) -> ServiceProxy<Nft> {
