@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use super::endpoints::{Endpoint, ServiceSet, choose, owner};
+use super::endpoints::{Endpoint, ServiceSet, choose, is_proxied, owner};
 use super::ruleset::{RuleSet, Set, base};
 
 /// Endpoints of one service port beyond which the rest is left out: a bound on what one object can cost.
@@ -24,7 +24,7 @@ pub fn compile(cluster: &ServiceSet) -> RuleSet {
             slices.entry((namespace, name)).or_default().push(slice);
         }
     }
-    for service in &cluster.services {
+    for service in (cluster.services.iter()).filter(|it| is_proxied(&it.metadata)) {
         let meta = &service.metadata;
         if let (Some(namespace), Some(name)) = (meta.namespace.as_deref(), meta.name.as_deref()) {
             let own = slices

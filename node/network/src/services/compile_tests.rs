@@ -373,3 +373,24 @@ fn a_stored_ipv6_service_makes_no_rules() {
     );
     assert_eq!(compile(&cluster(&[six], &[])), compile(&cluster(&[], &[])));
 }
+
+#[test]
+fn labels_leave_a_service_or_a_slice_out() {
+    let mut web = service(
+        "web",
+        json!({"clusterIP": "10.43.0.5", "ports": [{"port": 80}]}),
+    );
+    let mut endpoints = slice("web", &[("10.42.0.2", "one", true)]);
+    let rules = |web: &serde_json::Value, endpoints: &serde_json::Value| {
+        let rules = compile(&cluster(
+            std::slice::from_ref(web),
+            std::slice::from_ref(endpoints),
+        ));
+        (rules.services.len(), rules.refused.len())
+    };
+    assert_eq!(rules(&web, &endpoints), (1, 0));
+    endpoints["metadata"]["labels"]["service.kubernetes.io/headless"] = json!("");
+    assert_eq!(rules(&web, &endpoints), (0, 1));
+    web["metadata"]["labels"] = json!({"service.kubernetes.io/service-proxy-name": "other"});
+    assert_eq!(rules(&web, &endpoints), (0, 0));
+}

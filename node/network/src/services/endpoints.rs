@@ -7,6 +7,7 @@ use std::sync::Arc;
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// A pod's port that is opened on the machine itself.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +87,8 @@ impl ServiceSet {
                 },
             ))
         };
-        self.services.iter().filter_map(check).collect()
+        let proxied = self.services.iter().filter(|it| is_proxied(&it.metadata));
+        proxied.filter_map(check).collect()
     }
 
     /// Who takes the traffic of a port of this Service.
@@ -169,9 +171,21 @@ pub(crate) fn serving(
     chosen
 }
 
-/// Namespace and name of the slice's Service.
+fn has_label(meta: &ObjectMeta, key: &str) -> bool {
+    meta.labels
+        .as_ref()
+        .is_some_and(|all| all.contains_key(key))
+}
+
+/// False for a Service that names another proxy.
+pub(crate) fn is_proxied(service: &ObjectMeta) -> bool {
+    !has_label(service, "service.kubernetes.io/service-proxy-name")
+}
+
+/// Namespace and name of the slice's Service. `None` for a slice that is marked as headless, which no proxy routes to.
 pub(crate) fn owner(slice: &EndpointSlice) -> Option<(&str, &str)> {
-    let meta = &slice.metadata;
+    let meta =
+        Some(&slice.metadata).filter(|it| !has_label(it, "service.kubernetes.io/headless"))?;
     Some((
         meta.namespace.as_ref()?,
         meta.labels.as_ref()?.get("kubernetes.io/service-name")?,
