@@ -8,6 +8,7 @@ pub mod content;
 pub mod downward;
 mod error;
 mod host_path;
+pub mod image;
 pub mod local_path;
 pub mod mounter;
 mod needs;

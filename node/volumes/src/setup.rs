@@ -20,7 +20,7 @@ use crate::mounter::Mounter;
 use crate::needs::Objects;
 use crate::{nfs, persistent, writer};
 
-/// Sets up every volume of the Pod; doing it again changes nothing. Returns where each lies.
+/// Sets up every volume of the Pod but images; doing it again changes nothing. Returns where each lies.
 ///
 /// # Errors
 /// The first volume that could not be set up, and why. Trying again later is right.
@@ -33,6 +33,7 @@ pub fn setup(
 ) -> Result<BTreeMap<String, PathBuf>, VolumeError> {
     let group = fs_group(pod);
     volumes(pod)
+        .filter(|volume| volume.image.is_none())
         .map(|volume| {
             let path = one(pod_dir, volume, pod, objects, facts, group, mounter)
                 .map_err(|c| c.of(&volume.name))?;

@@ -239,7 +239,9 @@ fn is_only_read(spec: &PodSpec, volume: &str) -> bool {
     let reads = |claim: &PersistentVolumeClaimVolumeSource| claim.read_only == Some(true);
     volumes.any(|v| {
         v.name == volume
-            && (has_written_files(v) || v.persistent_volume_claim.as_ref().is_some_and(reads))
+            && (has_written_files(v)
+                || v.image.is_some()
+                || v.persistent_volume_claim.as_ref().is_some_and(reads))
     })
 }
 
@@ -264,7 +266,10 @@ fn has_written_files(v: &Volume) -> bool {
 }
 
 fn outlives_the_pod(v: &Volume) -> bool {
-    v.host_path.is_some() || v.persistent_volume_claim.is_some() || v.nfs.is_some()
+    v.host_path.is_some()
+        || v.persistent_volume_claim.is_some()
+        || v.nfs.is_some()
+        || v.image.is_some()
 }
 
 fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {

@@ -33,6 +33,7 @@ use super::start;
 use super::status::{self, SHOW_PULL_ERROR, status};
 use super::steps;
 use crate::admission::Refusal;
+use crate::container::image_volumes;
 use crate::sources::api::code;
 use crate::sources::static_pods::is_static;
 use crate::status::events::Kind;
@@ -473,8 +474,12 @@ impl Actor {
                 self.seen
                     .images
                     .insert(container.clone(), ImageState::Pulling);
+                let whole = self.container(&container).unwrap_or_default();
                 tasks::step(&mut self.jobs, async move {
-                    let result = steps::image(&world, &pod, &container, &image, policy).await;
+                    let mut result = steps::image(&world, &pod, &container, &image, policy).await;
+                    if result.is_ok() {
+                        result = image_volumes::pull(&world, &pod, &whole).await;
+                    }
                     Done::Image(container, result)
                 });
             }

@@ -317,7 +317,7 @@ fn get_image(container: &Container) -> Step {
     Step::GetImage {
         container: container.name.clone(),
         image: image(container).to_owned(),
-        policy: pull_policy(container),
+        policy: PullPolicy::of(container.image_pull_policy.as_deref()),
     }
 }
 
@@ -325,11 +325,13 @@ pub(crate) fn image(container: &Container) -> &str {
     container.image.as_deref().unwrap_or_default()
 }
 
-fn pull_policy(container: &Container) -> PullPolicy {
-    match container.image_pull_policy.as_deref() {
-        Some("Always") => PullPolicy::Always,
-        Some("Never") => PullPolicy::Never,
-        _ => PullPolicy::IfNotPresent,
+impl PullPolicy {
+    pub fn of(written: Option<&str>) -> Self {
+        match written {
+            Some("Always") => Self::Always,
+            Some("Never") => Self::Never,
+            _ => Self::IfNotPresent,
+        }
     }
 }
 

@@ -20,6 +20,7 @@ use crate::admission::confinement;
 use crate::container::env;
 use crate::container::expand::expand_text;
 use crate::container::hosts;
+use crate::container::image_volumes;
 use crate::container::spec::{self, Parts, SpecError};
 use crate::status::events::Kind;
 use crate::tasks::blocking;
@@ -160,10 +161,12 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
     let directory = pod_directory(world, pod);
     let mut sources = Vec::new();
     for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
-        let volume =
-            order.volumes.get(&mount.name).cloned().ok_or_else(|| {
-                SpecError::config(format!("volume \"{}\" is not set up", mount.name))
-            })?;
+        let volume = match image_volumes::source(pod, &mount.name) {
+            Some(source) => image_volumes::mount(world, pod, &mount.name, source).await,
+            None => (order.volumes.get(&mount.name).cloned())
+                .ok_or_else(|| format!("volume \"{}\" is not set up", mount.name)),
+        };
+        let volume = volume.map_err(SpecError::config)?;
         let sub = match (&mount.sub_path, &mount.sub_path_expr) {
             (Some(sub), _) if !sub.is_empty() => Some(sub.clone()),
             (_, Some(sub)) if !sub.is_empty() => Some(

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::machine::{self, Disk};
 use crate::pod::order;
+use crate::pod::steps::pod_directory;
 use crate::tasks::blocking;
 use crate::world::World;
 
@@ -177,10 +178,16 @@ async fn once(
     limits: ImageThresholds,
 ) -> Result<Option<String>, String> {
     let containers = world.runtime.list().await.map_err(|e| e.to_string())?;
-    let layers: BTreeSet<PathBuf> = containers
-        .iter()
-        .flat_map(|c| c.spec.lower.iter().cloned())
-        .collect();
+    let layers: BTreeSet<PathBuf> =
+        containers
+            .iter()
+            .flat_map(|c| c.spec.lower.iter().cloned())
+            .chain(
+                world.pods.list().iter().flat_map(|view| {
+                    caravel_volumes::image::layers(&pod_directory(world, &view.pod))
+                }),
+            )
+            .collect();
     let names: BTreeSet<String> = world
         .pods
         .list()
@@ -234,7 +241,12 @@ fn names(pod: &Pod) -> Vec<String> {
         return Vec::new();
     }
     let containers = pod.spec.iter().flat_map(order::containers);
-    containers.filter_map(|(c, _)| c.image.clone()).collect()
+    let volumes = pod.spec.iter().flat_map(|it| it.volumes.iter().flatten());
+    let of_volumes = volumes.filter_map(|it| it.image.as_ref()?.reference.clone());
+    containers
+        .filter_map(|(c, _)| c.image.clone())
+        .chain(of_volumes)
+        .collect()
 }
 
 #[cfg(test)]

@@ -1,0 +1,91 @@
+//! Image volumes: an image's layers as one read-only overlay.
+//!
+//! The layers are listed in a file beside the mount, so that garbage collection keeps them even if the image's tag has moved.
+
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+use nix::mount::MsFlags;
+
+use crate::error::{Cause, io};
+use crate::mounter::{FileSystem, Mounter};
+use crate::setup::create;
+
+const DIRECTORY: &str = "volumes/kubernetes.io~image";
+
+/// Where the volume is mounted, if it is. A pod keeps the image that it got first.
+pub fn mounted(pod_dir: &Path, volume: &str, mounter: &mut dyn Mounter) -> Option<PathBuf> {
+    let target = pod_dir.join(DIRECTORY).join(volume);
+    mounter
+        .below(&target)
+        .ok()?
+        .contains(&target)
+        .then_some(target)
+}
+
+/// Mounts `layers`, topmost first, and returns where.
+///
+/// # Errors
+/// What the system said.
+pub fn mount(
+    pod_dir: &Path,
+    volume: &str,
+    layers: &[PathBuf],
+    mounter: &mut dyn Mounter,
+) -> Result<PathBuf, Cause> {
+    let target = pod_dir.join(DIRECTORY).join(volume);
+    create(&target)?;
+    let list = target.with_extension("layers");
+    let lines = layers.iter().map(|it| format!("{}\n", it.display()));
+    fs::write(&list, lines.collect::<String>()).map_err(io("write", &list))?;
+    // An overlay without an upper directory needs two lower ones, and none of them twice.
+    let empty = ["empty-0", "empty-1"].map(|name| target.with_extension(name));
+    empty.iter().try_for_each(|it| create(it))?;
+    let mut lower: Vec<&PathBuf> = Vec::new();
+    for layer in layers.iter().chain(&empty) {
+        if !lower.contains(&layer) {
+            lower.push(layer);
+        }
+    }
+    // The options must fit in one page, which the layers' own paths would not.
+    let open = |layer: &PathBuf| File::open(layer).map_err(io("open", layer));
+    let lower: Vec<File> = lower.into_iter().map(open).collect::<Result<_, _>>()?;
+    let names = lower
+        .iter()
+        .map(|it| format!("/proc/self/fd/{}", it.as_raw_fd()));
+    let overlay = FileSystem {
+        kind: "overlay",
+        source: "overlay".into(),
+        flags: MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
+        options: format!("lowerdir={}", Vec::from_iter(names).join(":")),
+    };
+    (mounter.file_system(&overlay, &target)).map_err(io("mount an image on", &target))?;
+    Ok(target)
+}
+
+/// The layers that the pod's image volumes use.
+pub fn layers(pod_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(pod_dir.join(DIRECTORY)).into_iter().flatten();
+    // Only the lists can be read: the other entries are directories.
+    let lists = entries.filter_map(|entry| fs::read_to_string(entry.ok()?.path()).ok());
+    (lists.flat_map(|list| Vec::from_iter(list.lines().map(PathBuf::from)))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::FakeMounter;
+
+    #[test]
+    fn a_repeated_layer_is_mounted_once_and_remembered() {
+        let dir = tempfile::tempdir().unwrap();
+        let (pod, layer) = (dir.path().join("pod"), dir.path().to_owned());
+        let (twice, mut mounter) = ([layer.clone(), layer], FakeMounter::default());
+        assert_eq!(mounted(&pod, "v", &mut mounter), None);
+        let target = mount(&pod, "v", &twice, &mut mounter).unwrap();
+        assert_eq!(mounter.mounts[&target].matches("/proc/").count(), 3);
+        assert_eq!(mounted(&pod, "v", &mut mounter), Some(target));
+        assert_eq!(layers(&pod), twice);
+    }
+}
