@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
 use crate::downward::{self, Facts};
 use crate::error::Cause;
 use crate::needs::{Objects, request};
+use crate::setup::fs_group;
 
 /// One file of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,6 +16,8 @@ pub struct File {
     pub content: Vec<u8>,
     /// Its permissions.
     pub mode: u32,
+    /// Its owner, unless that is root.
+    pub user: Option<u32>,
 }
 
 /// Files by their path inside the volume.
@@ -67,7 +70,7 @@ pub fn files(
         } else if let Some(s) = &source.downward_api {
             downward_api(s.items.as_deref(), mode, pod, facts)
         } else if let Some(s) = &source.service_account_token {
-            token(s, mode, objects)
+            token(s, mode, pod, objects)
         } else {
             Err(Cause::Unsupported(
                 "clusterTrustBundle or podCertificate projection".into(),
@@ -152,6 +155,7 @@ fn pick(
     let file = |content: &[u8], mode| File {
         content: content.to_vec(),
         mode,
+        user: None,
     };
     match items {
         None | Some([]) => Ok(data
@@ -193,6 +197,7 @@ fn downward_api(
                 File {
                     content: value.map_err(Cause::Field)?.into_bytes(),
                     mode,
+                    user: None,
                 },
             ))
         })
@@ -202,6 +207,7 @@ fn downward_api(
 fn token(
     source: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
     mode: u32,
+    pod: &Pod,
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let token = match objects.tokens.get(&request(source)) {
@@ -209,13 +215,39 @@ fn token(
         Some(Err(why)) => return Err(Cause::Token(why.clone())),
         None => return Err(Cause::Token("it was not asked for".to_owned())),
     };
+    let user = common_user(pod);
     Ok(Files::from([(
         inside(&source.path)?,
         File {
             content: token.into_bytes(),
-            mode,
+            // The writer adds the group's right to read.
+            mode: if user.is_some() || fs_group(pod).is_some() {
+                0o600
+            } else {
+                mode
+            },
+            user,
         },
     )]))
+}
+
+/// The `runAsUser` of all containers, if they have the same. Upstream: `FsUserFrom`.
+fn common_user(pod: &Pod) -> Option<u32> {
+    let spec = pod.spec.as_ref()?;
+    let of_pod = spec.security_context.as_ref().and_then(|it| it.run_as_user);
+    let containers = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .chain(&spec.containers);
+    let added = spec.ephemeral_containers.iter().flatten();
+    let contexts =
+        (containers.map(|it| &it.security_context)).chain(added.map(|it| &it.security_context));
+    let mut users = contexts.map(|it| it.as_ref().and_then(|it| it.run_as_user).or(of_pod));
+    let first = users.next()??;
+    users
+        .all(|user| user == Some(first))
+        .then(|| first.try_into().ok())?
 }
 
 /// A path that stays inside its volume, in one spelling.
@@ -317,6 +349,36 @@ mod tests {
             let mut named = volume.clone();
             named["name"] = json!("v");
             assert_eq!(show(named), expected, "{volume}");
+        }
+    }
+
+    #[test]
+    fn a_token_is_private_where_its_readers_are_known() {
+        let source = Default::default();
+        let source = k8s_openapi::api::core::v1::ServiceAccountTokenProjection {
+            path: "t".into(),
+            ..source
+        };
+        let mut objects = Objects::default();
+        objects.tokens.insert(request(&source), Ok("x".into()));
+        for (of_pod, of_second, expected) in [
+            (json!({}), None, (0o644, None)),
+            (json!({"runAsUser": 7}), None, (0o600, Some(7))),
+            (json!({"runAsUser": 7}), Some(8), (0o644, None)),
+            (json!({}), Some(8), (0o644, None)),
+            (json!({"fsGroup": 9}), None, (0o600, None)),
+        ] {
+            let containers =
+                json!([{"name": "a"}, {"name": "b", "securityContext": {"runAsUser": of_second}}]);
+            let pod = json!({"spec": {"securityContext": of_pod, "containers": containers}});
+            let files = token(
+                &source,
+                0o644,
+                &serde_json::from_value(pod).unwrap(),
+                &objects,
+            )
+            .unwrap();
+            assert_eq!((files["t"].mode, files["t"].user), expected);
         }
     }
 }

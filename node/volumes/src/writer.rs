@@ -90,8 +90,8 @@ fn write_file(top: &Path, target: &Path, file: &File, group: Option<u32>) -> io:
         file.mode
     };
     out.set_permissions(fs::Permissions::from_mode(mode))?;
-    if let Some(group) = group {
-        std::os::unix::fs::chown(target, None, Some(group))?;
+    if file.user.is_some() || group.is_some() {
+        std::os::unix::fs::chown(target, file.user, group)?;
     }
     Ok(())
 }
@@ -128,6 +128,7 @@ mod tests {
                 (
                     (*p).to_owned(),
                     File {
+                        user: None,
                         content: c.as_bytes().to_vec(),
                         mode: 0o640,
                     },
