@@ -165,7 +165,9 @@ fn empty_dir(
     if fresh {
         // Anyone in the pod may write, as upstream has it; with a group, what is made inside belongs to it.
         let mode = if group.is_some() { 0o2777 } else { 0o777 };
-        fs::set_permissions(dir, Permissions::from_mode(mode))
+        let is_tmpfs = source.medium.as_deref() == Some("Memory");
+        let sticky = if is_tmpfs { 0o1000 } else { 0 };
+        fs::set_permissions(dir, Permissions::from_mode(mode | sticky))
             .map_err(io("set permissions of", dir))?;
         if let Some(group) = group {
             chown(dir, None, Some(group)).map_err(io("set the group of", dir))?;
@@ -253,5 +255,22 @@ mod tests {
         teardown(&pod_dir, &mut mounter).unwrap();
         assert!(!pod_dir.exists() && mounter.mounts.is_empty());
         assert_eq!(fs::read_to_string(host.join("mine")).unwrap(), "stays");
+    }
+
+    #[test]
+    fn an_empty_dir_in_memory_is_sticky() {
+        let top = tempfile::tempdir().unwrap();
+        for (medium, expected) in [("", 0o777), ("Memory", 0o1777)] {
+            let (dir, source) = (
+                top.path().join(format!("v{medium}")),
+                json!({"medium": medium}),
+            );
+            let source = serde_json::from_value(source).unwrap();
+            empty_dir(&dir, &source, None, &mut FakeMounter::default()).unwrap();
+            assert_eq!(
+                fs::metadata(dir).unwrap().permissions().mode() & 0o7777,
+                expected
+            );
+        }
     }
 }
