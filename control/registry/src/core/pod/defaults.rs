@@ -38,6 +38,9 @@ pub fn pod(pod: &mut Pod) {
         }
     }
     spec.enable_service_links.get_or_insert(true);
+    if let Some(seconds @ ..0) = &mut spec.termination_grace_period_seconds {
+        *seconds = 1;
+    }
     if spec.host_network == Some(true) {
         for container in spec
             .containers

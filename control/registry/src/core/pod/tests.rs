@@ -53,6 +53,14 @@ fn new_pods() {
     for (patch, want) in [
         (json!({}), "[]"),
         (
+            json!({"spec": {"hostnameOverride": "a", "setHostnameAsFQDN": true}}),
+            "spec.hostnameOverride: Forbidden: may not be specified when setHostnameAsFQDN is true",
+        ),
+        (
+            json!({"spec": {"hostnameOverride": "a", "hostNetwork": true}}),
+            "spec.hostnameOverride: Forbidden: may not be specified when hostNetwork is true",
+        ),
+        (
             json!({"spec": {"containers": []}}),
             "spec.containers: Required value",
         ),
@@ -327,5 +335,18 @@ fn grace() {
             want,
             "{patch} {phase} {requested:?}"
         );
+    }
+}
+
+#[test]
+fn a_negative_grace_period_becomes_one_second() {
+    for (given, stored) in [(-5, 1), (0, 0), (7, 7)] {
+        let pod = pod(json!({"spec": {"terminationGracePeriodSeconds": given}}));
+        let spec = pod
+            .typed::<k8s_openapi::api::core::v1::Pod>()
+            .unwrap()
+            .spec
+            .as_ref();
+        assert_eq!(spec.unwrap().termination_grace_period_seconds, Some(stored));
     }
 }
