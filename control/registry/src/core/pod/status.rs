@@ -2,9 +2,12 @@
 //!
 //! Follows `ValidatePodStatusUpdate` of `pkg/apis/core/validation`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec};
+use caravel_pod::resize::may_be_resized;
+use caravel_pod::restart::should_restart;
+use caravel_pod::spec::containers;
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 use serde_json::json;
 
 use crate::found::{At, Found, text};
@@ -45,41 +48,29 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
         );
     }
     found.immutable(&at.child("qosClass"), &status.qos_class, &before.qos_class);
-    let spec = old.spec.clone().unwrap_or_default();
-    let policy = spec.restart_policy.as_deref().unwrap_or("Always");
-    for (name, new, old, policy, init) in [
+    for (name, statuses, earlier) in [
         (
             "containerStatuses",
             &status.container_statuses,
             &before.container_statuses,
-            policy,
-            false,
         ),
         (
             "initContainerStatuses",
             &status.init_container_statuses,
             &before.init_container_statuses,
-            policy,
-            true,
         ),
         (
             "ephemeralContainerStatuses",
             &status.ephemeral_container_statuses,
             &before.ephemeral_container_statuses,
-            "Never",
-            false,
         ),
     ] {
-        let (new, old) = (
-            new.as_deref().unwrap_or_default(),
-            old.as_deref().unwrap_or_default(),
-        );
+        let statuses = statuses.as_deref().unwrap_or_default();
         transitions(
             found,
-            new,
+            statuses,
+            earlier.as_deref().unwrap_or_default(),
             old,
-            policy,
-            init.then_some(&spec),
             &at.child(name),
         );
     }
@@ -113,13 +104,9 @@ fn transitions(
     found: &mut Found,
     new: &[ContainerStatus],
     old: &[ContainerStatus],
-    policy: &str,
-    init: Option<&PodSpec>,
+    pod: &Pod,
     at: &At,
 ) {
-    if policy == "Always" {
-        return;
-    }
     let running = new.iter().filter(|status| {
         status
             .state
@@ -127,13 +114,16 @@ fn transitions(
             .is_none_or(|state| state.terminated.is_none())
     });
     let running: BTreeSet<&String> = running.map(|status| &status.name).collect();
-    let sidecars = init
-        .iter()
-        .flat_map(|spec| spec.init_containers.iter().flatten());
-    let sidecars: BTreeSet<&String> = sidecars
-        .filter(|it| caravel_pod::spec::is_sidecar(it))
-        .map(|it| &it.name)
-        .collect();
+    let spec = super::spec_of(pod);
+    let by_name: BTreeMap<&String, &Container> =
+        containers(spec).map(|it| (&it.name, it)).collect();
+    let may_restart = |container: &Container, code: i32| {
+        let mut policies = container.resize_policy.iter().flatten();
+        should_restart(spec, container, code)
+            || may_be_resized(pod) && policies.any(|it| it.restart_policy == "RestartContainer")
+            // After a reboot, whatever a container's own policy.
+            || spec.restart_policy.as_deref().is_none_or(|it| it == "Always" || it == "OnFailure" && code != 0)
+    };
     for (index, before) in old.iter().enumerate() {
         let Some(ended) = before
             .state
@@ -142,7 +132,10 @@ fn transitions(
         else {
             continue;
         };
-        if (ended.exit_code != 0 && policy == "OnFailure") || sidecars.contains(&before.name) {
+        if by_name
+            .get(&before.name)
+            .is_some_and(|it| may_restart(it, ended.exit_code))
+        {
             continue;
         }
         if running.contains(&before.name) {
@@ -170,5 +163,34 @@ fn addresses(found: &mut Found, ips: &[&str], at: &At) {
             json!(values),
             "may specify no more than one IP for each IP family",
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_runs_again_if_its_own_policy_or_rules_say_so() {
+        let rules = json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]);
+        for (own, rules, code, allowed) in [
+            (None, None, 42, false),
+            (Some("Never"), Some(&rules), 42, true),
+            (Some("Never"), Some(&rules), 1, false),
+            (Some("OnFailure"), None, 1, true),
+            (Some("OnFailure"), None, 0, false),
+            (Some("Always"), None, 0, true),
+        ] {
+            let pod = |state| -> Pod {
+                let container =
+                    json!({"name": "c", "restartPolicy": own, "restartPolicyRules": rules});
+                let spec = json!({"restartPolicy": "Never", "containers": [container]});
+                let status = json!({"containerStatuses": [{"name": "c", "state": state}]});
+                serde_json::from_value(json!({"spec": spec, "status": status})).unwrap()
+            };
+            let (mut found, old) = (Found::new(), pod(json!({"terminated": {"exitCode": code}})));
+            validate(&mut found, &pod(json!({"running": {}})), &old);
+            assert_eq!(found.is_empty(), allowed, "{own:?} {code}");
+        }
     }
 }
