@@ -36,6 +36,8 @@ pub(crate) struct Told {
     kind: Kind,
     reason: String,
     message: String,
+    /// When it happened. It may be sent much later.
+    at: jiff::Timestamp,
 }
 
 #[derive(Clone)]
@@ -121,6 +123,7 @@ impl Events {
                 kind,
                 reason: reason.to_owned(),
                 message,
+                at: time::now(),
             })
             .is_err()
         {
@@ -169,6 +172,7 @@ impl Recorder {
             kind,
             reason,
             message,
+            at,
         } = told;
         let namespace = about.namespace.clone().unwrap_or_else(|| "default".into());
         let key = (
@@ -185,7 +189,7 @@ impl Recorder {
             return;
         }
         let events = api.namespaced::<Event>(&namespace);
-        let now = time::time(time::now());
+        let now = time::time(at);
         if let Some((name, count)) = self.known.get(&key).cloned() {
             let patch = serde_json::json!({"count": count + 1, "lastTimestamp": now});
             let patched = api
