@@ -189,7 +189,20 @@ async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), 
         };
     }
     if let Some(get) = &probe.http_get {
-        let code = handler::http_get(container, watched.ip, get, timeout).await?;
+        let (code, body) = handler::http_get(container, watched.ip, get, timeout).await?;
+        if (300..400).contains(&code) {
+            let (title, body) = (watched.which.title(), String::from_utf8_lossy(&body));
+            let message =
+                format!("{title} probe warning: Probe terminated redirects, Response body: {body}");
+            let (events, name) = (&watched.world.events, &container.name);
+            events.container(
+                &watched.pod,
+                name,
+                EventKind::Warning,
+                "ProbeWarning",
+                message,
+            );
+        }
         return if (200..400).contains(&code) {
             Ok(())
         } else {

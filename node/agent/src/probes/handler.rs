@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -66,13 +66,16 @@ pub(crate) async fn run(
     Err("invalid handler: it names no action".into())
 }
 
-/// The status of the last page. Redirects are followed as long as they stay on the same host.
+/// The status, and the first `OUTPUT` bytes of the body.
+pub(crate) type Page = (u16, Vec<u8>);
+
+/// The last page. Redirects are followed as long as they stay on the same host.
 pub(crate) async fn http_get(
     container: &Container,
     ip: Option<IpAddr>,
     get: &HTTPGetAction,
     timeout: Duration,
-) -> Result<u16, String> {
+) -> Result<Page, String> {
     let path = get.path.as_deref().unwrap_or_default();
     let path = path.strip_prefix('/').unwrap_or(path);
     let scheme = get.scheme.as_deref().unwrap_or("http");
@@ -82,10 +85,10 @@ pub(crate) async fn http_get(
     let exchange = async {
         let mut url = first.clone();
         for _ in 0..REDIRECTS {
-            let (code, location) = ask(&url, get).await?;
+            let (page, location) = ask(&url, get).await?;
             match location.and_then(|location| url.join(&location).ok()) {
                 Some(next) if next.host() == first.host() => url = next,
-                _ => return Ok(code),
+                _ => return Ok(page),
             }
         }
         Err(format!("stopped after {REDIRECTS} redirects"))
@@ -118,8 +121,8 @@ fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
     Ok(headers)
 }
 
-/// The status, and where a redirect leads.
-async fn ask(url: &Url, get: &HTTPGetAction) -> Result<(u16, Option<String>), String> {
+/// The page, and where a redirect leads.
+async fn ask(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String>), String> {
     let mut request = http::Request::get(&url[Position::BeforePath..Position::AfterQuery])
         .body(Empty::new())
         .map_err(|e| e.to_string())?;
@@ -144,7 +147,7 @@ async fn ask(url: &Url, get: &HTTPGetAction) -> Result<(u16, Option<String>), St
 async fn answer<S>(
     stream: S,
     request: http::Request<Empty<Bytes>>,
-) -> Result<(u16, Option<String>), String>
+) -> Result<(Page, Option<String>), String>
 where
     S: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
@@ -164,8 +167,14 @@ where
             .and_then(|to| to.to_str().ok())
             .map(str::to_owned);
         // Read, so that the server does not see a broken connection.
-        let _ = Limited::new(response.into_body(), OUTPUT).collect().await;
-        Ok((code, location))
+        let (mut frames, mut body) = (response.into_body(), Vec::new());
+        while body.len() < OUTPUT
+            && let Some(Ok(frame)) = frames.frame().await
+        {
+            body.extend(frame.into_data().unwrap_or_default());
+        }
+        body.truncate(OUTPUT);
+        Ok(((code, body), location))
     };
     tokio::pin!(exchange);
     // The connection is driven here and ends with this function: no task is left behind.
