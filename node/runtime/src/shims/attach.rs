@@ -51,6 +51,7 @@ impl Shims {
             socket,
             Carried {
                 stdin: stdin.then_some(typed_end),
+                detaches: stdin && (!spec.stdin_once || spec.tty),
                 resize: sizes,
                 stdout: stdout_end,
                 stderr: stderr_end,

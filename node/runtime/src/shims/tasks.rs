@@ -13,6 +13,9 @@ use crate::protocol;
 use crate::runtime::{RuntimeError, Size};
 use crate::state::{ContainerExit, Exit, Process};
 
+/// How long a detaching client still gets output, such as the response to its last input.
+const LINGER: std::time::Duration = std::time::Duration::from_secs(1);
+
 /// Runs blocking work on a fresh thread that ends with it: some of it leaves the machine's namespaces,
 /// and a runtime's thread must never do that.
 pub async fn on_own_thread<T: Send + 'static>(
@@ -56,6 +59,8 @@ pub fn hint_at_end(
 /// What the caller of an attach holds on the other side.
 pub struct Carried {
     pub stdin: Option<DuplexStream>,
+    /// The container's stdin stays open, so the session ends with the client's.
+    pub detaches: bool,
     pub resize: mpsc::Receiver<Size>,
     pub stdout: DuplexStream,
     pub stderr: DuplexStream,
@@ -67,6 +72,7 @@ pub fn carry(socket: UnixStream, carried: Carried) {
     let (from, to) = socket.into_split();
     let Carried {
         stdin,
+        detaches,
         resize,
         stdout,
         stderr,
@@ -76,9 +82,12 @@ pub fn carry(socket: UnixStream, carried: Carried) {
         let end = tokio::select! {
             end = outwards(from, stdout, stderr) => end,
             () = async {
-                let _kept = inwards(to, stdin, resize).await;
-                std::future::pending().await
-            } => return,
+                let _kept = inwards(to, stdin, resize, detaches).await;
+                match detaches {
+                    true => tokio::time::sleep(LINGER).await,
+                    false => std::future::pending().await,
+                }
+            } => Ok(0),
             () = exit.closed() => return,
         };
         let _ = exit.send(end);
@@ -124,6 +133,7 @@ async fn inwards(
     mut to: OwnedWriteHalf,
     mut stdin: Option<DuplexStream>,
     mut resize: mpsc::Receiver<Size>,
+    detaches: bool,
 ) -> OwnedWriteHalf {
     let mut buffer = vec![0u8; 16 * 1024];
     let mut resizable = true;
@@ -150,7 +160,7 @@ async fn inwards(
                 }
             },
         };
-        if to.write_all(&frame).await.is_err() || (stdin.is_none() && !resizable) {
+        if to.write_all(&frame).await.is_err() || (stdin.is_none() && (detaches || !resizable)) {
             return to;
         }
     }
