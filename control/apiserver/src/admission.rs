@@ -21,6 +21,7 @@ mod pod_preset;
 mod pod_security;
 mod priority;
 mod quota;
+mod resize;
 mod runtime_class;
 mod service_account;
 mod standards;

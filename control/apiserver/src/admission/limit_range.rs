@@ -66,9 +66,11 @@ pub(super) fn enforce(
     old: Old<'_>,
 ) -> Result<(), ApiError> {
     let mut found = Vec::new();
-    if let Some(pod) = write
-        .created::<Pod>(object)
-        .and_then(|pod| pod.spec.as_ref())
+    let is_sized = old.is_none() || write.target.subresource == "resize";
+    if let Some(pod) = object
+        .as_deref()
+        .filter(|_| is_sized)
+        .and_then(|object| object.typed::<Pod>()?.spec.as_ref())
     {
         for item in items(write)? {
             match item.type_.as_str() {

@@ -2,7 +2,7 @@
 
 use super::{
     Admission, New, Old, access, allocate, budget, definition, ingress, legacy_token, limit_range,
-    mountable_secrets, namespace, node, pod, pod_preset, pod_security, priority, quota,
+    mountable_secrets, namespace, node, pod, pod_preset, pod_security, priority, quota, resize,
     runtime_class, service_account, storage,
 };
 use Plugin::{Now, Waits};
@@ -50,6 +50,7 @@ const JUDGE: &[(&str, Plugin)] = &[
     ("ServiceAccount", Now(mountable_secrets::enforce)),
     ("PodSecurity", Now(pod_security::enforce)),
     ("PodSecurityLabels", Now(pod_security::labels)),
+    ("PodResizeValidator", Now(resize::fits_node)),
     ("PriorityClass", Now(priority::classes)),
     ("Certificates", Now(super::certificates::admit)),
     ("DynamicResourceAllocation", Now(super::devices::admit)),

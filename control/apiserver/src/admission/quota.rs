@@ -18,7 +18,7 @@ pub(super) fn charge(
     let target = write.target;
     let Some(object) = object
         .as_deref()
-        .filter(|_| target.row.is_namespaced() && target.subresource.is_empty())
+        .filter(|_| target.row.is_namespaced() && matches!(target.subresource, "" | "resize"))
     else {
         return Ok(());
     };

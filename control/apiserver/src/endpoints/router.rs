@@ -220,13 +220,13 @@ async fn part_of(
             node_proxy::proxy(api, ask, &target, request).await
         }
         ("proxy", _) => pod_proxy::proxy(api, ask, &target, request).await,
-        ("status" | "approval" | "ephemeralcontainers", "get") => {
+        ("status" | "approval" | "ephemeralcontainers" | "resize", "get") => {
             verbs::read::get(api, ask, &target).await
         }
-        ("status" | "approval" | "ephemeralcontainers", "update") => {
+        ("status" | "approval" | "ephemeralcontainers" | "resize", "update") => {
             verbs::change::replace(api, ask, &target, request.into_body()).await
         }
-        ("status" | "approval" | "ephemeralcontainers", "patch") => {
+        ("status" | "approval" | "ephemeralcontainers" | "resize", "patch") => {
             verbs::patch::patch(api, ask, &target, request.into_body()).await
         }
         ("finalize", _) => subresource::finalize(api, ask, &target, request.into_body()).await,

@@ -6,7 +6,7 @@ use super::{ATTEMPTS, Target, Writer, Written, place};
 use crate::admission::{Operation, allocate, lists};
 use caravel_api::{ApiError, Revision};
 use caravel_registry::Object;
-use caravel_registry::core::pod::ephemeral;
+use caravel_registry::core::pod::{ephemeral, resize};
 use caravel_store::{Change, Entry, Expect, Snapshot};
 
 /// What part of the object the writer may change.
@@ -18,6 +18,8 @@ pub(crate) enum Part {
     Status,
     /// A pod's ephemeral containers.
     Ephemeral,
+    /// A pod's CPU and memory.
+    Resize,
     /// Exactly what the edit did (binding, finalize): the rules of replace do not apply.
     Raw,
 }
@@ -28,6 +30,7 @@ impl Part {
         match target.subresource {
             "status" | "approval" => Part::Status,
             "ephemeralcontainers" => Part::Ephemeral,
+            "resize" => Part::Resize,
             _ => Part::Main,
         }
     }
@@ -130,6 +133,11 @@ impl Writer<'_> {
                     ephemeral::prepare(new, old);
                 }
             }
+            Part::Resize => {
+                if let Some((new, old)) = new.typed_mut().zip(old.typed()) {
+                    resize::prepare(new, old);
+                }
+            }
             Part::Raw => {}
         }
         let mut admission = self.admission(snapshot, target, Operation::Update);
@@ -148,6 +156,10 @@ impl Writer<'_> {
                     Part::Status => resource.validate_status(&*new, &*old),
                     Part::Ephemeral => match new.typed().zip(old.typed()) {
                         Some((new, old)) => ephemeral::validate(new, old),
+                        None => return Err(ApiError::no_such_resource()),
+                    },
+                    Part::Resize => match new.typed().zip(old.typed()) {
+                        Some((new, old)) => resize::validate(new, old),
                         None => return Err(ApiError::no_such_resource()),
                     },
                     Part::Raw => resource.validate_meta_update(&*new, &*old),

@@ -1,0 +1,44 @@
+//! Refuses a resize that can never fit on the pod's node. Upstream: plugin/pkg/admission/podresize.
+
+use super::{Admission, New, Old};
+use caravel_api::{ApiError, ObjectName, Quantity};
+use caravel_pod::resize::RESIZABLE;
+use caravel_pod::resources::{read, requests};
+use k8s_openapi::api::core::v1::{Node, Pod};
+
+pub(super) fn fits_node(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    fn spec(pod: Old<'_>) -> Option<&k8s_openapi::api::core::v1::PodSpec> {
+        pod?.typed::<Pod>()?.spec.as_ref()
+    }
+    let new = spec(object.as_deref())
+        .filter(|new| write.target.subresource == "resize" && Some(*new) != spec(old));
+    let Some((new, name)) = new.and_then(|new| Some((new, new.node_name.as_deref()?))) else {
+        return Ok(());
+    };
+    let node = write.snapshot.get::<Node>(&ObjectName::new("", name));
+    let node = (node.map_err(ApiError::internal)?)
+        .ok_or_else(|| write.forbidden(format!("node {name:?} not found")))?;
+    let allocatable = read(node.status.as_ref().and_then(|it| it.allocatable.as_ref()));
+    let wanted = requests(new);
+    let short = |name: &str| {
+        let amount = if name == "cpu" {
+            Quantity::milli
+        } else {
+            Quantity::value
+        };
+        let (wanted, most) = (amount(wanted.get(name)?), amount(allocatable.get(name)?));
+        (wanted > most).then(|| format!("{name}, requested: {wanted}, allocatable: {most}"))
+    };
+    let short: Vec<String> = RESIZABLE.into_iter().filter_map(short).collect();
+    if short.is_empty() {
+        return Ok(());
+    }
+    let short = short.join("; ");
+    Err(write.forbidden(format!(
+        "node didn't have enough allocatable resources: {short}"
+    )))
+}
