@@ -51,6 +51,11 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
     let related = |uses: &dyn Fn(&Pod) -> bool| any_pod(&|pod| !is_mirror(pod) && uses(pod));
     let in_namespace =
         |pod: &Pod| pod.metadata.namespace.as_deref().unwrap_or_default() == request.namespace;
+    let own = |verbs: &[&str]| match assigned::check(request, node, verbs, || view.node_of(request))
+    {
+        Ok(()) => Decision::Allow(String::new()),
+        Err(why) => Decision::NoOpinion(why),
+    };
     match (request.group, request.resource) {
         ("", resource @ ("secrets" | "configmaps")) => {
             if !request.is_read_only() {
@@ -126,15 +131,11 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             }
             _ => no("can only get, create, update, patch, or delete a CSINode"),
         },
-        ("storage.k8s.io", "volumeattachments") => {
-            assigned::authorize(request, node, &["get"], view)
-        }
+        ("storage.k8s.io", "volumeattachments") => own(&["get"]),
         ("certificates.k8s.io", "podcertificaterequests") => {
-            assigned::authorize(request, node, &["create", "get", "list", "watch"], view)
+            own(&["create", "get", "list", "watch"])
         }
-        ("resource.k8s.io", "resourceslices") => {
-            assigned::authorize(request, node, assigned::EVERY_VERB, view)
-        }
+        ("resource.k8s.io", "resourceslices") => own(assigned::EVERY_VERB),
         ("resource.k8s.io", "resourceclaims") => match (request.verb, request.subresource) {
             ("get", "") => {
                 related(&|pod| in_namespace(pod) && assigned::uses_claim(pod, request.name))

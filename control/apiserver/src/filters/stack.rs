@@ -22,7 +22,7 @@ use caravel_auth::{Method, UserInfo};
 use caravel_exporter::Observation;
 use caravel_store::Epoch;
 use futures::FutureExt;
-use http::{HeaderMap, Request, Response, header};
+use http::{Request, Response, header};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -267,7 +267,7 @@ fn record(api: &ApiServer, ask: &Ask, response: &Response<Body>, started: Instan
     let verb = match (info.verb.as_str(), info.is_resource) {
         ("create", true) => "POST",
         ("update", true) => "PUT",
-        ("patch", true) if is_apply(&ask.headers) => "APPLY",
+        ("patch", true) if ask.is_apply() => "APPLY",
         ("patch", true) => "PATCH",
         ("list", _) => "LIST",
         ("watch", _) => "WATCH",
@@ -309,11 +309,4 @@ fn record(api: &ApiServer, ask: &Ask, response: &Response<Body>, started: Instan
         dry_run: ask.query.text("dryRun") == Some("All"),
         took: started.elapsed(),
     });
-}
-
-pub(crate) fn is_apply(headers: &HeaderMap) -> bool {
-    headers
-        .get(header::CONTENT_TYPE)
-        .and_then(|value| value.to_str().ok())
-        .is_some_and(|kind| kind.starts_with("application/apply-patch"))
 }

@@ -7,7 +7,7 @@ use crate::encoding::respond;
 use crate::encoding::respond::text;
 use crate::filters::rights;
 use crate::proxy::kubelet::{self, Endpoint, KubeletError};
-use crate::proxy::pod_proxy;
+use crate::proxy::path::{add_slash, wanted};
 use crate::request::ask::Ask;
 use crate::request::query::{Query, escape};
 use crate::request::target::Target;
@@ -322,7 +322,7 @@ pub(crate) async fn proxy(
         rights::also(api, ask, "create")?;
     }
     let invalid = || ApiError::bad_request(format!("invalid node request {:?}", target.name));
-    let wanted = pod_proxy::wanted(&target.name).ok_or_else(invalid)?;
+    let wanted = wanted(&target.name).ok_or_else(invalid)?;
     let endpoint = node(api, wanted.name)?;
     // A node writes its own address, so other ports would let it direct a server anywhere, unauthenticated.
     if !wanted.port.is_empty() && wanted.port.parse() != Ok(endpoint.port) {
@@ -331,7 +331,7 @@ pub(crate) async fn proxy(
             endpoint.port, wanted.name
         )));
     }
-    if let Some(redirect) = pod_proxy::add_slash(ask, &request) {
+    if let Some(redirect) = add_slash(ask, &request) {
         return Ok(redirect);
     }
     let query = request

@@ -3,10 +3,11 @@
 //! Every connection is made by the pod's node, so an endpoint that a user wrote cannot lead the server to other hosts. No
 //! credentials are shown to the pod. Upstream: `ResourceLocation` in pkg/registry/core/{pod,service}.
 
-use crate::connection::body::{Body, BoxError, empty};
+use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
 use crate::proxy::kubelet::{self, Endpoint};
 use crate::proxy::links::Links;
+use crate::proxy::path::{add_slash, wanted};
 use crate::proxy::pod_network;
 use crate::request::ask::Ask;
 use crate::request::target::Target;
@@ -14,7 +15,7 @@ use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind, ObjectName};
 use caravel_auth::{tls, unverified};
 use caravel_store::Snapshot;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderValue, Request, Response};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -22,14 +23,6 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 const HANDSHAKE: Duration = Duration::from_secs(10);
-
-#[derive(Debug, PartialEq)]
-pub(super) struct Wanted<'a> {
-    secure: bool,
-    pub name: &'a str,
-    /// Empty for the only one, or the first.
-    pub port: &'a str,
-}
 
 /// A port of a pod, and the pod's node.
 type Found = (SocketAddr, String);
@@ -68,38 +61,6 @@ pub(crate) async fn proxy(
     let mut response = Links { pod: address, root }.rewrite(response);
     response.extensions_mut().insert(Pace::PassedOn);
     Ok(response)
-}
-
-/// Relative links resolve only below a path that ends with a slash, so a GET of `.../proxy` is redirected there.
-pub(super) fn add_slash(ask: &Ask, request: &Request<Body>) -> Option<Response<Body>> {
-    let (uri, reads) = (
-        request.uri(),
-        matches!(*request.method(), Method::GET | Method::HEAD),
-    );
-    if !reads
-        || !ask.info.rest.is_empty()
-        || uri.path().ends_with('/')
-        || kubelet::wants_upgrade(request.headers())
-    {
-        return None;
-    }
-    let query = uri.query().map(|query| format!("?{query}"));
-    let response = Response::builder().status(StatusCode::MOVED_PERMANENTLY);
-    let location = format!("{}/{}", uri.path(), query.unwrap_or_default());
-    response
-        .header(header::LOCATION, location)
-        .body(empty())
-        .ok()
-}
-
-pub(super) fn wanted(text: &str) -> Option<Wanted<'_>> {
-    let (secure, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
-        [name] => (false, name, ""),
-        [name, port] | ["" | "http", name, port] => (false, name, port),
-        ["https", name, port] => (true, name, port),
-        _ => return None,
-    };
-    (!name.is_empty()).then_some(Wanted { secure, name, port })
 }
 
 fn stored<K: Kind>(snapshot: &Snapshot, name: &ObjectName) -> Result<Arc<K>, ApiError> {
@@ -198,24 +159,4 @@ async fn send(
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let stream = timeout(HANDSHAKE, connector.connect(address.ip().into(), stream)).await??;
     Ok(kubelet::forward_over(stream, &to, path, request).await?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_may_have_a_scheme_and_a_port() {
-        for (text, expected) in [
-            ("web", Some((false, "web", ""))),
-            ("web:80", Some((false, "web", "80"))),
-            ("https:web:", Some((true, "web", ""))),
-            ("ftp:web:21", None),
-            (":80", None),
-            ("a:b:c:d", None),
-        ] {
-            let expected = expected.map(|(secure, name, port)| Wanted { secure, name, port });
-            assert_eq!(wanted(text), expected, "{text}");
-        }
-    }
 }

@@ -61,6 +61,12 @@ impl Ask {
             || self.info.subresource == "log"
     }
 
+    /// Whether the body is a server-side apply.
+    pub(crate) fn is_apply(&self) -> bool {
+        let kind = self.headers.get(header::CONTENT_TYPE);
+        kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/apply-patch"))
+    }
+
     pub(crate) fn user_agent(&self) -> Option<&str> {
         self.headers
             .get(header::USER_AGENT)

@@ -1,8 +1,6 @@
 //! Kinds whose objects belong to one node by `spec.nodeName`, and the device claims of a node's pods.
 
-use super::NodeView;
 use crate::attributes::Attributes;
-use crate::authz::Decision;
 use k8s_openapi::api::core::v1::Pod;
 
 pub(super) const EVERY_VERB: &[&str] = &[
@@ -17,12 +15,12 @@ pub(super) const EVERY_VERB: &[&str] = &[
 ];
 
 /// Allows `verbs` on the node's own objects. Which node a new object names is left to admission.
-pub(super) fn authorize<V: NodeView + ?Sized>(
+pub(super) fn check(
     request: &Attributes<'_>,
     node: &str,
     verbs: &[&str],
-    view: &V,
-) -> Decision {
+    node_of: impl Fn() -> Option<String>,
+) -> Result<(), String> {
     let selects_own = || {
         request
             .fields
@@ -30,7 +28,7 @@ pub(super) fn authorize<V: NodeView + ?Sized>(
             .any(|field| field.equal && field.path == "spec.nodeName" && field.value == node)
     };
     let (verb, resource) = (request.verb, request.resource);
-    Decision::NoOpinion(match verb {
+    Err(match verb {
         _ if !request.subresource.is_empty() => {
             format!("cannot authorize subresources of {resource}")
         }
@@ -38,10 +36,10 @@ pub(super) fn authorize<V: NodeView + ?Sized>(
         "list" | "watch" | "deletecollection" if !selects_own() => {
             format!("can only {verb} {resource} with nodeName field selector")
         }
-        "get" | "update" | "patch" | "delete" if view.node_of(request).as_deref() != Some(node) => {
+        "get" | "update" | "patch" | "delete" if node_of().as_deref() != Some(node) => {
             format!("no relationship found between node '{node}' and this object")
         }
-        _ => return Decision::Allow(String::new()),
+        _ => return Ok(()),
     })
 }
 

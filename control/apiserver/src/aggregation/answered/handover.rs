@@ -36,7 +36,7 @@ pub(crate) async fn hide_from_helm(
     };
     match ask.info.verb.as_str() {
         "get" => Err(ApiError::not_found(row, &ask.info.name)),
-        "patch" if crate::filters::stack::is_apply(&ask.headers) => {
+        "patch" if ask.is_apply() => {
             rights::also(api, ask, "create")?;
             remove(api, ask, &entry).await.map(drop)
         }

@@ -115,3 +115,126 @@ fn level(object: &PriorityLevelConfiguration) -> Level {
         queue_length: count(queuing.queue_length_limit).unwrap_or(0),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::query::Query;
+    use caravel_api::Catalog;
+
+    #[test]
+    fn requests_find_their_level() {
+        let masters = UserInfo::new("admin", &["system:masters", "system:authenticated"]);
+        let node = UserInfo::node("n1");
+        let controller = UserInfo::controller("endpoint-controller");
+        let app = UserInfo::service_account("shop", "app", "");
+        let joe = UserInfo::new("joe", &["system:authenticated"]);
+        let scheduler = UserInfo::component("system:kube-scheduler");
+        let defaults = Config::new(Vec::new(), Vec::new());
+        let leases = "/apis/coordination.k8s.io/v1/namespaces/a/leases";
+        for (user, method, path, want) in [
+            (&masters, "DELETE", "/api/v1/nodes", "exempt exempt "),
+            (&joe, "GET", "/readyz", "probes exempt "),
+            (
+                &joe,
+                "GET",
+                "/api/v1/pods",
+                "global-default global-default joe",
+            ),
+            (&joe, "GET", leases, "global-default global-default joe"),
+            (
+                &scheduler,
+                "GET",
+                &format!("{leases}/x"),
+                "system-leader-election leader-election system:kube-scheduler",
+            ),
+            (
+                &scheduler,
+                "POST",
+                "/api/v1/namespaces/a/pods/b/binding",
+                "kube-scheduler workload-high a",
+            ),
+            (
+                &controller,
+                "PUT",
+                &format!("{leases}/x"),
+                "system-leader-election leader-election system:serviceaccount:kube-system:endpoint-controller",
+            ),
+            (
+                &controller,
+                "PUT",
+                "/api/v1/namespaces/a/endpoints/x",
+                "endpoint-controller workload-high system:serviceaccount:kube-system:endpoint-controller",
+            ),
+            (
+                &controller,
+                "GET",
+                "/api/v1/namespaces/a/pods",
+                "kube-system-service-accounts workload-high a",
+            ),
+            (
+                &app,
+                "PUT",
+                &format!("{leases}/x"),
+                "workload-leader-election leader-election system:serviceaccount:shop:app",
+            ),
+            (
+                &app,
+                "GET",
+                leases,
+                "service-accounts workload-low system:serviceaccount:shop:app",
+            ),
+            (
+                &app,
+                "GET",
+                "/api/v1/pods",
+                "service-accounts workload-low system:serviceaccount:shop:app",
+            ),
+            (
+                &node,
+                "PATCH",
+                "/api/v1/nodes/n1/status",
+                "system-node-high node-high system:node:n1",
+            ),
+            (
+                &node,
+                "PUT",
+                &format!("{leases}/n1"),
+                "system-node-high node-high system:node:n1",
+            ),
+            (
+                &node,
+                "GET",
+                "/api/v1/pods",
+                "system-nodes system system:node:n1",
+            ),
+            (
+                &UserInfo::anonymous(),
+                "GET",
+                "/version",
+                "global-default global-default system:anonymous",
+            ),
+            (
+                &UserInfo::new("ghost", &[]),
+                "GET",
+                "/version",
+                "catch-all catch-all ghost",
+            ),
+        ] {
+            let info = RequestInfo::parse(
+                &method.parse().unwrap(),
+                path,
+                &Query::default(),
+                &Catalog::built_in(),
+            );
+            let schema = defaults.classify(user, &info);
+            let got = format!(
+                "{} {} {}",
+                schema.name,
+                schema.level,
+                schema.flow(user, &info)
+            );
+            assert_eq!(got, want, "{} {method} {path}", user.name);
+        }
+    }
+}

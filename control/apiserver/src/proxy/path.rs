@@ -1,0 +1,66 @@
+//! The path of a proxy subresource: `[scheme:]name[:port]`, and the slash after `proxy`.
+
+use crate::connection::body::{Body, empty};
+use crate::proxy::kubelet;
+use crate::request::ask::Ask;
+use http::{Method, Request, Response, StatusCode, header};
+
+#[derive(Debug, PartialEq)]
+pub(super) struct Wanted<'a> {
+    pub secure: bool,
+    pub name: &'a str,
+    /// Empty for the only one, or the first.
+    pub port: &'a str,
+}
+
+/// Relative links resolve only below a path that ends with a slash, so a GET of `.../proxy` is redirected there.
+pub(super) fn add_slash(ask: &Ask, request: &Request<Body>) -> Option<Response<Body>> {
+    let (uri, reads) = (
+        request.uri(),
+        matches!(*request.method(), Method::GET | Method::HEAD),
+    );
+    if !reads
+        || !ask.info.rest.is_empty()
+        || uri.path().ends_with('/')
+        || kubelet::wants_upgrade(request.headers())
+    {
+        return None;
+    }
+    let query = uri.query().map(|query| format!("?{query}"));
+    let response = Response::builder().status(StatusCode::MOVED_PERMANENTLY);
+    let location = format!("{}/{}", uri.path(), query.unwrap_or_default());
+    response
+        .header(header::LOCATION, location)
+        .body(empty())
+        .ok()
+}
+
+pub(super) fn wanted(text: &str) -> Option<Wanted<'_>> {
+    let (secure, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
+        [name] => (false, name, ""),
+        [name, port] | ["" | "http", name, port] => (false, name, port),
+        ["https", name, port] => (true, name, port),
+        _ => return None,
+    };
+    (!name.is_empty()).then_some(Wanted { secure, name, port })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_may_have_a_scheme_and_a_port() {
+        for (text, expected) in [
+            ("web", Some((false, "web", ""))),
+            ("web:80", Some((false, "web", "80"))),
+            ("https:web:", Some((true, "web", ""))),
+            ("ftp:web:21", None),
+            (":80", None),
+            ("a:b:c:d", None),
+        ] {
+            let expected = expected.map(|(secure, name, port)| Wanted { secure, name, port });
+            assert_eq!(wanted(text), expected, "{text}");
+        }
+    }
+}
