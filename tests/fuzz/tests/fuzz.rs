@@ -81,6 +81,21 @@ fn objects_of_the_api() {
 }
 
 #[test]
+fn certificate_requests() {
+    use caravel_registry::certificates::x509::{Request, certificates};
+    let ca = caravel_auth::Authority::create("issuer").unwrap();
+    let (_, request) = caravel_auth::certificate::signing_request("a").unwrap();
+    fuzz(
+        "certificates",
+        JSON,
+        &[request.as_str(), ca.ca_pem()],
+        |bytes| {
+            _ = (Request::from_pem(bytes), certificates(bytes));
+        },
+    );
+}
+
+#[test]
 fn json_patch() {
     let seed = json!([
         {"op": "copy", "from": "/spec/containers", "path": "/spec/containers/0/args"},
