@@ -117,6 +117,26 @@ async fn admin_access_allocation_and_device_state_need_their_own_rights() {
 
 #[tokio::test]
 #[rustfmt::skip]
+async fn a_quota_counts_the_devices_that_claims_request() {
+    let (api, quotas) = (&prepared(server(authority(), None).await).await, "/api/v1/namespaces/default/resourcequotas");
+    let name = "gpu.deviceclass.resource.k8s.io/devices";
+    post(api, quotas, json!({"metadata": {"name": "q"}, "spec": {"hard": {name: "4"}}})).await;
+    ask(api, "PATCH", &format!("merge:{quotas}/q/status"), &json!({"status": {"used": {name: "0"}}}).to_string()).await;
+    let choice = |name: &str, count: i32| json!({"name": name, "deviceClassName": "gpu", "count": count});
+    for (request, code) in [
+        (json!({"name": "r", "exactly": {"deviceClassName": "gpu", "allocationMode": "All"}}), 403),
+        (json!({"name": "r", "firstAvailable": [choice("a", 3), choice("b", 2)]}), 201),
+        (json!({"name": "r", "exactly": {"deviceClassName": "gpu"}}), 201),
+        (json!({"name": "r", "exactly": {"deviceClassName": "gpu"}}), 403),
+    ] {
+        let claim = json!({"metadata": {"generateName": "c"}, "spec": {"devices": {"requests": [request]}}});
+        let (status, body) = ask(api, "POST", "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims", &claim.to_string()).await;
+        assert_eq!(status, code, "{body}");
+    }
+}
+
+#[tokio::test]
+#[rustfmt::skip]
 async fn flow_control_objects_apply_to_the_next_request() {
     let (api, none) = (&server(authority(), None).await, &Value::Null);
     grant(api, "list", "pods nodes", "").await;

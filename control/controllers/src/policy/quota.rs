@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
 };
+use k8s_openapi::api::resource::v1::ResourceClaim;
 
 use crate::action::{Action, Plan};
 use crate::row::{Changed, Row, Situation, itself, neighbours, on, on_any};
@@ -48,6 +49,7 @@ fn reconcile(
     let mut all = sum::<Pod>(cluster, &quota, now)?;
     all.extend(sum::<Service>(cluster, &quota, now)?);
     all.extend(sum::<PersistentVolumeClaim>(cluster, &quota, now)?);
+    all.extend(sum::<ResourceClaim>(cluster, &quota, now)?);
     let hard = quota.spec.as_ref().and_then(|spec| spec.hard.clone());
     let mut used: ResourceList = hard
         .iter()

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, PodSpec, ResourceQuota, ScopedResourceSelectorRequirement as Scope,
     Service,
 };
+use k8s_openapi::api::resource::v1::ResourceClaim;
 
 /// Every container must state these if a quota limits them.
 pub const COMPUTE: &[&str] = &[
@@ -173,6 +174,39 @@ pub fn of_object(row: &Row, object: &dyn Any, now: Timestamp) -> ResourceList {
             used.insert("requests.storage".into(), size);
             used.insert(format!("{class}/requests.storage"), size);
         }
+    }
+    if let Some(claim) = object.downcast_ref::<ResourceClaim>() {
+        resources::add(&mut used, &devices(claim));
+    }
+    used
+}
+
+/// Devices by class. Of a request's alternatives, the largest of each class counts.
+fn devices(claim: &ResourceClaim) -> ResourceList {
+    /// An allocation holds no more.
+    const ALL: i64 = 32;
+    let requests = claim
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.devices.as_ref()?.requests.as_ref());
+    let mut used = ResourceList::new();
+    for request in requests.into_iter().flatten() {
+        let exact = request
+            .exactly
+            .iter()
+            .map(|it| (&it.device_class_name, it.count));
+        let choices = request.first_available.iter().flatten();
+        let mut largest = ResourceList::new();
+        for (class, count) in exact.chain(choices.map(|it| (&it.device_class_name, it.count))) {
+            let count = Quantity::from_value(count.unwrap_or(ALL));
+            let known = largest
+                .entry(format!("{class}.deviceclass.resource.k8s.io/devices"))
+                .or_insert(count);
+            if count > *known {
+                *known = count;
+            }
+        }
+        resources::add(&mut used, &largest);
     }
     used
 }
