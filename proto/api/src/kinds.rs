@@ -13,11 +13,9 @@ use crate::definition::Made;
 use crate::key::{Key, KeyRange, ROOT};
 
 mod access;
-mod admission;
 mod autoscaling;
 mod batch;
 mod core;
-mod devices;
 mod extension;
 mod handle;
 mod line;
@@ -42,8 +40,6 @@ const PARTS: &[&[Row]] = &[
     network::ROWS,
     storage::ROWS,
     policy::ROWS,
-    admission::ROWS,
-    devices::ROWS,
     extension::ROWS,
     older::ROWS,
 ];

@@ -1,4 +1,4 @@
-//! Limits of a namespace, disruptions, priorities, runtimes.
+//! Limits of a namespace, disruptions, priorities, runtimes, admission and flow control.
 
 use super::line::*;
 use super::*;
@@ -16,5 +16,17 @@ kinds! {
     }
     scheduling v1 "scheduling.k8s.io" in "scheduling.k8s.io" {
         kind PriorityClass "priorityclasses" "priorityclass" Cluster ["pc"] [] ALL stored("scheduling.k8s.io", "priorityclasses") {}
+    }
+    admissionregistration v1 "admissionregistration.k8s.io" in "admissionregistration.k8s.io" {
+        kind MutatingAdmissionPolicy "mutatingadmissionpolicies" "mutatingadmissionpolicy" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "mutatingadmissionpolicies") {}
+        kind MutatingAdmissionPolicyBinding "mutatingadmissionpolicybindings" "mutatingadmissionpolicybinding" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "mutatingadmissionpolicybindings") {}
+        kind MutatingWebhookConfiguration "mutatingwebhookconfigurations" "mutatingwebhookconfiguration" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "mutatingwebhookconfigurations") {}
+        kind ValidatingAdmissionPolicy "validatingadmissionpolicies" "validatingadmissionpolicy" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "validatingadmissionpolicies") { own "status" GPU }
+        kind ValidatingAdmissionPolicyBinding "validatingadmissionpolicybindings" "validatingadmissionpolicybinding" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "validatingadmissionpolicybindings") {}
+        kind ValidatingWebhookConfiguration "validatingwebhookconfigurations" "validatingwebhookconfiguration" Cluster [] ["api-extensions"] ALL stored("admissionregistration.k8s.io", "validatingwebhookconfigurations") {}
+    }
+    flowcontrol v1 "flowcontrol.apiserver.k8s.io" in "flowcontrol.apiserver.k8s.io" {
+        kind FlowSchema "flowschemas" "flowschema" Cluster [] [] ALL stored("flowcontrol.apiserver.k8s.io", "flowschemas") { own "status" GPU }
+        kind PriorityLevelConfiguration "prioritylevelconfigurations" "prioritylevelconfiguration" Cluster [] [] ALL stored("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations") { own "status" GPU }
     }
 }

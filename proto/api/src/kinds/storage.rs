@@ -1,4 +1,4 @@
-//! Volumes that outlive pods, and who provides them.
+//! Volumes that outlive pods, devices, and the drivers that provide them.
 
 use super::line::*;
 use super::*;
@@ -22,5 +22,12 @@ kinds! {
     }
     storagemigration v1 "storagemigration.k8s.io" in "storagemigration.k8s.io" {
         kind StorageVersionMigration "storageversionmigrations" "storageversionmigration" Cluster [] [] ALL stored("storagemigration.k8s.io", "storageversionmigrations") { own "status" GPU }
+    }
+    resource v1 "resource.k8s.io" in "resource.k8s.io" {
+        kind DeviceClass "deviceclasses" "deviceclass" Cluster [] [] ALL stored("resource.k8s.io", "deviceclasses") {}
+        kind DeviceTaintRule "devicetaintrules" "devicetaintrule" Cluster [] [] ALL stored("resource.k8s.io", "devicetaintrules") { own "status" GPU }
+        kind ResourceClaim "resourceclaims" "resourceclaim" Namespaced [] [] ALL stored("resource.k8s.io", "resourceclaims") { own "status" GPU }
+        kind ResourceClaimTemplate "resourceclaimtemplates" "resourceclaimtemplate" Namespaced [] [] ALL stored("resource.k8s.io", "resourceclaimtemplates") {}
+        kind ResourceSlice "resourceslices" "resourceslice" Cluster [] [] ALL stored("resource.k8s.io", "resourceslices") {}
     }
 }
