@@ -44,6 +44,22 @@ pub struct Budget {
 }
 
 impl Budget {
+    /// A budget of `cost` units, at most the default.
+    pub fn of(cost: usize) -> Budget {
+        Budget {
+            total: PER_OBJECT.saturating_sub(cost * UNIT),
+            ..Budget::default()
+        }
+    }
+
+    /// Runs another expression in the middle of this one. Each has its own limit, and both count towards the total.
+    pub(crate) fn nested<T>(&mut self, work: impl FnOnce(&mut Budget) -> T) -> T {
+        let outer = self.call;
+        let result = work(self);
+        self.call = outer;
+        result
+    }
+
     pub(crate) fn begin_call(&mut self) {
         self.call = 0;
         self.total = self.total.saturating_add(UNIT);

@@ -3,6 +3,7 @@
 //! The estimate follows upstream's and errs low, so that what Kubernetes accepts is accepted. The budget is what bounds the work.
 
 use crate::budget::Budget;
+use crate::host::{AUTHORIZER, RESOURCE_CHECK};
 use crate::library;
 use crate::parse::named_type;
 use crate::pattern::Patterns;
@@ -82,10 +83,38 @@ impl<'a> Checker<'a> {
                 let value = self.common(entries.iter().map(|it| (&it.1, it.2)), &mut cost)?;
                 Type::Map(key.name(), value.into(), entries.len() as u64)
             }
+            Node::Struct(name, fields) => self.construct(name, fields, &mut cost)?,
             Node::Loop(it) => self.repeat(it, &mut cost)?,
             Node::Call(name, arguments) => return self.call(name, arguments),
         };
         Ok(Checked { result, cost })
+    }
+
+    /// The type `T`, and each `T.field`, can be constructed where the variable `T{}` is declared.
+    fn construct(
+        &mut self,
+        name: &str,
+        fields: &'a [(String, Node, bool)],
+        cost: &mut u64,
+    ) -> Result<Type, String> {
+        let root = format!("{}{{}}", name.split('.').next().unwrap_or_default());
+        let declared = self.variables.iter().find(|(known, _)| *known == root);
+        let declared = declared.map(|(_, it)| it.clone());
+        let declared = declared
+            .ok_or_else(|| format!("{}: this type cannot be constructed here", undeclared(name)))?;
+        for (field, value, optional) in fields {
+            let wanted = select(&declared, field, Access::Plain)?;
+            let given = self.part(value, cost)?;
+            let given = if *optional { given.element() } else { given };
+            if !given.may_be(wanted.name()) {
+                return Err(format!(
+                    "expected type of field '{field}' is '{}' but provided type is '{}'",
+                    wanted.name(),
+                    given.name()
+                ));
+            }
+        }
+        Ok(declared)
     }
 
     fn repeat(&mut self, it: &'a Loop, cost: &mut u64) -> Result<Type, String> {
@@ -190,6 +219,7 @@ fn select(operand: &Type, field: &str, access: Access) -> Result<Type, String> {
             .get(&*unescape(field))
             .cloned()
             .ok_or_else(|| format!("undefined field '{field}'"))?,
+        Type::Simple(AUTHORIZER, _) if field == "requestResource" => Type::named(RESOURCE_CHECK),
         Type::Map(..) | Type::Simple("dyn", _) => operand.element(),
         other => {
             return Err(format!(

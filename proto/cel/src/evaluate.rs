@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::budget::{Budget, Failure, UNIT};
+use crate::host::{AUTHORIZER, Host};
 use crate::library;
 use crate::parse::named_type;
 use crate::pattern;
@@ -10,9 +11,15 @@ use crate::signatures::takes_pattern;
 use crate::syntax::{Access, Fold, Loop, Node, unescape};
 use crate::value::{Evaluated, Value};
 
-pub(crate) fn evaluate(node: &Node, variables: &[(&str, Value)], budget: &mut Budget) -> Evaluated {
+pub(crate) fn evaluate(
+    node: &Node,
+    variables: &[(&str, Value)],
+    host: Option<&dyn Host>,
+    budget: &mut Budget,
+) -> Evaluated {
     Evaluator {
         variables: variables.to_vec(),
+        host,
         budget,
     }
     .node(node)
@@ -20,6 +27,7 @@ pub(crate) fn evaluate(node: &Node, variables: &[(&str, Value)], budget: &mut Bu
 
 struct Evaluator<'a> {
     variables: Vec<(&'a str, Value)>,
+    host: Option<&'a dyn Host>,
     budget: &'a mut Budget,
 }
 
@@ -30,6 +38,7 @@ impl<'a> Evaluator<'a> {
             Node::Variable(name) | Node::Select(_, name, _) => UNIT.max(name.len() / 4),
             Node::List(items) => 10 * UNIT + items.len() * 4,
             Node::Map(entries) => (30 + entries.len()) * UNIT,
+            Node::Struct(_, fields) => (40 + fields.len()) * UNIT,
             Node::Call(..) => UNIT / 2,
             Node::Loop(_) => UNIT,
         })?;
@@ -37,10 +46,31 @@ impl<'a> Evaluator<'a> {
             Node::Literal(value) => Ok(value.clone()),
             Node::Variable(name) => match self.variables.iter().rfind(|(known, _)| known == name) {
                 Some((_, value)) => Ok(value.clone()),
-                None => named_type(name)
+                None => self
+                    .host
+                    .and_then(|host| host.variable(name))
+                    .or_else(|| named_type(name))
                     .ok_or_else(|| Failure::of(format!("no such attribute: {name}"))),
             },
-            Node::Select(operand, field, access) => select(&self.node(operand)?, field, *access),
+            Node::Select(operand, field, access) => match self.composer(operand) {
+                Some(host) => {
+                    let value = self.budget.nested(|budget| host.composed(field, budget))?;
+                    Ok(match access {
+                        Access::Plain => value,
+                        Access::Optional => Value::optional(Some(value)),
+                        Access::Test => Value::Bool(true),
+                    })
+                }
+                None => select(&self.node(operand)?, field, *access),
+            },
+            Node::Struct(_, fields) => {
+                let mut members = BTreeMap::new();
+                for (field, value, optional) in fields {
+                    let value = self.entry(value, *optional)?;
+                    members.extend(value.map(|value| (unescape(field).as_ref().into(), value)));
+                }
+                Ok(Value::Object(members.into()))
+            }
             Node::List(items) => {
                 let mut list = Vec::new();
                 for (item, optional) in items {
@@ -59,6 +89,13 @@ impl<'a> Evaluator<'a> {
             Node::Call(name, arguments) => self.call(name, arguments),
             Node::Loop(it) => self.repeat(it),
         }
+    }
+
+    /// The host, if `operand` is its `variables` and no loop hides that name.
+    fn composer(&self, operand: &Node) -> Option<&'a dyn Host> {
+        let named = matches!(operand, Node::Variable(name) if name == "variables");
+        self.host
+            .filter(|_| named && self.variables.iter().all(|(name, _)| *name != "variables"))
     }
 
     /// A node's value, or what it holds if it is `optional`.
@@ -93,6 +130,12 @@ impl<'a> Evaluator<'a> {
                     .iter()
                     .map(|it| self.node(it))
                     .collect::<Result<Vec<_>, _>>()?;
+                if let (Some(host), [Value::Authorization(it), rest @ ..]) =
+                    (self.host, &values[..])
+                    && name.starts_with('.')
+                {
+                    return it.call(name, rest, host, self.budget);
+                }
                 // Literal patterns were counted by the checker; others are paid for here, cached or not.
                 if takes_pattern(name)
                     && !matches!(arguments.get(1), Some(Node::Literal(_)))
@@ -217,6 +260,9 @@ fn select(operand: &Value, field: &str, access: Access) -> Evaluated {
     };
     let found = match operand {
         Value::Optional(Some(inner)) => return select(inner, field, access),
+        Value::Authorization(it) if it.type_name == AUTHORIZER && field == "requestResource" => {
+            return Ok(it.request_resource());
+        }
         // A field that is null counts as absent.
         Value::Object(_) => operand
             .member(&unescape(field))

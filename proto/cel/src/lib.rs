@@ -7,6 +7,8 @@ mod budget;
 mod check;
 mod evaluate;
 pub mod formats;
+mod host;
+mod json;
 mod library;
 mod parse;
 mod pattern;
@@ -20,9 +22,10 @@ mod tests;
 
 pub use budget::{Budget, Failure};
 pub use check::Checked;
+pub use host::{AUTHORIZER, Host};
 pub use pattern::{BadPattern, Pattern, Patterns};
 pub use static_type::Type;
-pub use value::{ListKind, Value};
+pub use value::{AccessCheck, Authorization, ListKind, Value};
 
 /// A parsed expression.
 #[derive(Debug)]
@@ -53,7 +56,13 @@ impl Program {
         budget: &mut Budget,
     ) -> Result<Value, Failure> {
         budget.begin_call();
-        with_stack(|| evaluate::evaluate(&self.0, variables, budget))
+        with_stack(|| evaluate::evaluate(&self.0, variables, None, budget))
+    }
+
+    /// Evaluates with variables from `host`, which may call this again for a composed variable.
+    pub fn evaluate_in(&self, host: &dyn Host, budget: &mut Budget) -> Result<Value, Failure> {
+        budget.begin_call();
+        with_stack(|| evaluate::evaluate(&self.0, &[], Some(host), budget))
     }
 }
 

@@ -96,7 +96,7 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
         return Err(too_deep());
     }
     let below = |expression| lower(expression, depth + 1);
-    let unsupported = || "messages cannot be constructed".to_owned();
+    let unsupported = || "unsupported expression".to_owned();
     Ok(match &expression.expr {
         Expr::Literal(literal) => {
             let value = cel::Value::try_from(literal.to_val().as_ref());
@@ -134,7 +134,16 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
             }))
         }
         Expr::Call(it) => call(it, depth)?,
-        Expr::Struct(_) | Expr::Unspecified => return Err(unsupported()),
+        Expr::Struct(it) => {
+            let fields = it.entries.iter().map(|entry| match &entry.expr {
+                EntryExpr::StructField(it) => {
+                    Ok((it.field.clone(), below(&it.value)?, it.optional))
+                }
+                EntryExpr::MapEntry(_) => Err(unsupported()),
+            });
+            Node::Struct(it.type_name.clone(), fields.collect::<Result<_, _>>()?)
+        }
+        Expr::Unspecified => return Err(unsupported()),
     })
 }
 

@@ -102,6 +102,15 @@ format.dns1123LabelPrefix format.dns1123SubdomainPrefix format.dns1035LabelPrefi
 format.uri format.uuid format.byte format.date format.datetime :  : kubernetes.NamedFormat
 format.named : string : optional_type
 .validate : kubernetes.NamedFormat string : optional_type
+jsonpatch.escapeKey : string : string
+.serviceAccount : kubernetes.authorization.Authorizer string string : same
+.path : kubernetes.authorization.Authorizer string : kubernetes.authorization.PathCheck
+.group : kubernetes.authorization.Authorizer string : kubernetes.authorization.GroupCheck
+.resource : kubernetes.authorization.GroupCheck string : kubernetes.authorization.ResourceCheck
+.subresource .namespace .name .fieldSelector .labelSelector : kubernetes.authorization.ResourceCheck string : same
+.check : kubernetes.authorization.ResourceCheck|kubernetes.authorization.PathCheck string : kubernetes.authorization.Decision
+.allowed .errored : kubernetes.authorization.Decision : bool
+.reason .error : kubernetes.authorization.Decision : string
 semver : string : kubernetes.Semver
 semver : string bool : kubernetes.Semver
 isSemver : string : bool

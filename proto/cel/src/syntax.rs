@@ -15,6 +15,8 @@ pub(crate) enum Node {
     List(Vec<(Node, bool)>),
     /// The flag marks `?key: value`.
     Map(Vec<(Node, Node, bool)>),
+    /// `Object{a: 1}`: the type's name and the fields. The flag marks `?field: value`.
+    Struct(String, Vec<(String, Node, bool)>),
     Loop(Box<Loop>),
 }
 
@@ -64,6 +66,7 @@ impl Node {
             Node::Map(entries) => entries
                 .iter()
                 .any(|(key, value, _)| uses(key) || uses(value)),
+            Node::Struct(_, fields) => fields.iter().any(|(_, value, _)| uses(value)),
             Node::Loop(it) => {
                 let hidden = it.names.iter().any(|name| name == variable);
                 uses(&it.range) || (!hidden && it.filter.iter().chain([&it.body]).any(uses))

@@ -12,6 +12,10 @@ use ipnet::IpNet;
 
 use crate::budget::{Budget, Failure, UNIT};
 
+mod authorization;
+
+pub use authorization::{AccessCheck, Authorization};
+
 pub(crate) type Evaluated = Result<Value, Failure>;
 
 /// Bytes that are compared for one tick.
@@ -40,6 +44,7 @@ pub enum Value {
     Quantity(Arc<Quantity>),
     Format(Arc<str>),
     Semver(Arc<semver::Version>),
+    Authorization(Arc<Authorization>),
 }
 
 /// `x-kubernetes-list-type`. Sets and maps are equal in any order, and `+` merges them.
@@ -148,7 +153,7 @@ impl Value {
         })
     }
 
-    pub(crate) fn type_name(&self) -> &'static str {
+    pub fn type_name(&self) -> &'static str {
         match self {
             Value::Null => "null_type",
             Value::Bool(_) => "bool",
@@ -170,6 +175,7 @@ impl Value {
             Value::Quantity(_) => "kubernetes.Quantity",
             Value::Format(_) => "kubernetes.NamedFormat",
             Value::Semver(_) => "kubernetes.Semver",
+            Value::Authorization(it) => it.type_name,
         }
     }
 

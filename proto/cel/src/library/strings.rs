@@ -26,6 +26,9 @@ pub(super) fn call(
         ("duration", [Text(text)]) => Value::duration(text, |_| None).ok_or_else(|| {
             Failure::of("type conversion error from 'string' to 'google.protobuf.Duration'")
         })?,
+        ("jsonpatch.escapeKey", [Text(key)]) => {
+            Value::text(key.replace('~', "~0").replace('/', "~1"))
+        }
         ("string", [Bool(it)]) => Value::text(it.to_string()),
         _ => return Ok(None),
     }))

@@ -1,0 +1,108 @@
+//! What admission expressions need from the API server: variables that are computed on first use, and the `authorizer` library.
+
+use std::sync::Arc;
+
+use crate::budget::{Budget, Failure, UNIT};
+use crate::value::{AccessCheck, Authorization, Evaluated, Value};
+
+/// The type of the variable `authorizer`.
+pub const AUTHORIZER: &str = "kubernetes.authorization.Authorizer";
+pub(crate) const RESOURCE_CHECK: &str = "kubernetes.authorization.ResourceCheck";
+const PATH_CHECK: &str = "kubernetes.authorization.PathCheck";
+const GROUP_CHECK: &str = "kubernetes.authorization.GroupCheck";
+const DECISION: &str = "kubernetes.authorization.Decision";
+
+/// Two checks fit into one expression's cost limit.
+const CHECK_COST: usize = 350_000 * UNIT;
+
+pub trait Host {
+    /// A top-level variable such as `object`.
+    fn variable(&self, name: &str) -> Option<Value>;
+    /// `variables.NAME`. Its cost is charged to `budget`.
+    fn composed(&self, name: &str, budget: &mut Budget) -> Result<Value, Failure>;
+    /// Whether `verb` is allowed, and the authorizer's reason.
+    fn authorize(&self, check: &AccessCheck, verb: &str) -> (bool, String);
+}
+
+impl Value {
+    /// The variable `authorizer`; `request` becomes `authorizer.requestResource`.
+    pub fn authorizer(request: AccessCheck) -> Value {
+        Value::Authorization(Arc::new(Authorization {
+            type_name: AUTHORIZER,
+            check: request,
+            decision: Default::default(),
+        }))
+    }
+}
+
+impl Authorization {
+    pub(crate) fn request_resource(&self) -> Value {
+        Value::Authorization(Arc::new(Authorization {
+            type_name: RESOURCE_CHECK,
+            ..self.clone()
+        }))
+    }
+
+    pub(crate) fn call(
+        &self,
+        name: &str,
+        arguments: &[Value],
+        host: &dyn Host,
+        budget: &mut Budget,
+    ) -> Evaluated {
+        let texts = arguments.iter().map(|argument| match argument {
+            // Every later call copies it, so its length is limited.
+            Value::Text(text) if text.len() > 4096 => {
+                Err(Failure::of("argument is longer than 4096 bytes"))
+            }
+            Value::Text(text) => Ok(text.as_str()),
+            _ => Err(Failure::Overload),
+        });
+        let texts: Vec<&str> = texts.collect::<Result<_, _>>()?;
+        budget.spend(10 * UNIT)?;
+        let mut next = self.clone();
+        let check = &mut next.check;
+        if self.type_name == AUTHORIZER && name != ".serviceAccount" {
+            *check = AccessCheck {
+                service_account: check.service_account.take(),
+                ..AccessCheck::default()
+            };
+        }
+        match (self.type_name, name, texts.as_slice()) {
+            (AUTHORIZER, ".serviceAccount", [namespace, name]) => {
+                check.service_account = Some((namespace.to_string(), name.to_string()));
+            }
+            (AUTHORIZER, ".path", [text]) | (GROUP_CHECK, ".resource", [text])
+                if text.trim().is_empty() =>
+            {
+                return Err(Failure::of(format!("{} must not be empty", &name[1..])));
+            }
+            (AUTHORIZER, ".path", [path]) => {
+                (check.path, next.type_name) = (path.to_string(), PATH_CHECK)
+            }
+            (AUTHORIZER, ".group", [group]) => {
+                (check.group, next.type_name) = (group.to_string(), GROUP_CHECK)
+            }
+            (GROUP_CHECK, ".resource", [resource]) => {
+                (check.resource, next.type_name) = (resource.to_string(), RESOURCE_CHECK);
+            }
+            (RESOURCE_CHECK, ".subresource", [text]) => check.subresource = text.to_string(),
+            (RESOURCE_CHECK, ".namespace", [text]) => check.namespace = text.to_string(),
+            (RESOURCE_CHECK, ".name", [text]) => check.name = text.to_string(),
+            (RESOURCE_CHECK, ".fieldSelector", [text]) => check.field_selector = text.to_string(),
+            // No authorizer decides by labels.
+            (RESOURCE_CHECK, ".labelSelector", [_]) => {}
+            (RESOURCE_CHECK | PATH_CHECK, ".check", [verb]) => {
+                budget.spend(CHECK_COST)?;
+                (next.decision, next.type_name) = (host.authorize(check, verb), DECISION);
+            }
+            (DECISION, ".allowed", []) => return Ok(Value::Bool(self.decision.0)),
+            (DECISION, ".reason", []) => return Ok(Value::text(&self.decision.1)),
+            // The authorizers read local state only and cannot fail.
+            (DECISION, ".errored", []) => return Ok(Value::Bool(false)),
+            (DECISION, ".error", []) => return Ok(Value::text("")),
+            _ => return Err(Failure::Overload),
+        }
+        Ok(Value::Authorization(Arc::new(next)))
+    }
+}

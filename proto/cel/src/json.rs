@@ -1,0 +1,75 @@
+//! Converts between JSON without a schema and CEL values.
+
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value as Json;
+
+use crate::budget::{Budget, Failure, UNIT};
+use crate::value::{Key, Value};
+
+/// The nesting that a JSON decoder accepts.
+const MAX_DEPTH: usize = 120;
+
+impl Value {
+    pub fn from_json(json: &Json) -> Value {
+        match json {
+            Json::Null => Value::Null,
+            Json::Bool(it) => Value::Bool(*it),
+            Json::Number(it) => it.as_i64().map_or_else(
+                || Value::Double(it.as_f64().unwrap_or_default()),
+                Value::Int,
+            ),
+            Json::String(it) => Value::text(it),
+            Json::Array(items) => Value::list(items.iter().map(Value::from_json)),
+            Json::Object(members) => {
+                let members = members
+                    .iter()
+                    .map(|(key, value)| (key.as_str().into(), Value::from_json(value)));
+                Value::Map(Arc::new(members.collect()))
+            }
+        }
+    }
+
+    /// Values share their parts and JSON does not, so the result's size is charged to the last expression.
+    pub fn to_json(&self, budget: &mut Budget) -> Result<Json, Failure> {
+        self.json_at(0, budget)
+    }
+
+    fn json_at(&self, depth: usize, budget: &mut Budget) -> Result<Json, Failure> {
+        budget.spend(4 * UNIT + self.byte_length())?;
+        if depth > MAX_DEPTH {
+            return Err(Failure::of("the result is nested too deeply"));
+        }
+        Ok(match self {
+            Value::Null => Json::Null,
+            Value::Bool(it) => (*it).into(),
+            Value::Int(it) => (*it).into(),
+            Value::Uint(it) => (*it).into(),
+            Value::Double(it) if it.is_finite() => (*it).into(),
+            Value::Text(it) => it.as_str().into(),
+            Value::Bytes(it) => STANDARD.encode(&**it).into(),
+            Value::List(items, _) => {
+                let items = items.iter().map(|item| item.json_at(depth + 1, budget));
+                Json::Array(items.collect::<Result<_, _>>()?)
+            }
+            Value::Map(members) | Value::Object(members) => {
+                let members = members.iter().map(|(key, value)| {
+                    let Key::String(key) = key else {
+                        return Err(Failure::of(format!("map key {key} is not a string")));
+                    };
+                    budget.spend(20 * UNIT + key.len())?;
+                    Ok((key.to_string(), value.json_at(depth + 1, budget)?))
+                });
+                Json::Object(members.collect::<Result<_, _>>()?)
+            }
+            other => {
+                let name = other.type_name();
+                return Err(Failure::of(format!(
+                    "a value of type {name} cannot be written as JSON"
+                )));
+            }
+        })
+    }
+}
