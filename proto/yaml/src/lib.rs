@@ -16,7 +16,7 @@ mod write;
 
 pub use encoding::{decode, read_file};
 pub use error::Error;
-pub use json::{Step, documents_to_json, to_json};
+pub use json::{Step, documents_to_json, duplicate_keys, to_json};
 pub use scalar::boolean;
 pub use typed::{Entries, from_str};
 pub use write::to_string;

@@ -195,3 +195,17 @@ proptest! {
         prop_assert_eq!(from_str::<Value>(&to_string(&value)), Ok(value));
     }
 }
+
+#[test]
+fn duplicate_keys_are_named_with_their_line() {
+    for (yaml, expected) in [
+        (
+            "a: 1\nb:\n- c: 1\n  c: 2\n",
+            vec![r#"line 4: key "c" already set in map"#],
+        ),
+        ("a: &x {k: 1}\nb: {<<: *x, k: 2}\n", vec![]),
+        ("a: [", vec![]),
+    ] {
+        assert_eq!(crate::duplicate_keys(yaml.as_bytes()), expected, "{yaml}");
+    }
+}
