@@ -14,6 +14,9 @@ use tokio::time::Instant;
 
 const FIRST_DELAY: Duration = Duration::from_millis(5);
 const LONGEST_DELAY: Duration = Duration::from_secs(60);
+/// A key that is busy for this long is stalled, typically on a slow admission webhook.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+const MAX_STALLED: usize = 512;
 
 #[derive(Debug, Default)]
 pub struct Queue {
@@ -24,6 +27,9 @@ pub struct Queue {
     /// What is in `ready`.
     waiting: BTreeSet<ObjectName>,
     busy: BTreeSet<ObjectName>,
+    /// When each busy key that is not stalled yet was first seen by [`Queue::note_stalls`].
+    started: BTreeMap<ObjectName, Instant>,
+    stalled: BTreeSet<ObjectName>,
     /// Busy ones that were added again meanwhile.
     dirty: BTreeSet<ObjectName>,
     delays: BTreeMap<ObjectName, Instant>,
@@ -51,12 +57,15 @@ impl Queue {
     /// The next key, which is busy until [`Queue::done`]; none while `workers` keys are busy.
     ///
     /// A namespace with no busy key may then use one of as many spare workers, so that another's slow keys do not hold it up.
+    /// Each stalled key adds another spare.
     /// A controller with one worker relies on running serially and has no spare.
     pub fn take(&mut self, workers: usize) -> Option<ObjectName> {
         let is_idle = |namespace: &String| self.busy.iter().all(|key| key.namespace != *namespace);
         let turn = match self.busy.len() {
             busy if busy < workers => 0,
-            busy if workers > 1 && busy < 2 * workers => self.turns.iter().position(is_idle)?,
+            busy if workers > 1 && busy < 2 * workers + self.stalled.len().min(MAX_STALLED) => {
+                self.turns.iter().position(is_idle)?
+            }
             _ => return None,
         };
         let namespace = self.turns.remove(turn)?;
@@ -75,6 +84,8 @@ impl Queue {
     /// A key was worked on: with success (and a wish to be looked at again), or not.
     pub fn done(&mut self, key: &ObjectName, success: bool, again: Option<Instant>, now: Instant) {
         self.busy.remove(key);
+        self.started.remove(key);
+        self.stalled.remove(key);
         if success {
             self.failures.remove(key);
             if let Some(at) = again {
@@ -104,6 +115,29 @@ impl Queue {
         }
         self.delays.insert(key.clone(), at);
         self.due.insert((at, key.clone()));
+    }
+
+    /// Notes which busy keys are stalled. Returns when to call this again, if keys wait for a worker.
+    pub fn note_stalls(&mut self, now: Instant) -> Option<Instant> {
+        for key in self.busy.difference(&self.stalled) {
+            if !self.started.contains_key(key) {
+                self.started.insert(key.clone(), now);
+            }
+        }
+        let stalled = self
+            .started
+            .extract_if(.., |_, since| *since + STALLED_AFTER <= now);
+        let before = self.stalled.len();
+        self.stalled.extend(stalled.map(|(key, _)| key));
+        let next = match self.stalled.len() > before {
+            true => Some(now),
+            false => self
+                .started
+                .values()
+                .min()
+                .map(|since| *since + STALLED_AFTER),
+        };
+        next.filter(|_| !self.waiting.is_empty())
     }
 
     /// Adds every key whose time has come.
@@ -169,6 +203,19 @@ mod tests {
         }
         assert_eq!(delays[..4], [5, 10, 20, 40]);
         assert_eq!(*delays.last().unwrap(), 60_000);
+    }
+
+    #[test]
+    fn stalled_namespaces_do_not_hold_up_another() {
+        let (mut queue, now) = (Queue::default(), Instant::now());
+        for namespace in ["a", "b", "c", "d", "quiet"] {
+            queue.add(ObjectName::new(namespace, "0"));
+        }
+        assert_eq!(std::iter::from_fn(|| queue.take(2)).count(), 4);
+        let due = queue.note_stalls(now).unwrap();
+        assert_eq!(queue.take(2), None);
+        assert_eq!(queue.note_stalls(due), Some(due));
+        assert_eq!(queue.take(2), Some(ObjectName::new("quiet", "0")));
     }
 
     #[test]

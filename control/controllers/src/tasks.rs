@@ -163,8 +163,10 @@ async fn control(row: &'static Row, world: Arc<World>, inbox: Arc<Inbox>) {
             workers.spawn(work(row, world.clone(), key, last));
         }
         queue.tell(&metric);
-        let due = queue
-            .next_due()
+        let due = [queue.note_stalls(Instant::now()), queue.next_due()]
+            .into_iter()
+            .flatten()
+            .min()
             .unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
         tokio::select! {
             keys = inbox.take() => keys.into_iter().for_each(|key| queue.add(key)),
