@@ -26,7 +26,10 @@ pub(super) fn tolerations(
     object: &mut Option<&mut dyn Object>,
     _: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    let Some(pod) = write.created::<Pod>(object) else {
+    let pod = object
+        .as_deref_mut()
+        .and_then(|object| object.typed_mut::<Pod>());
+    let Some(pod) = pod.filter(|_| write.is("", "pods")) else {
         return Ok(());
     };
     let tolerations = pod
