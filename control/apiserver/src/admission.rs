@@ -8,6 +8,7 @@ mod budget;
 mod certificates;
 mod definition;
 mod devices;
+pub(crate) mod dynamic;
 mod growth;
 mod ingress;
 mod legacy_token;
@@ -19,6 +20,7 @@ mod node;
 mod pod;
 mod pod_preset;
 mod pod_security;
+mod policy_params;
 mod priority;
 mod quota;
 mod resize;
@@ -56,6 +58,8 @@ pub(crate) struct Admission<'a> {
     /// What the transaction must carry besides the object.
     pub changes: Vec<Change>,
     pub warnings: Vec<String>,
+    /// The object as the latest attempt would store it, for validating webhooks and policies.
+    pub candidate: Option<Box<dyn Object>>,
 }
 
 /// The object as it is to be, and as it is. A deletion lacks the first, a creation the second.

@@ -1,5 +1,6 @@
 //! Puts an API server together, and the ways in: a socket, a call, and the verbs for this process.
 
+use crate::admission::dynamic;
 use crate::aggregation::answered::Groups;
 use crate::aggregation::availability;
 use crate::config::{Config, ConfigError};
@@ -48,7 +49,10 @@ impl ApiServer {
             answered: Groups::new(config.answered),
             leader: config.leader,
             admission: config.admission,
+            dynamic: Default::default(),
+            dynamic_metrics: dynamic::metrics::Metrics::new(&config.metrics)?,
             backends: Default::default(),
+            connections: Default::default(),
             turns: Default::default(),
             authenticator: Authenticator::new(config.authority.clone())?,
             authorizer: Authorizer,

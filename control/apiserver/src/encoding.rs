@@ -4,5 +4,6 @@ pub(crate) mod frame;
 pub(crate) mod indent;
 pub(crate) mod list;
 pub(crate) mod respond;
+pub(crate) mod scale;
 pub(crate) mod shape;
 pub(crate) mod version;

@@ -1,5 +1,6 @@
 //! What an API server is made of. `assembly` puts it together.
 
+use crate::admission::dynamic::{configuration, metrics};
 use crate::aggregation::Backends;
 use crate::aggregation::answered::Groups;
 use crate::aggregation::leader::Leader;
@@ -9,6 +10,7 @@ use crate::endpoints::documents::Documents;
 use crate::endpoints::pages::Pages;
 use crate::filters::audit;
 use crate::filters::flow::Flow;
+use crate::outbound::pool::Pool;
 use crate::write::service_range::ServiceRange;
 use caravel_auth::{Authenticator, Authority, Authorizer};
 use caravel_exporter::{Registry, RequestMetrics};
@@ -40,7 +42,10 @@ pub struct ApiServer {
     pub(crate) answered: Groups,
     pub(crate) leader: Leader,
     pub(crate) admission: AdmissionSettings,
+    pub(crate) dynamic: configuration::Cache,
+    pub(crate) dynamic_metrics: metrics::Metrics,
     pub(crate) backends: Backends,
+    pub(crate) connections: Pool,
     /// Writers that meet at one quota or budget take turns here, by a hash of the namespace.
     pub(crate) turns: [tokio::sync::Mutex<()>; 32],
     pub(crate) ending: CancellationToken,

@@ -8,12 +8,14 @@
 mod create;
 mod delete;
 pub(crate) mod internal;
+mod review;
 pub(crate) mod service_range;
 mod transaction;
 mod update;
 
 pub(crate) use update::{Current, Edited, Part};
 
+use crate::conversion;
 use crate::request::ask::Annotations;
 use crate::request::freshness;
 use crate::request::options::WriteOptions;
@@ -135,7 +137,34 @@ impl Writer<'_> {
         freshness::at_least(store, found).await
     }
 
-    /// Notes the writer in managedFields and gives the bytes to store.
+    /// Notes the writer in managedFields. Returns the object as JSON.
+    fn track(
+        &self,
+        target: &Target,
+        object: &mut dyn Object,
+        old: Option<&dyn Object>,
+    ) -> Result<Value, ApiError> {
+        let mut new = object.to_value();
+        let old = old.map(Object::to_value);
+        let writer = ManagedWriter {
+            manager: &self.options.manager,
+            api_version: &target.row.api_version(),
+            subresource: target.subresource,
+            status_apart: target.row.subresource("status").is_some(),
+            now: caravel_api::time::now(),
+        };
+        track_update(
+            old.as_ref(),
+            &mut new,
+            caravel_registry::types(&target.row),
+            &writer,
+        );
+        object.meta_mut().managed_fields = managed_fields(&new)?;
+        Ok(new)
+    }
+
+    /// Notes the writer in managedFields if `tracked`, and gives the bytes to store. A custom resource that a webhook converts
+    /// stays in its own version until the commit.
     pub(crate) fn finish(
         &self,
         target: &Target,
@@ -143,32 +172,15 @@ impl Writer<'_> {
         old: Option<&dyn Object>,
         tracked: bool,
     ) -> Result<Encoded, ApiError> {
-        let resource = target.resource();
-        let mut value = None;
-        if tracked {
-            let mut new = object.to_value();
-            let old = old.map(Object::to_value);
-            let writer = ManagedWriter {
-                manager: &self.options.manager,
-                api_version: &target.row.api_version(),
-                subresource: target.subresource,
-                status_apart: target.row.subresource("status").is_some(),
-                now: caravel_api::time::now(),
-            };
-            track_update(
-                old.as_ref(),
-                &mut new,
-                caravel_registry::types(&target.row),
-                &writer,
-            );
-            object.meta_mut().managed_fields = managed_fields(&new)?;
-            value = Some(new);
-        }
+        let value = tracked
+            .then(|| self.track(target, object, old))
+            .transpose()?;
         let json = match value {
             Some(value) if target.row.is_storage_version() => {
                 serde_json::to_vec(&value).map_err(ApiError::internal)?
             }
-            _ => resource.encode_stored(object),
+            _ if conversion::applies(&target.row) => object.to_vec(),
+            _ => target.resource().encode_stored(object),
         };
         Encoded::new(json).map_err(ApiError::internal)
     }

@@ -92,6 +92,7 @@ pub static CONTROLLERS: &[Row] = &[
     certificates::cleaner::POD_REQUESTS,
     flow_control::CONTROLLER,
     storage::migration::CONTROLLER,
+    policy::type_checking::CONTROLLER,
     api_service::CONTROLLER,
     garbage::CONTROLLER,
     extension_servers::CONTROLLER,

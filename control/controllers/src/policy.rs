@@ -3,3 +3,4 @@
 pub mod budget;
 pub mod quota;
 pub mod stale_disruption;
+pub mod type_checking;

@@ -4,7 +4,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 
 use crate::resource::{Resource, Typed};
 
-mod blocking;
+pub mod blocking;
 pub mod custom;
 pub mod definition;
 

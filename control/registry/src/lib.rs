@@ -24,7 +24,6 @@ pub mod support;
 mod table;
 #[cfg(test)]
 mod testing;
-mod unserved;
 
 pub mod apps;
 pub mod autoscaling;

@@ -1,9 +1,9 @@
-//! The plugins of admission, in their order.
+//! The built-in plugins of admission, in their order. Mutating policies and webhooks run after `CHANGE`, validating ones last.
 
 use super::{
     Admission, New, Old, access, allocate, budget, definition, ingress, legacy_token, limit_range,
-    mountable_secrets, namespace, node, pod, pod_preset, pod_security, priority, quota, resize,
-    runtime_class, service_account, storage,
+    mountable_secrets, namespace, node, pod, pod_preset, pod_security, policy_params, priority,
+    quota, resize, runtime_class, service_account, storage,
 };
 use Plugin::{Now, Waits};
 use caravel_api::ApiError;
@@ -55,6 +55,7 @@ const JUDGE: &[(&str, Plugin)] = &[
     ("Certificates", Now(super::certificates::admit)),
     ("DynamicResourceAllocation", Now(super::devices::admit)),
     ("RBACEscalation", Now(access::escalation)),
+    ("AdmissionPolicyParams", Now(policy_params::readable)),
     ("PersistentVolumeClaimResize", Now(storage::resize)),
 ];
 
@@ -72,10 +73,28 @@ const RESERVE: &[Rule] = &[
 /// Changes, then judges.
 pub(crate) async fn admit(
     write: &mut Admission<'_>,
+    object: New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    run([CHANGE, JUDGE], write, object, old).await
+}
+
+/// Only changes. It runs again after a webhook or a policy has changed the object, so each plugin is idempotent.
+pub(crate) async fn change(
+    write: &mut Admission<'_>,
+    object: New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    run([CHANGE, &[]], write, object, old).await
+}
+
+async fn run(
+    lists: [&'static [(&'static str, Plugin)]; 2],
+    write: &mut Admission<'_>,
     mut object: New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    for (name, plugin) in CHANGE.iter().chain(JUDGE) {
+    for (name, plugin) in lists[0].iter().chain(lists[1]) {
         let result = match plugin {
             Now(rule) => rule(write, &mut object, old),
             Waits(rule) => rule(write, &mut object, old).await,

@@ -85,10 +85,10 @@ pub(super) fn enforce(
         (!found.is_empty()).then(|| format!("PodSecurity {:?}: {}", policy.name, found.join(", ")))
     };
     if let (Some(what), Some(audit)) = (violated("audit"), write.annotations) {
-        audit.lock().push((
-            "pod-security.kubernetes.io/audit-violations",
-            format!("would violate {what}"),
-        ));
+        audit.audit(
+            "pod-security.kubernetes.io/audit-violations".to_owned(),
+            &format!("would violate {what}"),
+        );
     }
     if pointer.is_empty()
         && let Some(what) = violated("enforce")

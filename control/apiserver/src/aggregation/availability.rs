@@ -1,8 +1,8 @@
 //! Asks each backend what it serves. Every server does so for its own discovery; the leader also writes the condition.
 
-use super::backend::Unavailable;
 use super::{Served, name, proxy, remotes};
 use crate::connection::body::empty;
+use crate::outbound::backend::Unavailable;
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::Kind;
@@ -37,7 +37,7 @@ pub(crate) async fn follow(server: &Arc<ApiServer>) {
     loop {
         tokio::select! {
             Some(ended) = checks.next() => drop(followed.remove(&ended)),
-            _ = look.tick() => {}
+            _ = look.tick() => server.connections.sweep(),
         }
         for api in remotes(&server.store.snapshot()) {
             if followed.insert(name(&api).to_owned()) {
@@ -106,6 +106,25 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
     }
     server.backends.lock().remove(&name);
     name
+}
+
+/// Reads a backend's resources if this server has none yet, so that discovery lists whatever a client was just served.
+pub(crate) async fn discover(server: &ApiServer, api: &APIService) {
+    if server.backends.lock().contains_key(name(api)) {
+        return;
+    }
+    if let Ok(resources) = resources(server, api).await {
+        let served = Served {
+            resources,
+            openapi: None,
+            swagger: None,
+        };
+        server
+            .backends
+            .lock()
+            .entry(name(api).to_owned())
+            .or_insert(served);
+    }
 }
 
 async fn resources(server: &ApiServer, api: &APIService) -> Result<Arc<[Value]>, Unavailable> {

@@ -1,16 +1,25 @@
 //! Passes an authorized request to an APIService's server, with the user in the headers of a front proxy.
 
-use super::backend::{self, Unavailable};
+use super::backend;
 use crate::aggregation::answered::handed::of_user;
 use crate::connection::body::Body;
 use crate::connection::outbox::Pace;
+use crate::outbound::backend::{NO_RESPONSE, Unavailable};
 use crate::proxy::kubelet;
 use crate::server::ApiServer;
+use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
 use caravel_registry::aggregation::available;
-use http::{Request, Response};
+use http::{Method, Request, Response, header};
+use http_body::Body as _;
+use http_body_util::BodyExt;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Until the response begins, connecting included.
+const RESPONSE_HEAD: Duration = Duration::from_secs(45);
 
 pub(crate) async fn pass(
     server: &ApiServer,
@@ -45,7 +54,7 @@ pub(super) async fn send(
     user: &UserInfo,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Unavailable> {
-    let failed = |why: String| ("FailedDiscoveryCheck", why);
+    let failed = |why: String| (NO_RESPONSE, why);
     let headers = request.headers_mut();
     // The backend believes these, so none of the client's may get there.
     let claimed: Vec<_> = headers
@@ -62,14 +71,42 @@ pub(super) async fn send(
         .path_and_query()
         .map(ToString::to_string)
         .unwrap_or_default();
-    let (stream, to) = (
-        backend::connect(server, api).await?,
-        kubelet::Endpoint {
-            host: backend::host(api),
-            port: 443,
-        },
-    );
-    Box::pin(kubelet::forward_over(stream, &to, &target, request))
-        .await
-        .map_err(|error| failed(error.to_string()))
+    let backend = backend::of(api);
+    let host = backend.tls.server_name.clone();
+    let explained = |(reason, why): Unavailable| match reason {
+        NO_RESPONSE => failed(format!(
+            "failing or missing response from https://{host}: {why}"
+        )),
+        _ => (reason, why),
+    };
+    if kubelet::wants_upgrade(request.headers()) {
+        let stream = Box::new(backend.connect(server).await.map_err(explained)?);
+        let to = kubelet::Endpoint { host, port: 443 };
+        let forwarded = Box::pin(kubelet::forward_over(stream, &to, &target, request)).await;
+        return forwarded.map_err(|error| failed(error.to_string()));
+    }
+    let replay =
+        (request.method() == Method::GET && request.body().is_end_stream()).then(Bytes::new);
+    let (head, body) = request.into_parts();
+    let mut request = Request::builder()
+        .method(head.method)
+        .uri(target)
+        .header(header::HOST, format!("{host}:443"))
+        .body(body)
+        .map_err(|error| failed(error.to_string()))?;
+    request
+        .headers_mut()
+        .extend(kubelet::passed_on(&head.headers, false));
+    let response = timeout(
+        RESPONSE_HEAD,
+        Box::pin(backend.send(server, request, replay)),
+    )
+    .await;
+    let response = response.unwrap_or_else(|_| Err(failed("i/o timeout".to_owned())));
+    let (mut head, body) = response.map_err(explained)?.into_parts();
+    head.headers = kubelet::passed_on(&head.headers, false);
+    Ok(Response::from_parts(
+        head,
+        body.map_err(Into::into).boxed_unsync(),
+    ))
 }

@@ -2,6 +2,8 @@
 //!
 //! It decides by the request's attributes only, the ones that were authorized; nothing here reads a path or a body.
 
+use crate::admission::dynamic::connect;
+use crate::admission::dynamic::webhook::health as webhooks;
 use crate::aggregation;
 use crate::aggregation::answered;
 use crate::aggregation::answered::handover;
@@ -37,7 +39,9 @@ pub(crate) async fn route(
         && let Some((group, version)) = ask.info.extension()
         && let Some(remote) = aggregation::remote(&api.store.snapshot(), group, version)
     {
-        return Box::pin(aggregation::proxy::pass(api, &remote, &ask.user, request)).await;
+        let response = Box::pin(aggregation::proxy::pass(api, &remote, &ask.user, request)).await?;
+        Box::pin(aggregation::availability::discover(api, &remote)).await;
+        return Ok(response);
     }
     match &ask.info.place {
         Route::Kind(row, part) => resource(api, ask, row, *part, request).await,
@@ -84,6 +88,14 @@ async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
         "metrics" if path == "/metrics" => health::metrics(api),
         "metrics" if path == "/metrics/state" => health::state(api).await,
         "caravel" if path == caravel_pod::policy_feed::PATH => policy_feed::serve(api, ask).await,
+        "debug" if path == "/debug/webhooks" => {
+            let report = Box::pin(webhooks::report(api)).await?.to_string();
+            Ok(respond::plain(
+                http::StatusCode::OK,
+                "application/json",
+                bytes::Bytes::from(report),
+            ))
+        }
         ".well-known" | "openid" => discovery::identity(api, path),
         _ => Err(ApiError::no_such_resource()),
     }
@@ -214,12 +226,22 @@ async fn part_of(
         ("exec" | "attach" | "portforward", _) => {
             // A WebSocket begins with a GET, and what it begins is no reading.
             rights::also(api, ask, "create")?;
-            node_proxy::stream(api, ask, &target, request).await
+            let admitted = connect::admit(api, ask, &target).await?;
+            node_proxy::stream(
+                api,
+                admitted.as_ref().unwrap_or(&ask.query),
+                &target,
+                request,
+            )
+            .await
         }
-        ("proxy", _) if row.plural == "nodes" => {
-            node_proxy::proxy(api, ask, &target, request).await
+        ("proxy", _) => {
+            connect::admit(api, ask, &target).await?;
+            match row.plural.as_str() {
+                "nodes" => node_proxy::proxy(api, ask, &target, request).await,
+                _ => pod_proxy::proxy(api, ask, &target, request).await,
+            }
         }
-        ("proxy", _) => pod_proxy::proxy(api, ask, &target, request).await,
         ("status" | "approval" | "ephemeralcontainers" | "resize", "get") => {
             verbs::read::get(api, ask, &target).await
         }

@@ -11,6 +11,7 @@ use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::endpoints::verbs::{check_depth, json_body, writer};
 use crate::request::ask::Ask;
+use crate::request::info::Route;
 use crate::request::negotiate::{self, Shape};
 use crate::server::ApiServer;
 use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
@@ -148,6 +149,12 @@ pub(crate) async fn binding(
             &FieldErrors(errors),
         ));
     }
+    let mut binding = binding;
+    if let Route::Kind(row, None) = &ask.info.place {
+        // Rules may name the old resource `bindings` as well as `pods/binding`.
+        let old = Target::new(row, target.namespace.clone(), target.name.clone(), "");
+        binding = writer.admit_typed(&old, &binding).await?.unwrap_or(binding);
+    }
     bind(&writer, &target, &binding).await?;
     Ok(success(ask, StatusCode::CREATED))
 }
@@ -158,6 +165,8 @@ pub(crate) async fn bind(
     target: &Target,
     binding: &Binding,
 ) -> Result<Written, ApiError> {
+    let admitted = writer.admit_typed(target, binding).await?;
+    let binding = admitted.as_ref().unwrap_or(binding);
     let node = binding.target.name.clone().unwrap_or_default();
     writer
         .update(target, Part::Raw, |current: &Current<'_>| {
@@ -281,13 +290,14 @@ pub(crate) async fn evict(
     let mut writer = writer(api, ask, "CreateOptions")?;
     let eviction = untyped(ask, body, "Eviction", "").await?;
     same_value(target, "Eviction", &eviction)?;
-    let options = eviction
-        .get("deleteOptions")
-        .filter(|options| !options.is_null());
-    let options = options
-        .map(Value::to_string)
-        .unwrap_or_else(|| "{}".to_owned());
-    let options = DeleteOptions::parse(options.as_bytes(), &ask.query)?;
+    let parse = |eviction: &Value| {
+        let options = eviction.get("deleteOptions").filter(|it| !it.is_null());
+        let options = options.map_or_else(|| "{}".to_owned(), Value::to_string);
+        DeleteOptions::parse(options.as_bytes(), &ask.query)
+    };
+    writer.options.dry_run |= parse(&eviction)?.dry_run;
+    let admitted = writer.admit_body(target, &|| eviction.clone()).await?;
+    let options = parse(admitted.as_ref().unwrap_or(&eviction))?;
     writer.options.dry_run |= options.dry_run;
     writer.delete(target, &options).await?;
     Ok(success(ask, StatusCode::CREATED))

@@ -171,9 +171,9 @@ impl Trail {
         }
     }
 
-    pub(crate) fn annotate(&mut self, key: &'static str, value: String) {
+    pub(crate) fn annotate(&mut self, key: String, value: String) {
         if let Some(open) = &mut self.0 {
-            open.event.annotations.insert(key, value);
+            open.event.annotations.entry(key.into()).or_insert(value);
         }
     }
 

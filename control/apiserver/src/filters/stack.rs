@@ -70,7 +70,8 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
     if let Some(name) = ask.created.get() {
         trail.created(name);
     }
-    for (key, value) in ask.annotations.lock().drain(..) {
+    respond::warn(&mut response, ask.annotations.warnings.get_mut());
+    for (key, value) in std::mem::take(ask.annotations.audit.get_mut()) {
         trail.annotate(key, value);
     }
     let mut response = trail

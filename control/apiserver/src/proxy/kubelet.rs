@@ -121,7 +121,7 @@ const HOP: [header::HeaderName; 6] = [
     header::TRANSFER_ENCODING,
 ];
 
-fn passed_on(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
+pub(crate) fn passed_on(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
     let mut out = headers.clone();
     for name in HOP {
         if !(upgrade && name == header::CONNECTION) {

@@ -221,7 +221,7 @@ pub(crate) async fn log(
 /// pods/exec, pods/attach, pods/portforward
 pub(crate) async fn stream(
     api: &ApiServer,
-    ask: &Ask,
+    query: &Query,
     target: &Target,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
@@ -229,7 +229,6 @@ pub(crate) async fn stream(
         return Err(ApiError::method_not_allowed_here());
     }
     let pod = pod(api, target)?;
-    let query = &ask.query;
     let mut options = Vec::new();
     let mut path = match target.subresource {
         "portforward" => {

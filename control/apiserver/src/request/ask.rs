@@ -8,10 +8,41 @@ use caravel_auth::UserInfo;
 use caravel_store::{Epoch, Store};
 use http::{HeaderMap, HeaderValue, Request, header};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-/// What admission adds to a request's audit record.
-pub(crate) type Annotations = Mutex<Vec<(&'static str, String)>>;
+/// Limits on what webhooks and policies add to one request.
+const MAX_ANNOTATIONS: usize = 128;
+const MAX_ANNOTATION_CHARS: usize = 10 * 1024;
+const MAX_WARNINGS: usize = 32;
+const MAX_WARNING_CHARS: usize = 1024;
+
+/// What admission adds to a request's audit record and to its response, also when the request is denied.
+#[derive(Default)]
+pub(crate) struct Annotations {
+    pub audit: Mutex<BTreeMap<String, String>>,
+    pub warnings: Mutex<Vec<String>>,
+}
+
+impl Annotations {
+    /// A key that is not a qualified name is dropped.
+    pub(crate) fn audit(&self, key: String, value: &str) {
+        let mut audit = self.audit.lock();
+        if audit.len() < MAX_ANNOTATIONS && caravel_api::names::qualified_name(&key).is_empty() {
+            audit.insert(key, value.chars().take(MAX_ANNOTATION_CHARS).collect());
+        }
+    }
+
+    pub(crate) fn warn(&self, text: &str) {
+        let (text, mut warnings): (String, _) = (
+            text.chars().take(MAX_WARNING_CHARS).collect(),
+            self.warnings.lock(),
+        );
+        if !text.is_empty() && warnings.len() < MAX_WARNINGS && !warnings.contains(&text) {
+            warnings.push(text);
+        }
+    }
+}
 
 /// A request on its way: what is known of it.
 pub(crate) struct Ask {
@@ -47,7 +78,7 @@ impl Ask {
             info,
             query,
             created: OnceLock::new(),
-            annotations: Mutex::default(),
+            annotations: Annotations::default(),
         }
     }
 

@@ -5,6 +5,7 @@
 use crate::request::ask::Ask;
 use caravel_api::selector::{FieldRequirement, Selector};
 use caravel_api::{ApiError, RowRef};
+use caravel_registry::extension::custom;
 use caravel_store::Entry;
 
 /// Both selectors of a request.
@@ -12,6 +13,7 @@ pub(crate) struct Selection {
     row: RowRef,
     labels: Selector,
     fields: Vec<FieldRequirement>,
+    converts: bool,
 }
 
 impl Selection {
@@ -48,6 +50,7 @@ impl Selection {
             row: row.clone(),
             labels,
             fields,
+            converts: custom::rules(row).is_some_and(|rules| rules.conversion_webhook().is_some()),
         })
     }
 
@@ -64,6 +67,27 @@ impl Selection {
             .map(|field| field.value.as_str())
     }
 
+    /// Whether [`matches`](Self::matches) leaves fields to [`matches_converted`](Self::matches_converted).
+    pub(crate) fn needs_conversion(&self) -> bool {
+        self.converts
+            && self
+                .fields
+                .iter()
+                .any(|field| !field.path.starts_with("metadata."))
+    }
+
+    /// Whether the fields of a custom resource match, once its conversion webhook has brought it into the requested version.
+    pub(crate) fn matches_converted(&self, json: &[u8]) -> bool {
+        let resource = caravel_registry::resource(&self.row);
+        !self.needs_conversion()
+            || resource.decode_stored(json).is_ok_and(|object| {
+                let value = |path| resource.field(&*object, path).unwrap_or_default();
+                self.fields
+                    .iter()
+                    .all(|field| (value(&field.path) == field.value) == field.equal)
+            })
+    }
+
     /// Whether an entry is meant.
     pub(crate) fn matches(&self, entry: &Entry) -> bool {
         if !self.labels.matches(&entry.meta.labels) {
@@ -76,7 +100,9 @@ impl Selection {
             match field.path.as_str() {
                 "metadata.name" => holds(&entry.meta.name),
                 "metadata.namespace" => holds(&entry.meta.namespace),
-                "spec.nodeName" => holds(entry.meta.node.as_deref().unwrap_or_default()),
+                "spec.nodeName" if !self.converts => holds(entry.meta.node.as_deref().unwrap_or_default()),
+                // A webhook has to convert the object first: see `matches_converted`.
+                _ if self.converts => true,
                 path => {
                     let object = object.get_or_insert_with(|| resource.decode_stored(&entry.json));
                     match object {

@@ -1,8 +1,10 @@
 //! Creating an object. Upstream: registry/rest/create.go, registry/generic/registry/store.go.
 
-use super::transaction::Commit;
+use super::transaction::{Commit, Steps};
 use super::{ATTEMPTS, Target, Writer, Written, place};
+use crate::admission::dynamic::Review;
 use crate::admission::{Operation, lists};
+use crate::conversion;
 use caravel_api::{ApiError, generate, time};
 use caravel_registry::Object;
 use caravel_store::{Change, Expect, Snapshot};
@@ -16,14 +18,44 @@ impl Writer<'_> {
         mut object: Box<dyn Object>,
         tracked: bool,
     ) -> Result<Written, ApiError> {
-        stamp(object.meta_mut(), &target)?;
         let mut snapshot = self.api.store.snapshot();
+        let review = self.review(&target, Operation::Create, &Default::default)?;
+        if let Err(error) = unversioned(object.meta()) {
+            // As in Kubernetes, a denial by a webhook or a policy comes before this error.
+            if let Some(review) = review {
+                let mut dry = self.clone();
+                dry.options.dry_run = true;
+                stamp(object.meta_mut(), &target)?;
+                let tried = Box::pin(dry.create_on(
+                    &snapshot,
+                    target,
+                    object,
+                    tracked,
+                    Some(&review),
+                    &mut None,
+                ))
+                .await;
+                return Err(tried
+                    .err()
+                    .filter(|it| !it.is_already_exists())
+                    .unwrap_or(error));
+            }
+            return Err(error);
+        }
+        stamp(object.meta_mut(), &target)?;
         let generated = object.meta().name.as_deref().is_none_or(str::is_empty);
-        let (mut attempt, mut looked) = (0, false);
+        let (mut attempt, mut looked, mut last_name) = (0, false, None);
         loop {
             attempt += 1;
             let refusal = match self
-                .create_on(&snapshot, target.clone(), object.clone_object(), tracked)
+                .create_on(
+                    &snapshot,
+                    target.clone(),
+                    object.clone_object(),
+                    tracked,
+                    review.as_deref(),
+                    &mut last_name,
+                )
                 .await
             {
                 Ok(written) => return Ok(written),
@@ -31,6 +63,7 @@ impl Writer<'_> {
             };
             if refusal.is_already_exists() {
                 if generated && attempt < ATTEMPTS {
+                    last_name = None;
                     continue;
                 }
                 return Err(refusal);
@@ -47,9 +80,25 @@ impl Writer<'_> {
         snapshot: &Snapshot,
         mut target: Target,
         mut object: Box<dyn Object>,
-        tracked: bool,
+        mut tracked: bool,
+        review: Option<&Review<'_>>,
+        last_name: &mut Option<String>,
     ) -> Result<Written, ApiError> {
-        name(object.meta_mut());
+        if let Some(review) = review.filter(|review| review.mutates(Some(&*object), None)) {
+            target.name = object.meta().name.clone().unwrap_or_default();
+            target.resource().apply_defaults(&mut *object);
+            // The writer does not own what a mutation adds.
+            if std::mem::take(&mut tracked) {
+                self.track(&target, &mut *object, None)?;
+            }
+            let meta = object.meta_mut();
+            let stamped = (meta.uid.take(), meta.creation_timestamp.take());
+            Box::pin(self.mutate(review, snapshot, &target, &mut object, None)).await?;
+            let meta = object.meta_mut();
+            stamp(meta, &target)?;
+            (meta.uid, meta.creation_timestamp) = stamped;
+        }
+        name(object.meta_mut(), last_name);
         target.name = object.meta().name.clone().unwrap_or_default();
         let resource = target.resource();
         resource.apply_defaults(&mut *object);
@@ -57,8 +106,13 @@ impl Writer<'_> {
         let mut admission = self.admission(snapshot, &target, Operation::Create);
         lists::admit(&mut admission, Some(&mut *object), None).await?;
         let mut stored = None;
+        let steps = Steps {
+            review,
+            old: None,
+            converts: conversion::applies(&target.row),
+        };
         let commit = self
-            .commit(&mut admission, &mut |admission| {
+            .commit(&mut admission, steps, &mut |admission| {
                 let mut object = object.clone_object();
                 lists::reserve(admission, Some(&mut *object), None)?;
                 resource.apply_defaults(&mut *object);
@@ -66,9 +120,9 @@ impl Writer<'_> {
                 if !errors.is_empty() {
                     return Err(ApiError::invalid(&target.row, &target.name, &errors));
                 }
-                let object = stored
-                    .insert(self.finish(&target, &mut *object, None, tracked)?)
-                    .clone();
+                let encoded = self.finish(&target, &mut *object, None, tracked)?;
+                admission.candidate = Some(object);
+                let object = stored.insert(encoded).clone();
                 Ok(Some(Change::Put {
                     key: target.key(),
                     expect: Expect::Absent,
@@ -96,8 +150,7 @@ impl Writer<'_> {
     }
 }
 
-/// What the server says about a new object, and what a client may not say.
-fn stamp(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
+fn unversioned(meta: &ObjectMeta) -> Result<(), ApiError> {
     if meta
         .resource_version
         .as_deref()
@@ -109,6 +162,11 @@ fn stamp(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
             "resourceVersion should not be set on objects to be created",
         ));
     }
+    Ok(())
+}
+
+/// What the server says about a new object, and what a client may not say.
+fn stamp(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
     place(meta, target)?;
     meta.resource_version = None;
     meta.self_link = None;
@@ -119,13 +177,14 @@ fn stamp(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn name(meta: &mut ObjectMeta) {
+/// A retry keeps the name that was generated last, so that webhooks are not asked about a second object.
+fn name(meta: &mut ObjectMeta, last: &mut Option<String>) {
     if meta.name.as_deref().is_none_or(str::is_empty)
         && let Some(base) = meta
             .generate_name
             .as_deref()
             .filter(|base| !base.is_empty())
     {
-        meta.name = Some(generate::name(base));
+        meta.name = Some(last.get_or_insert_with(|| generate::name(base)).clone());
     }
 }

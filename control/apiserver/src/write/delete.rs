@@ -1,9 +1,11 @@
 //! Deleting an object: at once, after its grace, or when its finalizers are gone.
 //! Upstream: registry/rest/delete.go, registry/generic/registry/store.go (`Delete`, `deletionFinalizersForGarbageCollection`).
 
-use super::transaction::Commit;
+use super::transaction::{Commit, Steps};
 use super::{ATTEMPTS, Target, Writer, Written};
+use crate::admission::dynamic::{Review, Rounds};
 use crate::admission::{Operation, allocate, lists};
+use crate::conversion;
 use crate::request::options::{dry_run_list, refuse};
 use crate::request::query::Query;
 use caravel_api::{ApiError, FieldError, Path, Revision, time};
@@ -84,6 +86,16 @@ impl DeleteOptions {
         Self::from_wire(wire, query)
     }
 
+    /// As a webhook sees them.
+    fn to_json(&self) -> serde_json::Value {
+        let preconditions = self.uid.is_some() || self.revision.is_some();
+        serde_json::json!({
+            "gracePeriodSeconds": self.grace,
+            "propagationPolicy": self.propagation.map(|policy| format!("{policy:?}")),
+            "preconditions": preconditions.then(|| serde_json::json!({"uid": self.uid, "resourceVersion": self.revision})),
+        })
+    }
+
     fn from_wire(wire: Wire, query: &Query) -> Result<Self, ApiError> {
         let mut errors = Vec::new();
         let policy_path = Path::new("propagationPolicy");
@@ -134,8 +146,11 @@ impl Writer<'_> {
     ) -> Result<Written, ApiError> {
         let mut snapshot = self.api.store.snapshot();
         let mut looked = false;
+        let review = self.review(target, Operation::Delete, &|| options.to_json())?;
         for _ in 0..ATTEMPTS {
-            let tried = self.delete_on(&snapshot, target, options).await;
+            let tried = self
+                .delete_on(&snapshot, target, options, review.as_deref())
+                .await;
             let decided = match &tried {
                 Ok(done) => Ok(done.as_ref().ok().map(|written| written.revision)),
                 Err(refusal) => Err(refusal.clone()),
@@ -160,6 +175,7 @@ impl Writer<'_> {
         snapshot: &Snapshot,
         target: &Target,
         options: &DeleteOptions,
+        review: Option<&Review<'_>>,
     ) -> Result<Result<Written, Revision>, ApiError> {
         let (row, resource) = (&target.row, target.resource());
         let key = target.key();
@@ -167,11 +183,20 @@ impl Writer<'_> {
             .entry(&key)
             .ok_or_else(|| ApiError::not_found(row, &target.name))?;
         preconditions(target, options, &entry.meta.uid, entry.revision)?;
-        let old = resource
-            .decode_stored(&entry.json)
-            .map_err(ApiError::internal)?;
+        // Only metadata changes here, so a deletion does not depend on a conversion webhook.
+        let old = match conversion::rules(row) {
+            Some(rules) => rules.decode_verbatim(&entry.json),
+            None => resource.decode_stored(&entry.json),
+        };
+        let old = old.map_err(ApiError::internal)?;
         let mut admission = self.admission(snapshot, target, Operation::Delete);
         lists::admit(&mut admission, None, Some(&*old)).await?;
+        if let Some(review) = review {
+            if review.mutates(None, Some(&*old)) {
+                Box::pin(review.mutate(None, Some(&*old), &mut Rounds::default())).await?;
+            }
+            Box::pin(review.validate(None, Some(&*old))).await?;
+        }
         let grace = resource.grace(&*old, options.grace);
         let mut warnings = admission.warnings.clone();
         if options.propagation.is_none() && !resource.deletion_warning().is_empty() {
@@ -234,7 +259,7 @@ impl Writer<'_> {
             _ => None,
         };
         let commit = self
-            .commit(&mut admission, &mut |admission| {
+            .commit(&mut admission, Steps::default(), &mut |admission| {
                 lists::reserve(admission, None, Some(&*old))?;
                 if step == Fate::Remove {
                     admission.changes.extend(allocate::released(&*old));

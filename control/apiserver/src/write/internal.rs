@@ -2,6 +2,7 @@
 //! validation, managed fields), without a socket, a body or authorization: who may call is decided by who holds the value.
 
 use crate::connection::body::{Body, empty, full};
+use crate::conversion;
 use crate::endpoints::subresource;
 use crate::endpoints::verbs::patch::{Form, Patch};
 use crate::request::options::{Validation, WriteOptions};
@@ -205,9 +206,49 @@ impl Internal {
             object.meta().name.as_deref().unwrap_or_default(),
             subresource,
         );
+        if part == Part::Main && conversion::applies(&target.row) {
+            return Box::pin(self.replace_metadata(target, &*object)).await;
+        }
         self.writer()
             .update(&target, part, |_: &Current<'_>| Ok(object.clone_object()))
             .await
+    }
+
+    /// Controllers read custom resources as they are stored, and change only their metadata. That needs no conversion webhook.
+    /// A write that changes neither owners nor finalizers is converted to the storage version.
+    async fn replace_metadata(
+        &self,
+        target: Target,
+        object: &dyn Object,
+    ) -> Result<Written, ApiError> {
+        let (meta, entry) = (
+            object.meta(),
+            self.api.store.snapshot().entry(&target.key()),
+        );
+        let stored = entry.and_then(|entry| target.resource().decode_stored(&entry.json).ok());
+        let collects = stored.is_some_and(|it| {
+            it.meta().finalizers != meta.finalizers
+                || it.meta().owner_references != meta.owner_references
+        });
+        let part = if collects { Part::Raw } else { Part::Main };
+        let edit = |current: &Current<'_>| {
+            let mut new = current.old.clone_object();
+            *new.meta_mut() = meta.clone();
+            Ok(new)
+        };
+        self.writer()
+            .update(&self.as_stored(target), part, edit)
+            .await
+    }
+
+    /// The target in the version that its object is stored in, if reaching another would need a conversion webhook.
+    fn as_stored(&self, target: Target) -> Target {
+        let entry = conversion::rules(&target.row)
+            .and_then(|_| self.api.store.snapshot().entry(&target.key()));
+        match entry.and_then(|entry| conversion::stored_row(&self.api, &target.row, &entry.json)) {
+            Some(row) => Target::new(&row, target.namespace, target.name, target.subresource),
+            None => target,
+        }
     }
 
     /// Applies a JSON merge patch to an object (`subresource` empty) or its status.
@@ -254,7 +295,10 @@ impl Internal {
         let mut writer = self.writer();
         writer.options.dry_run = options.dry_run;
         writer
-            .delete(&target(row.into(), namespace, name, ""), options)
+            .delete(
+                &self.as_stored(target(row.into(), namespace, name, "")),
+                options,
+            )
             .await
     }
 
@@ -270,7 +314,10 @@ impl Internal {
         node: &str,
     ) -> Result<Written, ApiError> {
         let target = target(subresource::pods().into(), namespace, pod, "binding");
-        subresource::bind(&self.writer(), &target, &subresource::binding_to(node, uid)).await
+        let mut binding = subresource::binding_to(node, uid);
+        binding.metadata.name = Some(pod.to_owned());
+        binding.metadata.namespace = Some(namespace.to_owned());
+        subresource::bind(&self.writer(), &target, &binding).await
     }
 
     /// Replaces a namespace's `spec.finalizers`.

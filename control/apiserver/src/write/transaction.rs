@@ -1,9 +1,12 @@
 //! Commits an admitted write. A conflict on what it only relied on (a namespace, an address, a quota) is tried again here.
 
 use super::{Proposed, Writer};
+use crate::admission::dynamic::Review;
 use crate::admission::{Admission, Operation};
+use crate::conversion;
 use crate::request::target::Target;
 use caravel_api::{ApiError, Revision};
+use caravel_registry::Object;
 use caravel_store::{Change, Snapshot, Txn};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -26,6 +29,7 @@ impl Writer<'_> {
             operation,
             changes: Vec::new(),
             warnings: Vec::new(),
+            candidate: None,
         }
     }
 
@@ -33,14 +37,39 @@ impl Writer<'_> {
     pub(super) async fn commit(
         &self,
         admission: &mut Admission<'_>,
+        steps: Steps<'_>,
         attempt: &mut Attempt<'_>,
     ) -> Result<Commit, ApiError> {
         let (target, mut turn) = (admission.target, None);
+        let mut validated: Option<Box<dyn Object>> = None;
         for _ in 0..ATTEMPTS {
             admission.changes.clear();
-            let Some(own) = attempt(admission)? else {
+            let own = attempt(admission)?;
+            // A retry is validated again only if it stores something else, such as another cluster IP.
+            if let (Some(review), Some(new)) = (steps.review, admission.candidate.take())
+                && validated
+                    .as_deref()
+                    .is_none_or(|known| !target.resource().same(known, &*new))
+            {
+                // Other writers must not wait for a webhook.
+                turn = None;
+                Box::pin(review.validate(Some(&*new), steps.old)).await?;
+                validated = Some(new);
+            }
+            let Some(mut own) = own else {
                 return Ok(Commit::Unchanged);
             };
+            if let Change::Put { object, .. } = &mut own
+                && steps.converts
+            {
+                turn = None;
+                *object = Box::pin(conversion::for_storage(
+                    self.api,
+                    &target.row,
+                    object.clone(),
+                ))
+                .await?;
+            }
             let found = match self
                 .propose(Txn::new().with(own).with_all(admission.changes.drain(..)))
                 .await?
@@ -65,6 +94,15 @@ impl Writer<'_> {
         }
         Err(ApiError::stale(&target.row, &target.name))
     }
+}
+
+/// The calls to webhooks between an attempt and its proposal.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Steps<'a> {
+    pub review: Option<&'a Review<'a>>,
+    pub old: Option<&'a dyn Object>,
+    /// Whether a conversion webhook brings the object into its storage version.
+    pub converts: bool,
 }
 
 type Attempt<'a> = dyn FnMut(&mut Admission<'_>) -> Result<Option<Change>, ApiError> + Send + 'a;

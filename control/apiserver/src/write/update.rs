@@ -1,9 +1,11 @@
 //! Changing an object that is there: replace, patch, and the subresources that write into it.
 //! Upstream: registry/rest/update.go, registry/generic/registry/store.go (`Update`).
 
-use super::transaction::Commit;
+use super::transaction::{Commit, Steps};
 use super::{ATTEMPTS, Target, Writer, Written, place};
+use crate::admission::dynamic::Review;
 use crate::admission::{Operation, allocate, lists};
+use crate::conversion;
 use caravel_api::{ApiError, Revision};
 use caravel_registry::Object;
 use caravel_registry::core::pod::{ephemeral, resize};
@@ -72,9 +74,10 @@ impl Writer<'_> {
     {
         let mut snapshot = self.api.store.snapshot();
         let mut looked = false;
+        let review = self.review(target, Operation::Update, &Default::default)?;
         for _ in 0..ATTEMPTS {
             let tried = self
-                .update_on(&snapshot, target, part, &mut |current| {
+                .update_on(&snapshot, target, part, review.as_deref(), &mut |current| {
                     edit(current).map(Into::into)
                 })
                 .await;
@@ -102,6 +105,7 @@ impl Writer<'_> {
         snapshot: &Snapshot,
         target: &Target,
         part: Part,
+        review: Option<&Review<'_>>,
         edit: &mut Edit<'_>,
     ) -> Result<Result<Written, Revision>, ApiError> {
         let (row, resource) = (&target.row, target.resource());
@@ -109,21 +113,23 @@ impl Writer<'_> {
         let entry = snapshot
             .entry(&key)
             .ok_or_else(|| ApiError::not_found(row, &target.name))?;
-        let old = resource
-            .decode_stored(&entry.json)
-            .map_err(ApiError::internal)?;
+        let json = conversion::read(self.api, row, entry.json.clone()).await?;
+        let old = resource.decode_stored(&json).map_err(ApiError::internal)?;
         let Edited {
             object: mut new,
-            tracked,
+            mut tracked,
         } = edit(&Current { old: &*old })?;
-        same_object(&*new, &entry, target)?;
-        let meta = new.meta_mut();
-        place(meta, target)?;
-        meta.name.clone_from(&old.meta().name);
-        meta.resource_version
-            .clone_from(&old.meta().resource_version);
+        identify(&mut *new, &*old, &entry, target)?;
         if part != Part::Raw {
             resource.apply_defaults(&mut *new);
+        }
+        if let Some(review) = review.filter(|review| review.mutates(Some(&*new), Some(&*old))) {
+            // The writer does not own what a mutation adds.
+            if !std::mem::replace(&mut tracked, true) && part != Part::Raw {
+                self.track(target, &mut *new, Some(&*old))?;
+            }
+            Box::pin(self.mutate(review, snapshot, target, &mut new, Some(&*old))).await?;
+            identify(&mut *new, &*old, &entry, target)?;
         }
         match part {
             Part::Main => resource.prepare_update(&mut *new, &*old),
@@ -147,8 +153,23 @@ impl Writer<'_> {
             && meta.deletion_grace_period_seconds.unwrap_or(0) == 0
             && !resource.held(&*new);
         let mut stored = None;
+        // A write that changes nothing still moves a custom resource to the current storage version. A raw one does not.
+        let lies_in = row
+            .made
+            .as_ref()
+            .map(|made| (conversion::version_of(&entry.json), made.storage_version()));
+        let stays = part == Part::Raw
+            && lies_in
+                .as_ref()
+                .is_some_and(|(version, _)| row.version == version.as_str());
+        let migrates = !stays && lies_in.is_some_and(|(version, wanted)| version != wanted);
+        let steps = Steps {
+            review,
+            old: Some(&*old),
+            converts: !stays && conversion::applies(row),
+        };
         let commit = self
-            .commit(&mut admission, &mut |admission| {
+            .commit(&mut admission, steps, &mut |admission| {
                 let mut new = new.clone_object();
                 lists::reserve(admission, Some(&mut *new), Some(&*old))?;
                 let errors = match part {
@@ -176,7 +197,9 @@ impl Writer<'_> {
                     )?)
                     .clone();
                 let only_checked = |change: &Change| matches!(change, Change::Check { .. });
-                if resource.same(&*new, &*old) && admission.changes.iter().all(only_checked) {
+                let unchanged = !migrates && resource.same(&*new, &*old);
+                admission.candidate = Some(new);
+                if unchanged && admission.changes.iter().all(only_checked) {
                     return Ok(None);
                 }
                 let (key, expect) = (key.clone(), Expect::At(entry.revision));
@@ -197,7 +220,7 @@ impl Writer<'_> {
                 (stored.json, revision, finished)
             }
             (Commit::At(revision), Some(stored)) => (stored.at(revision), revision, finished),
-            _ => (entry.json.clone(), entry.revision, false),
+            _ => (json, entry.revision, false),
         };
         let mut warnings = resource.warnings(&*new, Some(&*old));
         warnings.extend(admission.warnings);
@@ -210,6 +233,22 @@ impl Writer<'_> {
             warnings,
         }))
     }
+}
+
+/// Checks that `new` is the object that the request names, and fills in what identifies it.
+fn identify(
+    new: &mut dyn Object,
+    old: &dyn Object,
+    entry: &Entry,
+    target: &Target,
+) -> Result<(), ApiError> {
+    same_object(new, entry, target)?;
+    let meta = new.meta_mut();
+    place(meta, target)?;
+    meta.name.clone_from(&old.meta().name);
+    meta.resource_version
+        .clone_from(&old.meta().resource_version);
+    Ok(())
 }
 
 /// The result of an edit must be the same object at the revision it was made from.

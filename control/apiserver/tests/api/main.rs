@@ -1,5 +1,6 @@
 //! Tests over a whole API server, in one program so that it is linked once.
 
+mod admission;
 mod answered;
 mod ask;
 mod audit;

@@ -325,3 +325,72 @@ async fn what_has_no_columns_is_no_table() {
         assert_eq!(api.handle(request).await.status(), status, "{accept}");
     }
 }
+
+#[tokio::test]
+async fn strict_validation_names_duplicate_yaml_keys_and_undeclared_applied_fields() {
+    let api =
+        crate::ask::prepared(crate::server::server(crate::server::authority(), None).await).await;
+    let (maps, head) = (
+        "/api/v1/namespaces/default/configmaps",
+        "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n",
+    );
+    let (post, apply) = (
+        format!("yaml:{maps}?dryRun=All"),
+        format!("apply:{maps}/a?dryRun=All&fieldManager=m"),
+    );
+    for (method, path, rest, expected) in [
+        (
+            "POST",
+            &post,
+            "data:\n  k: a\n  k: b",
+            "line 6: key \"k\" already set in map",
+        ),
+        (
+            "PATCH",
+            &apply,
+            "data:\n  k: a\n  k: b",
+            "line 6: key \"k\" already set in map",
+        ),
+        (
+            "PATCH",
+            &apply,
+            "colour: red",
+            ".colour: field not declared in schema",
+        ),
+    ] {
+        let body = format!("{head}{rest}");
+        let (code, status) = ask(
+            &api,
+            method,
+            &format!("{path}&fieldValidation=Strict"),
+            &body,
+        )
+        .await;
+        assert!(
+            code == 400 && status["message"].as_str().unwrap().contains(expected),
+            "{status}"
+        );
+        assert_eq!(ask(&api, method, path, &body).await.0, 201);
+    }
+}
+
+#[tokio::test]
+async fn an_update_gets_the_default_tolerations_back() {
+    let api =
+        crate::ask::prepared(crate::server::server(crate::server::authority(), None).await).await;
+    let pods = "/api/v1/namespaces/default/pods";
+    ask(
+        &api,
+        "POST",
+        pods,
+        r#"{"metadata":{"name":"a"},"spec":{"containers":[{"name":"c","image":"a"}]}}"#,
+    )
+    .await;
+    let patch = r#"{"spec":{"tolerations":[{"key":"a","operator":"Exists"}]}}"#;
+    let (_, pod) = ask(&api, "PATCH", &format!("merge:{pods}/a"), patch).await;
+    assert_eq!(
+        pod["spec"]["tolerations"].as_array().map(Vec::len),
+        Some(3),
+        "{pod}"
+    );
+}

@@ -2,61 +2,18 @@
 
 use super::{same_value, shown, untyped};
 use crate::connection::body::Body;
+use crate::conversion;
 use crate::encoding::respond;
+use crate::encoding::scale::{of as scale_of, set_replicas};
 use crate::endpoints::verbs::patch::{self, Form, Patch};
 use crate::endpoints::verbs::writer;
 use crate::request::ask::Ask;
 use crate::request::negotiate::Shape;
 use crate::server::ApiServer;
 use crate::write::{Current, Edited, Part, Target};
-use caravel_api::selector::Selector;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, Row, table, time};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
-
-/// The scale of a workload, as `autoscaling/v1 Scale`. A custom resource that does not say how many replicas it wants has a null
-/// there.
-fn scale_of(row: &Row, value: &Value) -> Result<Value, String> {
-    let number = |pointer: &str| value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
-    let (wanted, found, selector) = match caravel_registry::replicas(row) {
-        Some(replicas) => {
-            let (found, selector) = replicas.found(value)?;
-            (replicas.wanted(value)?, found, selector)
-        }
-        None => {
-            let selector = value
-                .pointer("/spec/selector")
-                .and_then(|selector| Selector::from_written(selector).ok())
-                .map(|selector| selector.to_string());
-            let found = number("/status/replicas");
-            let selector = selector.unwrap_or_default();
-            (Some(number("/spec/replicas")), found, selector)
-        }
-    };
-    let mut metadata = serde_json::Map::new();
-    for name in [
-        "name",
-        "namespace",
-        "uid",
-        "resourceVersion",
-        "creationTimestamp",
-    ] {
-        if let Some(member) = value.pointer(&format!("/metadata/{name}")) {
-            metadata.insert(name.to_owned(), member.clone());
-        }
-    }
-    let mut status = json!({ "replicas": found });
-    if !selector.is_empty() {
-        status["selector"] = selector.into();
-    }
-    Ok(json!({
-        "kind": "Scale",
-        "apiVersion": "autoscaling/v1",
-        "metadata": metadata,
-        "spec": { "replicas": wanted },
-        "status": status,
-    }))
-}
 
 /// The path at which a custom resource should say how many replicas it wants.
 fn replicas_path(row: &Row) -> &str {
@@ -82,7 +39,8 @@ pub(crate) async fn scale(
                 let scale = format!("{}/scale", target.row.plural);
                 ApiError::not_found_in(&target.row.group, &scale, &target.name)
             })?;
-        let value: Value = serde_json::from_slice(&entry.json).map_err(ApiError::internal)?;
+        let json = conversion::read(api, &target.row, entry.json.clone()).await?;
+        let value: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
         let scale = scale_of(&target.row, &value).map_err(ApiError::internal)?;
         if scale["spec"]["replicas"].is_null() {
             let path = replicas_path(&target.row);
@@ -187,13 +145,6 @@ fn applied(target: &Target, replicas: i32) -> Value {
     let mut object = json!({"apiVersion": row.api_version(), "kind": row.kind.as_str(), "metadata": {"name": target.name}});
     set_replicas(row, &mut object, replicas);
     object
-}
-
-fn set_replicas(row: &Row, object: &mut Value, replicas: i32) {
-    match caravel_registry::replicas(row) {
-        Some(place) => place.set(object, replicas.into()),
-        None => object["spec"]["replicas"] = replicas.into(),
-    }
 }
 
 fn answer(ask: &Ask, scale: &Value) -> Result<Response<Body>, ApiError> {

@@ -41,9 +41,13 @@ pub(crate) async fn token(
         api,
         user: &ask.user,
         epoch: None,
-        annotations: None,
+        annotations: Some(&ask.annotations),
         options,
     };
+    request = writer
+        .admit_typed(target, &request)
+        .await?
+        .unwrap_or(request);
     let admission = writer.admission(&snapshot, target, crate::admission::Operation::Create);
     restrict(&admission, &request)?;
     let asked = request.spec.get_or_insert_default().clone();

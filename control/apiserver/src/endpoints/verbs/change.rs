@@ -1,14 +1,17 @@
 //! create, replace, delete and deletecollection: from the body to the recipe to the answer.
 
 use super::{decode, json_body, protobuf_to_json, read, writer, written, yaml_to_json};
-use crate::connection::body::Body;
+use crate::connection::body::{Body, full};
+use crate::conversion;
 use crate::encoding::respond;
 use crate::encoding::shape;
 use crate::endpoints::verbs::list;
+use crate::endpoints::verbs::patch::duplicate_keys;
 use crate::filters::rights;
 use crate::request::ask::Ask;
 use crate::request::freshness;
 use crate::request::negotiate::{self, Encoding};
+use crate::request::options::Validation;
 use crate::request::selection::Selection;
 use crate::server::ApiServer;
 use crate::write::{Current, DeleteOptions, Part, Target, Written};
@@ -22,6 +25,25 @@ use serde_json::json;
 /// Deletions of one collection under way at once.
 const PARALLEL: usize = 64;
 
+/// The object in a request's body, and the warnings about its fields.
+async fn object(
+    ask: &Ask,
+    row: &RowRef,
+    body: Body,
+    validation: Validation,
+) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
+    let (mut body, mut warnings) = (body, Vec::new());
+    if matches!(negotiate::body_encoding(&ask.headers), Ok(Encoding::Yaml)) {
+        let yaml = read(body).await?;
+        warnings = duplicate_keys(&yaml, validation)?;
+        body = full(yaml);
+    }
+    let json = json_body(ask, body, caravel_registry::types(row)).await?;
+    let (object, unknown) = decode(row, &json, validation)?;
+    warnings.extend(unknown);
+    Ok((object, warnings))
+}
+
 /// Answers a POST to a collection.
 pub(crate) async fn create(
     api: &ApiServer,
@@ -30,8 +52,7 @@ pub(crate) async fn create(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(api, ask, "CreateOptions")?;
-    let json = json_body(ask, body, caravel_registry::types(&target.version)).await?;
-    let (object, warnings) = decode(&target.version, &json, writer.options.validation)?;
+    let (object, warnings) = object(ask, &target.version, body, writer.options.validation).await?;
     let done = writer.create(target.clone(), object, true).await?;
     let _ = ask.created.set(done.name.clone());
     written(ask, &target, done, warnings)
@@ -45,8 +66,7 @@ pub(crate) async fn replace(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(api, ask, "UpdateOptions")?;
-    let json = json_body(ask, body, caravel_registry::types(&target.version)).await?;
-    let (object, warnings) = decode(&target.version, &json, writer.options.validation)?;
+    let (object, warnings) = object(ask, &target.version, body, writer.options.validation).await?;
     if object.meta().name.as_deref().is_none_or(str::is_empty) {
         return Err(ApiError::bad_request(format!(
             "the name of the object ({} based on URL) was undeterminable: name must be provided",
@@ -134,8 +154,26 @@ pub(crate) async fn delete(
     let options = delete_options(ask, body).await?;
     let mut writer = writer(api, ask, "DeleteOptions")?;
     writer.options.dry_run |= options.dry_run;
-    let done = writer.delete(target, &options).await?;
+    let mut done = writer.delete(target, &options).await?;
+    if !done.deleted {
+        done.json = after_deletion(api, ask, &target.version, done.json).await?;
+    }
     answer_deleted(ask, target, done)
+}
+
+/// A deleted object in the requested version. The deletion stands if its conversion webhook fails: only metadata is shown then.
+async fn after_deletion(
+    api: &ApiServer,
+    ask: &Ask,
+    row: &RowRef,
+    json: Bytes,
+) -> Result<Bytes, ApiError> {
+    conversion::read(api, row, json.clone()).await.or_else(|error| {
+        ask.annotations.warn(&error.message);
+        let stored: serde_json::Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
+        let shown = json!({"apiVersion": row.api_version(), "kind": row.kind.as_str(), "metadata": stored["metadata"]});
+        Ok(shown.to_string().into())
+    })
 }
 
 pub(crate) fn answer_deleted(
@@ -180,9 +218,21 @@ pub(crate) async fn delete_collection(
     let selection = Selection::of(row, ask)?;
     let snapshot = freshness::current(&api.store).await?;
     let range = list::range(row, &ask.info.namespace, &selection);
-    let targets: Vec<Target> = snapshot
+    let mut entries: Vec<_> = snapshot
         .list(&range)
         .filter(|entry| selection.matches(entry))
+        .collect();
+    if selection.needs_conversion() {
+        let stored = entries.iter().map(|entry| entry.json.clone()).collect();
+        let mut converted = conversion::read_all(api, row, stored).await?.into_iter();
+        entries.retain(|_| {
+            converted
+                .next()
+                .is_some_and(|json| selection.matches_converted(&json))
+        });
+    }
+    let targets: Vec<Target> = entries
+        .into_iter()
         .map(|entry| {
             Target::new(
                 row,
@@ -196,7 +246,10 @@ pub(crate) async fn delete_collection(
     let deleted: Vec<Bytes> = futures::stream::iter(targets)
         .map(|target| async move {
             match writer.delete(&target, options).await {
-                Ok(done) => shape::versioned(row, done.json, done.revision).map(Some),
+                Ok(done) => {
+                    let json = after_deletion(api, ask, row, done.json).await?;
+                    shape::versioned(row, json, done.revision).map(Some)
+                }
                 Err(error) if error.is_not_found() => Ok(None),
                 Err(error) => Err(error),
             }

@@ -2,6 +2,7 @@
 //! Upstream: apiserver/pkg/registry/generic/registry/store.go (`ListPredicate`), apiserver/pkg/storage/continue.go.
 
 use crate::connection::body::Body;
+use crate::conversion;
 use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
@@ -124,6 +125,12 @@ pub(crate) async fn list(
             let left = snapshot.count(&whole.from_start(next.key.clone()));
             meta.insert("remainingItemCount".to_owned(), left.into());
         }
+    }
+    if conversion::applies(row) {
+        let stored = found.into_iter().map(|entry| entry.json.clone()).collect();
+        let mut objects = conversion::read_all(api, row, stored).await?;
+        objects.retain(|object| selection.matches_converted(object));
+        return answer(ask, row, objects, Value::Object(meta));
     }
     let objects = found
         .into_iter()

@@ -69,6 +69,10 @@ impl Patch {
         let form = form(ask, row)?;
         let mut bytes = read(body).await?;
         if form == Form::Apply {
+            let validation = WriteOptions::parse(&ask.query, None, "PatchOptions")?.validation;
+            duplicate_keys(&bytes, validation)?
+                .iter()
+                .for_each(|text| ask.annotations.warn(text));
             bytes = yaml_to_json(&bytes, caravel_registry::types(row))?;
         }
         Self::parse(form, bytes)
@@ -94,6 +98,44 @@ impl Patch {
             Form::Apply => Err(ApiError::internal("server-side apply is not a plain patch")),
         }
     }
+}
+
+/// Keys that a YAML body sets twice: an error, or what to warn about.
+pub(super) fn duplicate_keys(yaml: &[u8], validation: Validation) -> Result<Vec<String>, ApiError> {
+    if validation == Validation::Ignore {
+        return Ok(Vec::new());
+    }
+    let found = caravel_yaml::duplicate_keys(yaml);
+    if validation == Validation::Strict && !found.is_empty() {
+        let found = found.join("\n  ");
+        return Err(ApiError::bad_request(format!(
+            "error strict decoding YAML: yaml: unmarshal errors:\n  {found}"
+        )));
+    }
+    Ok(found)
+}
+
+/// Unknown fields in an applied configuration, in the words of Kubernetes' field manager.
+fn undeclared(target: &Target, unknown: &[String]) -> ApiError {
+    let fields = unknown
+        .iter()
+        .map(|text| match text.strip_prefix("unknown field ") {
+            Some(path) => format!(".{}: field not declared in schema", path.trim_matches('"')),
+            None => text.clone(),
+        });
+    let Target {
+        version,
+        namespace,
+        name,
+        ..
+    } = target;
+    ApiError::bad_request(format!(
+        "failed to create typed patch object ({namespace}/{name}; {}/{}, Kind={}): {}",
+        version.group,
+        version.version,
+        version.kind,
+        fields.collect::<Vec<_>>().join(", ")
+    ))
 }
 
 fn refused(error: PatchError) -> ApiError {
@@ -219,10 +261,7 @@ async fn apply(
     check_applied(&patch.value, target)?;
     let unknown = caravel_registry::unknown_fields(&target.version, &patch.bytes);
     if writer.options.validation == Validation::Strict && !unknown.is_empty() {
-        return Err(ApiError::bad_request(format!(
-            "strict decoding error: {}",
-            unknown.join(", ")
-        )));
+        return Err(undeclared(target, &unknown));
     }
     // Whoever applies in an older version owns the same fields under today's names.
     let applied = &version::typed(&target.version, patch.value.clone())

@@ -2,6 +2,7 @@
 //! asked; with one, a state at least as new; with 0, whatever this server has. Upstream: apiserver/pkg/storage/cacher.go, Get.
 
 use crate::connection::body::Body;
+use crate::conversion;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::endpoints::verbs::list;
@@ -23,7 +24,8 @@ pub(crate) async fn get(
     let entry = snapshot
         .entry(&target.key())
         .ok_or_else(|| ApiError::not_found(&target.row, &target.name))?;
-    let json = shape::versioned(&target.version, entry.json.clone(), entry.revision)?;
+    let json = conversion::read(api, &target.version, entry.json.clone()).await?;
+    let json = shape::versioned(&target.version, json, entry.revision)?;
     let include = Include::parse(ask.query.get("includeObject"))?;
     let json = shape::one(&target.version, json, ask.accepted.shape, include)?;
     Ok(respond::document(StatusCode::OK, json, ask.accepted))

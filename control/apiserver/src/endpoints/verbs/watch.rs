@@ -32,6 +32,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+mod converted;
 mod definition;
 
 use definition::Definition;
@@ -52,7 +53,7 @@ struct Start {
 
 /// Answers a watch.
 pub(crate) async fn watch(
-    api: &ApiServer,
+    api: &Arc<ApiServer>,
     ask: &Ask,
     row: &RowRef,
 ) -> Result<Response<Body>, ApiError> {
@@ -78,6 +79,7 @@ pub(crate) async fn watch(
         ready: VecDeque::new(),
         waiting: 0,
         source: None,
+        converter: crate::conversion::applies(row).then(|| api.clone()),
         definition: Definition::behind(row, &api.store).await,
         sent: api
             .metrics
@@ -324,6 +326,8 @@ struct Stream {
     /// None once the watch has ended: what is ready is still sent.
     source: Option<Watch>,
     definition: Option<Definition>,
+    /// Set if a conversion webhook converts the objects.
+    converter: Option<Arc<ApiServer>>,
     sent: IntCounter,
     _counted: Guard,
 }
@@ -384,7 +388,7 @@ impl Stream {
             if let Some(piece) = self.gathered() {
                 return Some(piece);
             }
-            if self.begin() {
+            if self.convert_initial().await || self.begin() {
                 continue;
             }
             let item = {
@@ -403,6 +407,10 @@ impl Stream {
                     item = source.next() => item,
                 }
             };
+            if self.converter.is_some() {
+                Box::pin(self.take_converted(item)).await;
+                continue;
+            }
             self.take(item);
             while self.waiting < BATCH
                 && !self

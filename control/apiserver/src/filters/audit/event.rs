@@ -87,7 +87,7 @@ pub(crate) struct Event {
     request_received_timestamp: String,
     stage_timestamp: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) annotations: BTreeMap<&'static str, String>,
+    pub(super) annotations: BTreeMap<std::borrow::Cow<'static, str>, String>,
 }
 
 fn cut(text: &str) -> String {
@@ -158,9 +158,9 @@ impl Event {
     pub(super) fn decided(&mut self, allowed: bool, reason: &str) {
         let decision = if allowed { "allow" } else { "forbid" };
         self.annotations
-            .insert("authorization.k8s.io/decision", decision.to_owned());
+            .insert("authorization.k8s.io/decision".into(), decision.to_owned());
         self.annotations
-            .insert("authorization.k8s.io/reason", cut(reason));
+            .insert("authorization.k8s.io/reason".into(), cut(reason));
     }
 
     pub(super) fn outcome(&mut self, code: u16, outcome: &Outcome) {
@@ -182,7 +182,7 @@ impl Event {
         self.stage_timestamp = now();
         if self.response_status.is_none() {
             self.annotations.insert(
-                "caravel.dev/outcome",
+                "caravel.dev/outcome".into(),
                 "the client went away before it was answered".to_owned(),
             );
         }

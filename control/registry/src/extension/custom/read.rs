@@ -67,8 +67,19 @@ impl Identity {
         })
     }
 
-    /// What is stored, in whichever version it was written: what is wrong in its metadata is left out.
+    /// A stored object, labelled with this version. Its fields stay as they are.
     pub(super) fn read_stored(&self, json: &[u8]) -> Result<Custom, DecodeError> {
+        let mut object = self.read_verbatim(json)?;
+        for (name, value) in [("apiVersion", &self.api_version), ("kind", &self.kind)] {
+            object
+                .members
+                .insert(name.to_owned(), value.as_str().into());
+        }
+        Ok(object)
+    }
+
+    /// What is stored, in whichever version it was written: what is wrong in its metadata is left out.
+    pub(super) fn read_verbatim(&self, json: &[u8]) -> Result<Custom, DecodeError> {
         let wrong = |cause: String| DecodeError::Stored {
             kind: self.kind.clone(),
             cause,
@@ -84,9 +95,6 @@ impl Identity {
         };
         // Upstream counts from one, also what was stored before it counted.
         meta.generation.get_or_insert(1);
-        // Conversion None: the fields stay, the version is another.
-        members.insert("apiVersion".to_owned(), self.api_version.as_str().into());
-        members.insert("kind".to_owned(), self.kind.as_str().into());
         Ok(Custom {
             meta,
             members,

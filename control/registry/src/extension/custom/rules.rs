@@ -9,7 +9,9 @@ use caravel_cel::{Budget, with_stack};
 use caravel_schema::structural::TooManyDefaults;
 use caravel_schema::tree::{Schema, TypeRef};
 use caravel_schema::{Structural, unknown_fields};
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceValidation;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
+    CustomResourceConversion, CustomResourceValidation, WebhookConversion,
+};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -37,6 +39,7 @@ pub struct Rules {
     stored: Option<(String, Structural)>,
     fields: Vec<(String, JsonPath)>,
     replicas: Option<Replicas>,
+    webhook: Option<WebhookConversion>,
 }
 
 impl Rules {
@@ -73,6 +76,7 @@ impl Rules {
             stored,
             fields: fields.collect(),
             replicas: made.and_then(Made::scale).map(Replicas::new),
+            webhook: made.and_then(webhook_of),
         }
     }
 
@@ -83,6 +87,24 @@ impl Rules {
 
     pub fn replicas(&self) -> Option<&Replicas> {
         self.replicas.as_ref()
+    }
+
+    /// The CRD's conversion webhook, if its strategy is `Webhook`.
+    pub fn conversion_webhook(&self) -> Option<&WebhookConversion> {
+        self.webhook.as_ref()
+    }
+
+    /// A stored object in the version that it is stored in: not pruned, defaulted or converted.
+    pub fn decode_verbatim(&self, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
+        Ok(Box::new(self.identity.read_verbatim(json)?))
+    }
+
+    /// The CEL type of whole objects; `dyn` if the schema does not list their fields.
+    pub(crate) fn cel_type(&self) -> caravel_cel::Type {
+        match self.anything || self.schema.preserve {
+            true => caravel_cel::Type::DYN,
+            false => self.schema.cel_type(true),
+        }
     }
 
     /// What a strict decoder would refuse: keys given twice, then unknown fields, each sorted.
@@ -190,6 +212,24 @@ fn for_rules(mut object: Value) -> Value {
         meta.retain(|key, _| matches!(key.as_str(), "name" | "generateName"));
     }
     object
+}
+
+fn webhook_of(made: &Made) -> Option<WebhookConversion> {
+    #[derive(Deserialize)]
+    struct Stored {
+        spec: Spec,
+    }
+    #[derive(Deserialize)]
+    struct Spec {
+        conversion: CustomResourceConversion,
+    }
+    let conversion = serde_json::from_slice::<Stored>(&made.source.json)
+        .ok()?
+        .spec
+        .conversion;
+    conversion
+        .webhook
+        .filter(|_| conversion.strategy == "Webhook")
 }
 
 /// The schema of one version, out of the stored definition.

@@ -14,6 +14,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use serde_json::json;
 
 use super::{names, schema};
+use crate::admissionregistration::client_config;
 use crate::extension::blocking::blocking;
 use crate::found::{At, Found, text};
 use crate::names as rules;
@@ -289,8 +290,18 @@ fn conversion(found: &mut Found, wanted: &CustomResourceConversion, at: &At) {
     let strategy_at = at.child("strategy");
     match wanted.strategy.as_str() {
         "Webhook" => {
-            let said = "conversion by a webhook is not offered yet; with None objects keep their fields and only apiVersion changes";
-            found.forbidden(&strategy_at, said);
+            let webhook = wanted.webhook.clone().unwrap_or_default();
+            let config_at = at.child("webhookClientConfig");
+            match &webhook.client_config {
+                None => found.required(&config_at, "required when strategy is set to Webhook"),
+                Some(config) => client_config::validate(
+                    found,
+                    &client_config::of_conversion(config),
+                    &config_at,
+                ),
+            }
+            let versions = &webhook.conversion_review_versions;
+            client_config::review_versions(found, versions, &at.child("conversionReviewVersions"));
         }
         other => found.one_of(&strategy_at, Some(other), &["None", "Webhook"]),
     }

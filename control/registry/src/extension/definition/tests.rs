@@ -93,8 +93,8 @@ fn specifications_must_fit() {
 status.storedVersions: Invalid value: ["v1"]: must have the storage version v2"#,
         ),
         (
-            json!({"conversion": {"strategy": "Webhook", "webhook": {"conversionReviewVersions": ["v1"], "clientConfig": {"url": "https://e.com/"}}}}),
-            "spec.conversion.strategy: Forbidden: conversion by a webhook is not offered yet; with None objects keep their fields and only apiVersion changes",
+            json!({"conversion": {"strategy": "Webhook", "webhook": {"conversionReviewVersions": ["v1"], "clientConfig": {"url": "http://e.com/"}}}}),
+            "spec.conversion.webhookClientConfig.url: Invalid value: \"http\": 'https' is the only allowed URL scheme; desired format: https://host[/path]",
         ),
         (
             json!({"versions": [version("v1", true), version("v2", false)]}),

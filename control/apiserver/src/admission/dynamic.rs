@@ -1,0 +1,144 @@
+//! Dynamic admission: the webhooks and CEL policies that are configured through the API.
+//!
+//! The write recipes ask for a [`Review`], which exists only if some rule matches the request. No lock is held during a call,
+//! and the kinds that configure admission are never reviewed, so a broken webhook can always be removed.
+
+mod cel;
+pub(crate) mod configuration;
+pub(crate) mod connect;
+mod matching;
+pub(crate) mod metrics;
+mod mutating;
+mod policy;
+mod request;
+mod validating;
+pub(crate) mod webhook;
+
+pub(crate) use mutating::Rounds;
+pub(crate) use request::Caller;
+
+use crate::request::target::Target;
+use caravel_api::ApiError;
+use caravel_auth::UserInfo;
+use caravel_registry::Object;
+use configuration::{Configuration, Phase};
+use request::{Identity, Objects, Request};
+use serde_json::Value;
+use std::sync::Arc;
+
+/// One write's way through webhooks and policies. It outlives the write's retries, and sends no review twice.
+pub(crate) struct Review<'a> {
+    request: Request<'a>,
+    configuration: Arc<Configuration>,
+}
+
+impl<'a> Review<'a> {
+    /// `operation` is `CREATE`, `UPDATE`, `DELETE` or `CONNECT`; `options` makes the request's options object.
+    pub(crate) fn of(
+        caller: Caller<'a>,
+        target: &Target,
+        operation: &'static str,
+        options: &dyn Fn() -> Value,
+    ) -> Result<Option<Box<Self>>, ApiError> {
+        if target.row.group == "admissionregistration.k8s.io" {
+            return Ok(None);
+        }
+        let snapshot = caller.api.store.snapshot();
+        let Some(configuration) = caller.api.dynamic.current(&snapshot)? else {
+            return Ok(None);
+        };
+        // A server must be able to start, and to publish its address, while the pods of a webhook are down.
+        if caller.annotations.is_none() && *caller.user == UserInfo::apiserver() {
+            return Ok(None);
+        }
+        let request = Request::new(caller, &snapshot, target, operation, options());
+        let phases = [&configuration.mutating, &configuration.validating];
+        let matches = phases
+            .iter()
+            .flat_map(|phase| phase.matchers())
+            .any(|matcher| matcher.version(&request.subject(None)).is_some());
+        Ok(matches.then(|| {
+            Box::new(Self {
+                request,
+                configuration,
+            })
+        }))
+    }
+
+    /// Whether a mutating webhook or policy may apply. Cheap: the objects are not encoded.
+    pub(crate) fn mutates(&self, new: Option<&dyn Object>, old: Option<&dyn Object>) -> bool {
+        self.selects(&self.configuration.mutating, new, old)
+    }
+
+    fn selects(&self, phase: &Phase, new: Option<&dyn Object>, old: Option<&dyn Object>) -> bool {
+        let identity = Identity::of(&self.request, new, old);
+        phase
+            .matchers()
+            .any(|matcher| !matches!(self.request.matched(matcher, &identity), Ok(None)))
+    }
+
+    /// One round of mutation. Returns the object if it was changed.
+    pub(crate) async fn mutate(
+        &self,
+        new: Option<&dyn Object>,
+        old: Option<&dyn Object>,
+        rounds: &mut Rounds,
+    ) -> Result<Option<Box<dyn Object>>, ApiError> {
+        let objects = self.request.present(new, old).await?;
+        let changed = Box::pin(mutating::round(
+            &self.request,
+            &self.configuration.mutating,
+            objects,
+            rounds,
+        ))
+        .await?;
+        changed
+            .zip(new)
+            .map(|(changed, new)| self.request.absorb(&changed.new, new))
+            .transpose()
+    }
+
+    pub(crate) async fn validate(
+        &self,
+        new: Option<&dyn Object>,
+        old: Option<&dyn Object>,
+    ) -> Result<(), ApiError> {
+        let phase = &self.configuration.validating;
+        if !self.selects(phase, new, old) {
+            return Ok(());
+        }
+        let objects = self.request.present(new, old).await?;
+        Box::pin(validating::validate(&self.request, phase, &objects)).await
+    }
+
+    /// Mutates and validates a body that is not stored: a Binding, an Eviction, a TokenRequest or connect options.
+    pub(crate) async fn admit_body(&self, mut body: Value) -> Result<Value, ApiError> {
+        let Self {
+            request,
+            configuration,
+        } = self;
+        (body["apiVersion"], body["kind"]) = request.type_meta();
+        let mut objects = Objects::new(request.target.version.clone(), body, Arc::new(Value::Null));
+        let mut rounds = Rounds::default();
+        for _ in 0..Rounds::COUNT {
+            match Box::pin(mutating::round(
+                request,
+                &configuration.mutating,
+                objects.clone(),
+                &mut rounds,
+            ))
+            .await?
+            {
+                Some(changed) => objects = changed,
+                None => break,
+            }
+        }
+        Box::pin(validating::validate(
+            request,
+            &configuration.validating,
+            &objects,
+        ))
+        .await?;
+        Ok(objects.new.clone())
+    }
+}

@@ -1,0 +1,324 @@
+//! The webhooks and bound policies of a snapshot, compiled. An object is compiled once per revision.
+
+use super::matching::Matcher;
+use caravel_api::{ApiError, KeyRange, Kind, Revision};
+use caravel_cel::Program;
+use caravel_registry::admissionregistration::expression::{Environment, Purpose};
+use caravel_registry::admissionregistration::webhook::{match_resources, validating};
+use caravel_registry::extension::blocking::blocking;
+use caravel_store::{Entry, Snapshot, Undecodable};
+use k8s_openapi::api::admissionregistration::v1::{
+    MatchCondition, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, MutatingWebhook,
+    MutatingWebhookConfiguration, ParamKind, ParamRef, ValidatingAdmissionPolicy,
+    ValidatingAdmissionPolicyBinding, ValidatingWebhookConfiguration, Validation, Variable,
+};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
+use tokio::time::Instant;
+
+pub(super) struct Expression {
+    pub source: String,
+    /// A stored expression was validated, but perhaps by another release.
+    pub program: Result<Program, String>,
+}
+
+pub(crate) struct Webhook {
+    pub configuration: String,
+    pub spec: MutatingWebhook,
+    pub mutating: bool,
+    /// Set while the latest call from this server has failed.
+    pub failure: Mutex<Option<(Instant, String)>>,
+    pub(super) matcher: Matcher,
+    pub(super) conditions: Vec<Expression>,
+}
+
+pub(super) struct Policy {
+    pub name: String,
+    pub ignores_failures: bool,
+    pub reinvoked: bool,
+    pub param_kind: Option<ParamKind>,
+    pub matcher: Matcher,
+    pub conditions: Vec<Expression>,
+    pub variables: HashMap<String, Expression>,
+    /// Each with its expression and its message expression.
+    pub validations: Vec<(Validation, Expression, Option<Expression>)>,
+    pub annotations: Vec<(String, Expression)>,
+    pub mutations: Vec<(Purpose, Expression)>,
+}
+
+pub(super) struct Binding {
+    pub name: String,
+    pub policy: String,
+    pub matcher: Matcher,
+    pub param: Option<ParamRef>,
+    pub actions: Vec<String>,
+}
+
+/// In the order of invocation: by the names of their objects.
+#[derive(Default)]
+pub(crate) struct Phase {
+    pub(super) policies: Vec<(Arc<Policy>, Arc<Binding>)>,
+    pub webhooks: Vec<Arc<Webhook>>,
+}
+
+#[derive(Default)]
+pub(crate) struct Configuration {
+    pub mutating: Phase,
+    pub validating: Phase,
+    sources: Vec<(Revision, Compiled)>,
+}
+
+#[derive(Clone)]
+enum Compiled {
+    Webhooks(Vec<Arc<Webhook>>),
+    Policy(Arc<Policy>),
+    Binding(Arc<Binding>),
+}
+
+type Compile = fn(&Arc<Entry>) -> Result<Compiled, Undecodable>;
+
+/// The keys of each kind, whether it is mutating, and its compiler.
+static KINDS: LazyLock<[(KeyRange, bool, Compile); 6]> = LazyLock::new(|| {
+    fn kind<K: Kind>(mutating: bool, compile: Compile) -> (KeyRange, bool, Compile) {
+        (K::row().prefix(None), mutating, compile)
+    }
+    [
+        kind::<MutatingWebhookConfiguration>(true, mutating_webhooks),
+        kind::<MutatingAdmissionPolicy>(true, mutating_policy),
+        kind::<MutatingAdmissionPolicyBinding>(true, mutating_binding),
+        kind::<ValidatingWebhookConfiguration>(false, validating_webhooks),
+        kind::<ValidatingAdmissionPolicy>(false, validating_policy),
+        kind::<ValidatingAdmissionPolicyBinding>(false, validating_binding),
+    ]
+});
+
+#[derive(Default)]
+pub(crate) struct Cache(Mutex<Arc<Configuration>>);
+
+impl Cache {
+    /// None if nothing is configured.
+    pub(crate) fn current(
+        &self,
+        snapshot: &Snapshot,
+    ) -> Result<Option<Arc<Configuration>>, ApiError> {
+        let mut revisions = KINDS
+            .iter()
+            .flat_map(|(keys, ..)| snapshot.list(keys))
+            .map(|entry| entry.revision)
+            .peekable();
+        if revisions.peek().is_none() {
+            return Ok(None);
+        }
+        let known = self.0.lock().clone();
+        if revisions.eq(known.sources.iter().map(|(revision, _)| *revision)) {
+            return Ok(Some(known));
+        }
+        let next = Arc::new(blocking(|| known.updated(snapshot)).map_err(ApiError::internal)?);
+        *self.0.lock() = next.clone();
+        Ok(Some(next))
+    }
+}
+
+impl Configuration {
+    fn updated(&self, snapshot: &Snapshot) -> Result<Self, Undecodable> {
+        let known: HashMap<_, _> = self
+            .sources
+            .iter()
+            .map(|(revision, it)| (revision.0, it))
+            .collect();
+        let (mut next, mut policies) = (Self::default(), HashMap::new());
+        for (keys, mutating, compile) in KINDS.iter() {
+            let phase = if *mutating {
+                &mut next.mutating
+            } else {
+                &mut next.validating
+            };
+            for entry in snapshot.list(keys) {
+                let compiled = known
+                    .get(&entry.revision.0)
+                    .map_or_else(|| compile(entry), |it| Ok((*it).clone()))?;
+                match compiled.clone() {
+                    Compiled::Webhooks(hooks) => phase.webhooks.extend(hooks),
+                    Compiled::Policy(policy) => {
+                        drop(policies.insert((*mutating, policy.name.clone()), policy))
+                    }
+                    Compiled::Binding(binding) => {
+                        let policy = policies.get(&(*mutating, binding.policy.clone()));
+                        phase
+                            .policies
+                            .extend(policy.map(|policy| (policy.clone(), binding)));
+                    }
+                }
+                next.sources.push((entry.revision, compiled));
+            }
+            phase.policies.sort_by(|a, b| a.0.name.cmp(&b.0.name));
+        }
+        Ok(next)
+    }
+}
+
+impl Phase {
+    pub(super) fn matchers(&self) -> impl Iterator<Item = &Matcher> {
+        let policies = self.policies.iter().map(|(policy, _)| &policy.matcher);
+        policies.chain(self.webhooks.iter().map(|hook| &hook.matcher))
+    }
+}
+
+fn expression(environment: &mut Environment, source: &str, purpose: Purpose) -> Expression {
+    Expression {
+        source: source.trim().to_owned(),
+        program: environment.compile(source, purpose),
+    }
+}
+
+fn conditions(list: Option<&[MatchCondition]>, has_params: bool) -> Vec<Expression> {
+    let mut environment = Environment::new(has_params);
+    let list = list.into_iter().flatten();
+    list.map(|it| expression(&mut environment, &it.expression, Purpose::Condition))
+        .collect()
+}
+
+fn variables(
+    environment: &mut Environment,
+    list: Option<Vec<Variable>>,
+) -> HashMap<String, Expression> {
+    let compiled = list.into_iter().flatten().map(|variable| {
+        let program = environment.declare(&variable);
+        (
+            variable.name,
+            Expression {
+                source: variable.expression,
+                program,
+            },
+        )
+    });
+    compiled.collect()
+}
+
+fn webhooks(entry: &Entry, specs: Vec<MutatingWebhook>, mutating: bool) -> Compiled {
+    let hooks = specs.into_iter().map(|spec| Webhook {
+        configuration: entry.meta.name.clone(),
+        mutating,
+        failure: Mutex::default(),
+        matcher: Matcher::of_webhook(&match_resources(&spec)),
+        conditions: conditions(spec.match_conditions.as_deref(), false),
+        spec,
+    });
+    Compiled::Webhooks(hooks.map(Arc::new).collect())
+}
+
+fn mutating_webhooks(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
+    let specs = entry
+        .decode::<MutatingWebhookConfiguration>()?
+        .webhooks
+        .clone();
+    Ok(webhooks(entry, specs.unwrap_or_default(), true))
+}
+
+fn validating_webhooks(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
+    let specs = validating(&*entry.decode::<ValidatingWebhookConfiguration>()?);
+    Ok(webhooks(entry, specs, false))
+}
+
+fn validating_policy(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
+    let spec = entry
+        .decode::<ValidatingAdmissionPolicy>()?
+        .spec
+        .clone()
+        .unwrap_or_default();
+    let environment = &mut Environment::new(spec.param_kind.is_some());
+    let variables = variables(environment, spec.variables);
+    let validations = spec.validations.into_iter().flatten().map(|it| {
+        let test = expression(environment, &it.expression, Purpose::Condition);
+        let message = it
+            .message_expression
+            .as_ref()
+            .map(|source| expression(environment, source, Purpose::Message));
+        (it, test, message)
+    });
+    let validations = validations.collect();
+    let annotations = spec.audit_annotations.into_iter().flatten();
+    let annotations = annotations.map(|it| {
+        (
+            it.key,
+            expression(environment, &it.value_expression, Purpose::AuditAnnotation),
+        )
+    });
+    Ok(Compiled::Policy(Arc::new(Policy {
+        name: entry.meta.name.clone(),
+        ignores_failures: spec.failure_policy.as_deref() == Some("Ignore"),
+        reinvoked: false,
+        matcher: Matcher::new(spec.match_constraints.as_ref()),
+        conditions: conditions(spec.match_conditions.as_deref(), spec.param_kind.is_some()),
+        param_kind: spec.param_kind,
+        variables,
+        validations,
+        annotations: annotations.collect(),
+        mutations: Vec::new(),
+    })))
+}
+
+fn mutating_policy(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
+    let spec = entry
+        .decode::<MutatingAdmissionPolicy>()?
+        .spec
+        .clone()
+        .unwrap_or_default();
+    let environment = &mut Environment::new(spec.param_kind.is_some());
+    let variables = variables(environment, spec.variables);
+    let mutations = spec.mutations.into_iter().flatten().map(|it| {
+        let (purpose, source) = match it.json_patch {
+            Some(patch) => (Purpose::JsonPatch, patch.expression),
+            None => (
+                Purpose::ApplyConfiguration,
+                it.apply_configuration.and_then(|it| it.expression),
+            ),
+        };
+        (
+            purpose,
+            expression(environment, &source.unwrap_or_default(), purpose),
+        )
+    });
+    Ok(Compiled::Policy(Arc::new(Policy {
+        name: entry.meta.name.clone(),
+        ignores_failures: spec.failure_policy.as_deref() == Some("Ignore"),
+        reinvoked: spec.reinvocation_policy.as_deref() == Some("IfNeeded"),
+        matcher: Matcher::new(spec.match_constraints.as_ref()),
+        conditions: conditions(spec.match_conditions.as_deref(), spec.param_kind.is_some()),
+        param_kind: spec.param_kind,
+        variables,
+        validations: Vec::new(),
+        annotations: Vec::new(),
+        mutations: mutations.collect(),
+    })))
+}
+
+fn validating_binding(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
+    let spec = entry
+        .decode::<ValidatingAdmissionPolicyBinding>()?
+        .spec
+        .clone();
+    Ok(Compiled::Binding(Arc::new(Binding {
+        name: entry.meta.name.clone(),
+        policy: spec.policy_name,
+        matcher: Matcher::new(spec.match_resources.as_ref()),
+        param: spec.param_ref,
+        actions: spec.validation_actions,
+    })))
+}
+
+fn mutating_binding(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
+    let spec = entry
+        .decode::<MutatingAdmissionPolicyBinding>()?
+        .spec
+        .clone()
+        .unwrap_or_default();
+    Ok(Compiled::Binding(Arc::new(Binding {
+        name: entry.meta.name.clone(),
+        policy: spec.policy_name.unwrap_or_default(),
+        matcher: Matcher::new(spec.match_resources.as_ref()),
+        param: spec.param_ref,
+        actions: Vec::new(),
+    })))
+}

@@ -1,0 +1,92 @@
+//! Admission of CONNECT requests: exec, attach, port-forward and the proxies. The reviewed object holds the request's options.
+
+use super::{Caller, Review};
+use crate::request::ask::Ask;
+use crate::request::query::{Query, escape};
+use crate::request::target::Target;
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use serde_json::{Value, json};
+
+/// Returns the query that takes the place of the request's, if a mutation changed the options.
+pub(crate) async fn admit(
+    api: &ApiServer,
+    ask: &Ask,
+    target: &Target,
+) -> Result<Option<Query>, ApiError> {
+    let caller = Caller {
+        api,
+        user: &ask.user,
+        annotations: Some(&ask.annotations),
+        dry_run: false,
+    };
+    // The name in a proxy's path may be `scheme:name:port`. Rules match the name alone, so a port does not evade them.
+    let parts: Vec<&str> = target.name.split(':').collect();
+    let name = parts[usize::from(parts.len() == 3)].to_owned();
+    let Some(review) = Review::of(
+        caller,
+        &Target {
+            name,
+            ..target.clone()
+        },
+        "CONNECT",
+        &|| Value::Null,
+    )?
+    else {
+        return Ok(None);
+    };
+    let options = options(ask, target);
+    let mut admitted = Box::pin(review.admit_body(options.clone())).await?;
+    if let Some(members) = admitted.as_object_mut() {
+        members.retain(|key, _| key != "apiVersion" && key != "kind");
+    }
+    if admitted == options {
+        return Ok(None);
+    }
+    if target.subresource == "proxy" {
+        return Err(ApiError::internal(
+            "admission changed the path of a proxy request, which is not supported",
+        ));
+    }
+    let mut pairs = Vec::new();
+    for (key, value) in admitted.as_object().into_iter().flatten() {
+        for value in value
+            .as_array()
+            .map_or(std::slice::from_ref(value), Vec::as_slice)
+        {
+            let text = value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned);
+            pairs.push(format!("{}={}", escape(key), escape(&text)));
+        }
+    }
+    Ok(Some(Query::parse(Some(&pairs.join("&")))))
+}
+
+/// Options that are false or empty are left out.
+fn options(ask: &Ask, target: &Target) -> Value {
+    let query = &ask.query;
+    let mut options = match target.subresource {
+        "proxy" => {
+            let skipped = if target.row.is_namespaced() { 8 } else { 6 };
+            let path = ask.info.path.splitn(skipped + 1, '/').nth(skipped);
+            json!({"path": path.map(|path| format!("/{path}"))})
+        }
+        "portforward" => {
+            let ports = query.all("ports").flat_map(|ports| ports.split(','));
+            json!({"ports": ports.filter_map(|port| port.parse().ok()).collect::<Vec<u16>>()})
+        }
+        subresource => json!({
+            "stdin": query.flag("stdin"),
+            "stdout": query.flag("stdout"),
+            "stderr": query.flag("stderr"),
+            "tty": query.flag("tty"),
+            "container": query.text("container"),
+            "command": query.all("command").filter(|_| subresource == "exec").collect::<Vec<_>>(),
+        }),
+    };
+    if let Some(members) = options.as_object_mut() {
+        members.retain(|_, value| !value.is_null() && *value != false && *value != json!([]));
+    }
+    options
+}

@@ -1,0 +1,182 @@
+//! Decides whether a webhook, a policy or a binding selects a request. Pure.
+//! Follows `apiserver/pkg/admission/plugin/webhook/predicates`.
+
+use caravel_api::selector::Selector;
+use caravel_api::{Row, RowRef};
+use k8s_openapi::api::admissionregistration::v1::{MatchResources, NamedRuleWithOperations};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+
+/// What rules match on.
+pub(super) struct Subject<'a, 'n> {
+    /// The version of the request first, then the other versions of the same resource.
+    pub versions: &'a [RowRef],
+    pub subresource: &'a str,
+    pub operation: &'a str,
+    /// None while it is not known: the result is then whether any name can match.
+    pub name: Option<&'n str>,
+}
+
+pub(crate) struct Matcher {
+    /// None matches every resource.
+    rules: Option<Vec<NamedRuleWithOperations>>,
+    excluded: Vec<NamedRuleWithOperations>,
+    equivalent: bool,
+    pub(super) namespaces: Selector,
+    pub(super) objects: Selector,
+}
+
+impl Matcher {
+    /// For a policy or a binding, which match every resource if they have no rules.
+    pub(super) fn new(resources: Option<&MatchResources>) -> Self {
+        let resources = resources.cloned().unwrap_or_default();
+        let selector = |given: &Option<LabelSelector>| {
+            let parsed = given
+                .as_ref()
+                .and_then(|given| Selector::from_label_selector(Some(given)).ok());
+            parsed.unwrap_or_else(Selector::everything)
+        };
+        Self {
+            equivalent: resources.match_policy.as_deref() != Some("Exact"),
+            namespaces: selector(&resources.namespace_selector),
+            objects: selector(&resources.object_selector),
+            rules: resources.resource_rules.filter(|rules| !rules.is_empty()),
+            excluded: resources.exclude_resource_rules.unwrap_or_default(),
+        }
+    }
+
+    /// A webhook without rules matches nothing.
+    pub(super) fn of_webhook(resources: &MatchResources) -> Self {
+        let mut matcher = Self::new(Some(resources));
+        matcher.rules.get_or_insert_default();
+        matcher
+    }
+
+    /// The version in which the rules want to see the request.
+    pub(super) fn version<'a>(&self, subject: &Subject<'a, '_>) -> Option<&'a RowRef> {
+        if self.first(&self.excluded, subject, false).is_some() {
+            return None;
+        }
+        match &self.rules {
+            Some(rules) => self.first(rules, subject, true),
+            None => subject.versions.first(),
+        }
+    }
+
+    fn first<'a>(
+        &self,
+        rules: &[NamedRuleWithOperations],
+        subject: &Subject<'a, '_>,
+        unknown_name: bool,
+    ) -> Option<&'a RowRef> {
+        let count = if self.equivalent {
+            subject.versions.len()
+        } else {
+            1
+        };
+        let named = |rule: &NamedRuleWithOperations| match rule
+            .resource_names
+            .as_deref()
+            .unwrap_or_default()
+        {
+            [] => true,
+            names => subject
+                .name
+                .map_or(unknown_name, |name| names.iter().any(|one| one == name)),
+        };
+        let mut versions = subject.versions.iter().take(count);
+        versions.find(|row| {
+            rules
+                .iter()
+                .any(|rule| named(rule) && matches(rule, row, subject))
+        })
+    }
+}
+
+fn matches(rule: &NamedRuleWithOperations, row: &Row, subject: &Subject<'_, '_>) -> bool {
+    let covers = |pattern: &str, value: &str| pattern == "*" || pattern == value;
+    let lists = |list: &Option<Vec<String>>, value: &str| {
+        list.iter().flatten().any(|one| covers(one, value))
+    };
+    let scope = if row.is_namespaced() {
+        "Namespaced"
+    } else {
+        "Cluster"
+    };
+    lists(&rule.api_groups, &row.group)
+        && lists(&rule.operations, subject.operation)
+        && lists(&rule.api_versions, &row.version)
+        && covers(rule.scope.as_deref().unwrap_or("*"), scope)
+        && rule.resources.iter().flatten().any(|entry| {
+            let (resource, subresource) = entry.split_once('/').unwrap_or((entry, ""));
+            covers(resource, &row.plural) && covers(subresource, subject.subresource)
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_api::kinds::by_resource;
+
+    #[test]
+    fn rules_select_a_version() {
+        let versions = ["", "events.k8s.io"]
+            .map(|group| RowRef::from(by_resource(group, "v1", "events").unwrap()));
+        // Group, resource, scope and match policy of the rule; the request's subresource; the group that is chosen.
+        for (group, resource, scope, policy, subresource, expected) in [
+            ("", "events", "*", "Exact", "", Some("")),
+            ("*", "*", "Namespaced", "Equivalent", "", Some("")),
+            ("*", "*", "Cluster", "Equivalent", "", None),
+            ("*", "*", "*", "Equivalent", "status", None),
+            ("*", "*/status", "*", "Equivalent", "status", Some("")),
+            ("*", "events/*", "*", "Equivalent", "", Some("")),
+            (
+                "events.k8s.io",
+                "events",
+                "*",
+                "Equivalent",
+                "",
+                Some("events.k8s.io"),
+            ),
+            ("events.k8s.io", "events", "*", "Exact", "", None),
+        ] {
+            let list = |value: &str| Some(vec![value.to_owned()]);
+            let rule = NamedRuleWithOperations {
+                api_groups: list(group),
+                api_versions: list("v1"),
+                operations: list("CREATE"),
+                resources: list(resource),
+                scope: Some(scope.to_owned()),
+                resource_names: list("a"),
+            };
+            let mut resources = MatchResources {
+                match_policy: Some(policy.to_owned()),
+                resource_rules: Some(vec![rule]),
+                ..MatchResources::default()
+            };
+            let chosen = |resources: &MatchResources, operation, name| {
+                let subject = Subject {
+                    versions: &versions,
+                    subresource,
+                    operation,
+                    name,
+                };
+                Matcher::new(Some(resources))
+                    .version(&subject)
+                    .map(|row| row.group.as_str())
+            };
+            assert_eq!(
+                chosen(&resources, "CREATE", Some("a")),
+                expected,
+                "{resources:?}"
+            );
+            assert_eq!(chosen(&resources, "CREATE", None), expected);
+            assert_eq!(chosen(&resources, "CREATE", Some("b")), None);
+            assert_eq!(chosen(&resources, "DELETE", Some("a")), None);
+            resources.exclude_resource_rules = resources.resource_rules.take();
+            assert_eq!(
+                chosen(&resources, "CREATE", Some("a")).is_none(),
+                expected.is_some()
+            );
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Metrics of webhooks and policies. A name that promtool accepts is the same as in Kubernetes.
+
+use super::configuration::Webhook;
+use caravel_exporter::prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
+use caravel_exporter::{MetricsError, Registry};
+use std::time::Duration;
+
+const BUCKETS: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
+
+pub(crate) struct Metrics {
+    duration: HistogramVec,
+    requests: IntCounterVec,
+    failed_open: IntCounterVec,
+    policy_checks: IntCounterVec,
+    conversions: HistogramVec,
+}
+
+impl Metrics {
+    pub(crate) fn new(registry: &Registry) -> Result<Self, MetricsError> {
+        let counter = |name: &str, help: &str, labels: &[&str]| {
+            let counter = IntCounterVec::new(Opts::new(name, help), labels)
+                .map_err(MetricsError::Register)?;
+            registry.register(counter.clone()).map(|()| counter)
+        };
+        let histogram = |name: &str, help: &str, labels: &[&str]| {
+            let options = HistogramOpts::new(name, help).buckets(BUCKETS.to_vec());
+            let histogram = HistogramVec::new(options, labels).map_err(MetricsError::Register)?;
+            registry.register(histogram.clone()).map(|()| histogram)
+        };
+        Ok(Self {
+            duration: histogram(
+                "apiserver_admission_webhook_admission_duration_seconds",
+                "Duration of admission webhook calls",
+                &["name", "type", "operation", "rejected"],
+            )?,
+            requests: counter(
+                "apiserver_admission_webhook_request_total",
+                "Admission webhook calls; the code of a failed call is 503",
+                &["name", "type", "operation", "rejected", "code"],
+            )?,
+            failed_open: counter(
+                "apiserver_admission_webhook_fail_open_total",
+                "Failed admission webhook calls that were ignored",
+                &["name", "type"],
+            )?,
+            policy_checks: counter(
+                "apiserver_validating_admission_policy_check_total",
+                "Validations of admission policies that failed",
+                &[
+                    "policy",
+                    "policy_binding",
+                    "error_type",
+                    "enforcement_action",
+                ],
+            )?,
+            conversions: histogram(
+                "apiserver_crd_conversion_webhook_duration_seconds",
+                "Duration of CRD conversion webhook calls",
+                &["crd_name", "to_version", "succeeded"],
+            )?,
+        })
+    }
+
+    pub(super) fn webhook(
+        &self,
+        hook: &Webhook,
+        operation: &str,
+        code: u16,
+        fails_open: bool,
+        took: Duration,
+    ) {
+        let (name, phase) = (
+            hook.spec.name.as_str(),
+            if hook.mutating { "admit" } else { "validating" },
+        );
+        let rejected = (code != 200 && !fails_open).to_string();
+        self.duration
+            .with_label_values(&[name, phase, operation, &rejected])
+            .observe(took.as_secs_f64());
+        self.requests
+            .with_label_values(&[name, phase, operation, &rejected, &code.to_string()])
+            .inc();
+        if fails_open {
+            self.failed_open.with_label_values(&[name, phase]).inc();
+        }
+    }
+
+    pub(super) fn policy(&self, policy: &str, binding: &str, errored: bool, action: &str) {
+        let error = if errored { "invalid_error" } else { "no_error" };
+        self.policy_checks
+            .with_label_values(&[policy, binding, error, &action.to_lowercase()])
+            .inc();
+    }
+
+    pub(crate) fn conversion(&self, crd: &str, version: &str, succeeded: bool, took: Duration) {
+        self.conversions
+            .with_label_values(&[crd, version, &succeeded.to_string()])
+            .observe(took.as_secs_f64());
+    }
+}

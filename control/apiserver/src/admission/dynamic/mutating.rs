@@ -1,0 +1,112 @@
+//! The mutating phase: policies, then webhooks, one after the other. A second round reinvokes those that ask for it.
+
+use super::configuration::Phase;
+use super::request::{Objects, Request};
+use super::{policy, webhook};
+use caravel_api::ApiError;
+use serde_json::json;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// Which policies and webhooks have not seen the latest object.
+#[derive(Default)]
+pub(crate) struct Rounds {
+    finished: usize,
+    changes: usize,
+    /// For each position with `reinvocationPolicy: IfNeeded`, the number of changes after its invocation.
+    seen: HashMap<usize, usize>,
+}
+
+impl Rounds {
+    pub(crate) const COUNT: usize = 2;
+
+    /// Notes that something changed the object.
+    pub(crate) fn changed(&mut self) {
+        self.changes += 1;
+    }
+
+    fn is_due(&self, position: usize) -> bool {
+        self.finished == 0
+            || self
+                .seen
+                .get(&position)
+                .is_some_and(|seen| *seen < self.changes)
+    }
+
+    fn invoked(&mut self, position: usize, changed: bool, reinvoked: bool) {
+        self.changes += usize::from(changed);
+        if reinvoked {
+            self.seen.insert(position, self.changes);
+        }
+    }
+}
+
+/// Returns the objects if any policy or webhook changed the new one.
+pub(super) async fn round(
+    request: &Request<'_>,
+    phase: &Phase,
+    mut objects: Arc<Objects>,
+    rounds: &mut Rounds,
+) -> Result<Option<Arc<Objects>>, ApiError> {
+    let before = rounds.changes;
+    for (position, (policy, binding)) in phase.policies.iter().enumerate() {
+        if rounds.is_due(position)
+            && !objects.new.is_null()
+            && let Some((mutated, changed)) =
+                policy::mutation::mutate(request, policy, binding, &objects).await?
+        {
+            if changed {
+                objects = adopt(request, &objects, &mutated).await?;
+            }
+            rounds.invoked(position, changed, policy.reinvoked);
+        }
+    }
+    for (index, hook) in phase.webhooks.iter().enumerate() {
+        let position = phase.policies.len() + index;
+        if !rounds.is_due(position) {
+            continue;
+        }
+        let Some(shown) = webhook::selected(request, hook, &objects).await? else {
+            continue;
+        };
+        let call = format!("round_{}_index_{index}", rounds.finished);
+        let patched = webhook::call(request, hook, &shown, &call)
+            .await?
+            .filter(|patched| *patched != shown.new);
+        let record = json!({"configuration": hook.configuration, "webhook": hook.spec.name, "mutated": patched.is_some()});
+        request.annotate(
+            format!("mutation.webhook.admission.k8s.io/{call}"),
+            &record.to_string(),
+        );
+        rounds.invoked(
+            position,
+            patched.is_some(),
+            hook.spec.reinvocation_policy.as_deref() == Some("IfNeeded"),
+        );
+        if let Some(patched) = patched {
+            objects = adopt(
+                request,
+                &objects,
+                &Objects::new(shown.row.clone(), patched, shown.old.clone()),
+            )
+            .await?;
+        }
+    }
+    rounds.finished += 1;
+    Ok((rounds.changes > before).then_some(objects))
+}
+
+/// `objects` with the new object of `mutated`, which may be in another version.
+async fn adopt(
+    request: &Request<'_>,
+    objects: &Objects,
+    mutated: &Objects,
+) -> Result<Arc<Objects>, ApiError> {
+    let alone = Objects::new(mutated.row.clone(), mutated.new.clone(), Arc::default());
+    let converted = request.in_version(&alone, &objects.row).await?;
+    Ok(Objects::new(
+        objects.row.clone(),
+        converted.new.clone(),
+        objects.old.clone(),
+    ))
+}

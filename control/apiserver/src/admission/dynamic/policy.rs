@@ -1,0 +1,102 @@
+//! Admission policies: whether a policy and its binding select a request, and with which parameters.
+//! Follows `apiserver/pkg/admission/plugin/policy`.
+
+pub(super) mod mutation;
+pub(super) mod validation;
+
+use super::configuration::{Binding, Policy};
+use super::request::{Identity, Objects, Request};
+use crate::conversion;
+use crate::encoding::shape;
+use caravel_api::selector::Selector;
+use caravel_api::{ApiError, Revision};
+use caravel_cel::Value;
+use std::sync::Arc;
+
+/// The objects in the policy's version, if both the policy and the binding match.
+async fn selected(
+    request: &Request<'_>,
+    policy: &Policy,
+    binding: &Binding,
+    objects: &Arc<Objects>,
+) -> Result<Option<Arc<Objects>>, ApiError> {
+    let identity = Identity::of_json(request, objects);
+    match request.matched(&policy.matcher, &identity)? {
+        Some(row) if request.matched(&binding.matcher, &identity)?.is_some() => {
+            request.in_version(objects, row).await.map(Some)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// The policy is evaluated once for each of these. An error is subject to its failure policy.
+async fn params(
+    request: &Request<'_>,
+    policy: &Policy,
+    binding: &Binding,
+) -> Result<Vec<Value>, String> {
+    let (Some(kind), Some(wanted)) = (&policy.param_kind, &binding.param) else {
+        return Ok(vec![Value::Null]);
+    };
+    let (api, failed) = (request.caller.api, |why: &str| {
+        format!("failed to configure binding: {why}")
+    });
+    let (version, kind) = (
+        kind.api_version.as_deref().unwrap_or_default(),
+        kind.kind.as_deref().unwrap_or_default(),
+    );
+    let snapshot = api.store.snapshot();
+    let row = snapshot
+        .catalog()
+        .by_api_version(version, kind)
+        .filter(|row| row.is_stored())
+        .cloned();
+    let row = row.ok_or_else(|| format!("failed to configure policy: failed to find resource referenced by paramKind: '{version}, Kind={kind}'"))?;
+    let namespace = match (
+        row.is_namespaced(),
+        wanted.namespace.as_deref().unwrap_or_default(),
+    ) {
+        (true, "") if request.target.namespace.is_empty() => {
+            return Err(failed(
+                "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources",
+            ));
+        }
+        (true, "") => request.target.namespace.as_str(),
+        (true, given) | (false, given @ "") => given,
+        (false, _) => {
+            return Err(failed(
+                "paramRef.namespace must not be provided for a cluster-scoped `paramKind`",
+            ));
+        }
+    };
+    let found: Vec<_> = match &wanted.selector {
+        None => Vec::from_iter(
+            snapshot
+                .entry(&row.key(namespace, wanted.name.as_deref().unwrap_or_default()))
+                .map(|entry| entry.json.clone()),
+        ),
+        Some(selector) => {
+            let selector = Selector::from_label_selector(Some(selector))
+                .map_err(|why| failed(&why.to_string()))?;
+            let all = snapshot.list(&row.prefix(row.is_namespaced().then_some(namespace)));
+            all.filter(|entry| selector.matches(&entry.meta.labels))
+                .map(|entry| entry.json.clone())
+                .collect()
+        }
+    };
+    if found.is_empty() && wanted.parameter_not_found_action.as_deref() == Some("Deny") {
+        return Err(failed(
+            "no params found for policy binding with `Deny` parameterNotFoundAction",
+        ));
+    }
+    let found = conversion::read_all(api, &row, found)
+        .await
+        .map_err(|error| failed(&error.message))?;
+    let values = found.into_iter().map(|json| {
+        let json =
+            shape::versioned(&row, json, Revision(0)).map_err(|error| failed(&error.message))?;
+        let json = serde_json::from_slice(&json).map_err(|error| failed(&error.to_string()))?;
+        Ok(Value::from_json(&json))
+    });
+    values.collect()
+}

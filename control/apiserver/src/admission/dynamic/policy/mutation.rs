@@ -1,0 +1,153 @@
+//! Evaluates a MutatingAdmissionPolicy: apply configurations and JSON patches, each on the result of the one before.
+
+use super::{params, selected};
+use crate::admission::dynamic::cel::{self, Scope};
+use crate::admission::dynamic::configuration::{Binding, Expression, Policy};
+use crate::admission::dynamic::request::{Objects, Request};
+use caravel_api::ApiError;
+use caravel_cel::Budget;
+use caravel_registry::admissionregistration::expression::Purpose;
+use caravel_schema::patch::{PatchError, json};
+use caravel_schema::tree::{ListKind, Shape};
+use caravel_schema::{TypeRef, managed};
+use serde_json::Value;
+use std::sync::Arc;
+
+/// If the policy was invoked: the objects in its version, and whether it changed the new one.
+pub(in crate::admission::dynamic) async fn mutate(
+    request: &Request<'_>,
+    policy: &Policy,
+    binding: &Binding,
+    objects: &Arc<Objects>,
+) -> Result<Option<(Arc<Objects>, bool)>, ApiError> {
+    let Some(first) = selected(request, policy, binding, objects).await? else {
+        return Ok(None);
+    };
+    let failed = |why: String| match policy.ignores_failures {
+        true => Ok(()),
+        false => Err(request.forbidden(
+            objects,
+            &format!(
+                "policy '{}' with binding '{}' denied request: {why}",
+                policy.name, binding.name
+            ),
+        )),
+    };
+    let params = params(request, policy, binding)
+        .await
+        .or_else(|why| failed(why).map(|()| Vec::new()))?;
+    let (mut current, mut invoked) = (first.clone(), false);
+    for param in &params {
+        let holds = || Scope::new(request, &current, param, None).holds(&policy.conditions);
+        if !policy.conditions.is_empty()
+            && !cel::run(holds)
+                .await
+                .or_else(|why| failed(why).map(|()| false))?
+        {
+            continue;
+        }
+        invoked = true;
+        for (purpose, expression) in &policy.mutations {
+            let apply = || {
+                let scope = Scope::new(request, &current, param, Some(&policy.variables));
+                let mutated = applied(
+                    &scope,
+                    *purpose,
+                    expression,
+                    &current.new,
+                    request.types(&current.row),
+                )?;
+                request.defaulted(&current.row, mutated)
+            };
+            match cel::run(apply).await {
+                Ok(mutated) => {
+                    current = Objects::new(current.row.clone(), mutated, current.old.clone())
+                }
+                Err(why) => failed(why)?,
+            }
+        }
+    }
+    let changed = current.new != first.new;
+    Ok(invoked.then_some((current, changed)))
+}
+
+fn applied(
+    scope: &Scope<'_>,
+    purpose: Purpose,
+    expression: &Expression,
+    object: &Value,
+    ty: TypeRef<'_>,
+) -> Result<Value, String> {
+    let budget = &mut Budget::default();
+    let patch = scope
+        .evaluate(expression, budget)?
+        .to_json(budget)
+        .map_err(|why| why.to_string())?;
+    match purpose {
+        Purpose::JsonPatch => json_patch(object, &patch),
+        _ => merge(object, &patch, ty),
+    }
+}
+
+/// A `test` operation that fails leaves the object as it is.
+fn json_patch(object: &Value, patch: &Value) -> Result<Value, String> {
+    match json::apply(object, patch.to_string().as_bytes()) {
+        Err(PatchError::DoesNotFit(why)) if why.starts_with("testing value") => Ok(object.clone()),
+        result => result.map_err(|error| format!("JSON Patch: {error}")),
+    }
+}
+
+/// Merges as server-side apply does, without taking ownership.
+fn merge(object: &Value, patch: &Value, ty: TypeRef<'_>) -> Result<Value, String> {
+    if !patch.is_object() {
+        return Err("an apply configuration must evaluate to an Object".to_owned());
+    }
+    check(patch, ty, "").map_err(|why| format!("invalid ApplyConfiguration: {why}"))?;
+    let writer = managed::Writer {
+        manager: "mutating-admission-policy",
+        api_version: object["apiVersion"].as_str().unwrap_or_default(),
+        subresource: "",
+        status_apart: false,
+        now: caravel_api::time::now(),
+    };
+    let mut merged = managed::apply(Some(object), patch, ty, &writer, true)
+        .map_err(|error| format!("error applying patch: {error}"))?;
+    if let Some(meta) = merged.get_mut("metadata").and_then(Value::as_object_mut) {
+        match object["metadata"].get("managedFields") {
+            Some(fields) => meta.insert("managedFields".to_owned(), fields.clone()),
+            None => meta.remove("managedFields"),
+        };
+    }
+    Ok(merged)
+}
+
+/// Rejects unknown fields, and atomic values: applying one would drop the parts that the policy does not mention.
+fn check(patch: &Value, ty: TypeRef<'_>, path: &str) -> Result<(), String> {
+    match (patch, ty.shape()) {
+        (
+            Value::Object(_),
+            Shape::Struct { atomic: true, .. } | Shape::Map { atomic: true, .. },
+        )
+        | (
+            Value::Array(_),
+            Shape::List {
+                kind: ListKind::Atomic,
+                ..
+            },
+        ) => Err(format!(
+            "may not mutate atomic arrays, maps or structs: {path}"
+        )),
+        (Value::Array(items), Shape::List { .. }) => items
+            .iter()
+            .enumerate()
+            .try_for_each(|(at, item)| check(item, ty.item(), &format!("{path}[{at}]"))),
+        (Value::Object(members), Shape::Struct { .. } | Shape::Map { .. }) => members
+            .iter()
+            .try_for_each(|(key, value)| match ty.child(key) {
+                Some(child) => check(value, child, &format!("{path}.{key}")),
+                None if matches!(ty.shape(), Shape::Struct { open: true, .. }) => Ok(()),
+                None => Err(format!("{path}.{key}: field not declared in schema")),
+            }),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,209 @@
+//! Evaluates ValidatingAdmissionPolicies and carries out their bindings' actions: Deny, Warn and Audit.
+
+use super::{params, selected};
+use crate::admission::dynamic::cel::{self, Scope};
+use crate::admission::dynamic::configuration::{Binding, Expression, Policy};
+use crate::admission::dynamic::request::{Objects, Request};
+use caravel_api::ApiError;
+use caravel_cel::{Budget, Value};
+use k8s_openapi::api::admissionregistration::v1::Validation;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::StatusCause;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// A longer result of a `messageExpression` is not used.
+const MAX_MESSAGE: usize = 5 * 1024;
+/// Failures that are recorded in one audit event.
+const MAX_AUDITED: usize = 50;
+
+/// A validation that is false or cannot be evaluated.
+struct Violation {
+    index: usize,
+    message: String,
+    reason: Option<String>,
+    errored: bool,
+}
+
+impl Violation {
+    fn error(index: usize, message: String) -> Self {
+        Self {
+            index,
+            message,
+            reason: None,
+            errored: true,
+        }
+    }
+}
+
+#[derive(Default)]
+struct Evaluation {
+    violations: Vec<Violation>,
+    annotations: Vec<(String, String)>,
+}
+
+pub(in crate::admission::dynamic) async fn validate(
+    request: &Request<'_>,
+    policies: &[(Arc<Policy>, Arc<Binding>)],
+    objects: &Arc<Objects>,
+) -> Result<(), ApiError> {
+    let (mut denial, mut audited) = (None, Vec::new());
+    let mut annotations = BTreeMap::<String, BTreeSet<String>>::new();
+    for (policy, binding) in policies {
+        let Some(objects) = selected(request, policy, binding, objects).await? else {
+            continue;
+        };
+        let who = format!(
+            "ValidatingAdmissionPolicy '{}' with binding '{}'",
+            policy.name, binding.name
+        );
+        let params = params(request, policy, binding)
+            .await
+            .unwrap_or_else(|why| {
+                if !policy.ignores_failures {
+                    denial.get_or_insert_with(|| {
+                        deny(request, &objects, &who, &Violation::error(0, why))
+                    });
+                }
+                Vec::new()
+            });
+        for param in &params {
+            let evaluation = cel::run(|| {
+                evaluate(
+                    &Scope::new(request, &objects, param, Some(&policy.variables)),
+                    policy,
+                )
+            })
+            .await;
+            for (key, value) in evaluation.annotations {
+                annotations
+                    .entry(format!("{}/{key}", policy.name))
+                    .or_default()
+                    .insert(value);
+            }
+            let allow = ["Allow".to_owned()];
+            for violation in evaluation.violations {
+                let Violation {
+                    index,
+                    message,
+                    errored,
+                    ..
+                } = &violation;
+                for action in if *errored && policy.ignores_failures {
+                    &allow[..]
+                } else {
+                    &binding.actions[..]
+                } {
+                    request.caller.api.dynamic_metrics.policy(
+                        &policy.name,
+                        &binding.name,
+                        *errored,
+                        action,
+                    );
+                    match action.as_str() {
+                        "Deny" if denial.is_none() => {
+                            denial = Some(deny(request, &objects, &who, &violation))
+                        }
+                        "Warn" => request.warn(&format!("Validation failed for {who}: {message}")),
+                        "Audit" if audited.len() < MAX_AUDITED => audited.push(json!({
+                            "message": message, "policy": policy.name, "binding": binding.name,
+                            "expressionIndex": index, "validationActions": binding.actions,
+                        })),
+                        _ => {}
+                    }
+                }
+            }
+        }
+    }
+    for (key, values) in annotations {
+        request.annotate(key, &Vec::from_iter(values).join(", "));
+    }
+    if !audited.is_empty() {
+        request.annotate(
+            "validation.policy.admission.k8s.io/validation_failure".to_owned(),
+            &json!(audited).to_string(),
+        );
+    }
+    denial.map_or(Ok(()), Err)
+}
+
+fn deny(request: &Request<'_>, objects: &Objects, who: &str, violation: &Violation) -> ApiError {
+    let message = format!("{who} denied request: {}", violation.message);
+    let mut error = request.forbidden(objects, &message);
+    (error.code, error.reason) = match violation.reason.as_deref() {
+        Some("Forbidden") => (403, "Forbidden"),
+        Some("RequestEntityTooLarge") => (413, "RequestEntityTooLarge"),
+        _ => (422, "Invalid"),
+    };
+    let cause = StatusCause {
+        message: Some(message),
+        ..StatusCause::default()
+    };
+    error.details.get_or_insert_default().causes = Some(vec![cause]);
+    error
+}
+
+fn evaluate(scope: &Scope<'_>, policy: &Policy) -> Evaluation {
+    let mut found = Evaluation::default();
+    match scope.holds(&policy.conditions) {
+        Ok(true) => {}
+        Ok(false) => return found,
+        Err(why) => {
+            found.violations.push(Violation::error(0, why));
+            return found;
+        }
+    }
+    let budget = &mut Budget::default();
+    for (index, (validation, test, explanation)) in policy.validations.iter().enumerate() {
+        match scope.test(test, budget) {
+            Ok(true) => {}
+            Ok(false) => found.violations.push(Violation {
+                index,
+                message: message(scope, validation, explanation.as_ref(), budget),
+                reason: validation.reason.clone(),
+                errored: false,
+            }),
+            Err(why) => found.violations.push(Violation::error(index, why)),
+        }
+    }
+    let budget = &mut Budget::default();
+    for (index, (key, expression)) in policy.annotations.iter().enumerate() {
+        match scope.evaluate(expression, budget) {
+            Ok(Value::Text(text)) if !text.trim().is_empty() => {
+                found
+                    .annotations
+                    .push((key.clone(), text.trim().chars().take(10 * 1024).collect()));
+            }
+            Ok(Value::Text(_) | Value::Null) => {}
+            Ok(other) => {
+                let why = format!(
+                    "valueExpression '{}' must evaluate to string or null but got {}",
+                    expression.source,
+                    other.type_name()
+                );
+                found.violations.push(Violation::error(index, why));
+            }
+            Err(why) => found.violations.push(Violation::error(index, why)),
+        }
+    }
+    found
+}
+
+fn message(
+    scope: &Scope<'_>,
+    validation: &Validation,
+    expression: Option<&Expression>,
+    budget: &mut Budget,
+) -> String {
+    if let Some(Ok(Value::Text(text))) =
+        expression.map(|expression| scope.evaluate(expression, budget))
+        && (1..=MAX_MESSAGE).contains(&text.trim().len())
+        && !text.trim().contains('\n')
+    {
+        return text.trim().to_owned();
+    }
+    match &validation.message {
+        Some(message) => message.trim().to_owned(),
+        None => format!("failed expression: {}", validation.expression.trim()),
+    }
+}

@@ -1,0 +1,405 @@
+//! A request as webhooks and policies see it: its attributes, and its objects as JSON in the version that a rule asks for.
+
+use super::matching::{Matcher, Subject};
+use crate::conversion;
+use crate::encoding::{scale, version};
+use crate::request::ask::Annotations;
+use crate::request::target::Target;
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::{ApiError, Kind, Row, RowRef};
+use caravel_auth::UserInfo;
+use caravel_registry::Object;
+use caravel_store::{Entry, Snapshot};
+use k8s_openapi::api::core::v1::Namespace;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, OnceLock};
+
+/// Who writes, and how.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller<'a> {
+    pub api: &'a ApiServer,
+    pub user: &'a UserInfo,
+    /// None for a write from this process.
+    pub annotations: Option<&'a Annotations>,
+    pub dry_run: bool,
+}
+
+/// The responses so far, by a webhook's address in memory and the review that it was sent.
+type Responses = HashMap<(usize, Bytes), Result<Bytes, String>>;
+
+pub(super) struct Request<'a> {
+    pub caller: Caller<'a>,
+    pub target: Target,
+    pub operation: &'static str,
+    pub responses: Mutex<Responses>,
+    options: Value,
+    versions: Vec<RowRef>,
+    /// Group, version and kind of a subresource whose body is not the object itself.
+    body_kind: Option<(&'static str, &'static str, &'static str)>,
+}
+
+/// The object as it is to be and as it is, in one version. An absent one is null.
+pub(super) struct Objects {
+    pub row: RowRef,
+    pub new: Value,
+    pub old: Arc<Value>,
+    /// `object`, `oldObject`, `request` and `namespaceObject` in CEL, each made on first use.
+    pub variables: [OnceLock<caravel_cel::Value>; 4],
+}
+
+impl Objects {
+    pub(super) fn new(row: RowRef, new: Value, old: Arc<Value>) -> Arc<Self> {
+        Arc::new(Self {
+            row,
+            new,
+            old,
+            variables: Default::default(),
+        })
+    }
+}
+
+/// The name of a request's object, and the labels of the new and the old one.
+pub(super) struct Identity {
+    name: String,
+    labels: Vec<BTreeMap<String, String>>,
+}
+
+impl Identity {
+    pub(super) fn of(
+        request: &Request<'_>,
+        new: Option<&dyn Object>,
+        old: Option<&dyn Object>,
+    ) -> Self {
+        // A Scale has no labels.
+        let labels = |object: &dyn Object| {
+            object
+                .meta()
+                .labels
+                .clone()
+                .filter(|_| request.body_kind.is_none())
+        };
+        Self {
+            name: request
+                .name(new.and_then(|new| new.meta().name.as_deref()))
+                .to_owned(),
+            labels: new
+                .into_iter()
+                .chain(old)
+                .map(|it| labels(it).unwrap_or_default())
+                .collect(),
+        }
+    }
+
+    pub(super) fn of_json(request: &Request<'_>, objects: &Objects) -> Self {
+        let labels = |meta: &Value| {
+            let labels = meta["labels"].as_object().into_iter().flatten();
+            labels
+                .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
+                .collect()
+        };
+        let both = [&objects.new, &*objects.old].into_iter();
+        Self {
+            name: request
+                .name(objects.new["metadata"]["name"].as_str())
+                .to_owned(),
+            labels: both
+                .filter_map(|object| object.get("metadata"))
+                .map(labels)
+                .collect(),
+        }
+    }
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn new(
+        caller: Caller<'a>,
+        snapshot: &Snapshot,
+        target: &Target,
+        operation: &'static str,
+        options: Value,
+    ) -> Self {
+        let (own, subresource) = (&target.version, target.subresource);
+        let catalog = snapshot.catalog();
+        let others = catalog.rows().filter(|row| {
+            own.is_stored()
+                && row.storage == own.storage
+                && *row != own
+                && (subresource.is_empty() || row.subresource(subresource).is_some())
+        });
+        let body_kind = match (own.plural.as_str(), subresource) {
+            (_, "scale") => Some(("autoscaling", "v1", "Scale")),
+            _ if !own.group.is_empty() => None,
+            ("bindings", _) | (_, "binding") => Some(("", "v1", "Binding")),
+            (_, "eviction") => Some(("policy", "v1", "Eviction")),
+            (_, "token") => Some(("authentication.k8s.io", "v1", "TokenRequest")),
+            (_, "exec") => Some(("", "v1", "PodExecOptions")),
+            (_, "attach") => Some(("", "v1", "PodAttachOptions")),
+            (_, "portforward") => Some(("", "v1", "PodPortForwardOptions")),
+            ("pods", "proxy") => Some(("", "v1", "PodProxyOptions")),
+            ("nodes", "proxy") => Some(("", "v1", "NodeProxyOptions")),
+            ("services", "proxy") => Some(("", "v1", "ServiceProxyOptions")),
+            _ => None,
+        };
+        Self {
+            caller,
+            target: target.clone(),
+            operation,
+            responses: Mutex::default(),
+            options,
+            versions: [own].into_iter().chain(others).cloned().collect(),
+            body_kind,
+        }
+    }
+
+    pub(super) fn subject<'n>(&self, name: Option<&'n str>) -> Subject<'_, 'n> {
+        Subject {
+            versions: &self.versions,
+            subresource: self.target.subresource,
+            operation: self.operation,
+            name,
+        }
+    }
+
+    /// A new object has the name in its body, which is empty until one is generated.
+    pub(super) fn name<'s>(&'s self, in_body: Option<&'s str>) -> &'s str {
+        match self.operation == "CREATE" && self.body_kind.is_none() {
+            true => in_body.unwrap_or_default(),
+            false => &self.target.name,
+        }
+    }
+
+    fn is_namespace(&self) -> bool {
+        *self.target.row == *Namespace::row()
+    }
+
+    /// The Namespace that the object is in.
+    pub(super) fn namespace(&self) -> Result<Option<Arc<Entry>>, ApiError> {
+        let (row, name) = (Namespace::row(), &self.target.namespace);
+        if name.is_empty() {
+            return Ok(None);
+        }
+        let found = self.caller.api.store.snapshot().entry(&row.key("", name));
+        found
+            .map(Some)
+            .ok_or_else(|| ApiError::not_found(row, name))
+    }
+
+    /// The version in which `matcher` wants this request, if its rules and selectors match.
+    pub(super) fn matched(
+        &self,
+        matcher: &Matcher,
+        identity: &Identity,
+    ) -> Result<Option<&RowRef>, ApiError> {
+        let Some(row) = matcher.version(&self.subject(Some(&identity.name))) else {
+            return Ok(None);
+        };
+        if !matcher.objects.is_empty()
+            && !identity
+                .labels
+                .iter()
+                .any(|labels| matcher.objects.matches(labels))
+        {
+            return Ok(None);
+        }
+        let selected = if matcher.namespaces.is_empty() {
+            true
+        } else if self.is_namespace() {
+            identity
+                .labels
+                .first()
+                .is_some_and(|labels| matcher.namespaces.matches(labels))
+        } else {
+            self.namespace()?
+                .is_none_or(|namespace| matcher.namespaces.matches(&namespace.meta.labels))
+        };
+        Ok(selected.then_some(row))
+    }
+
+    fn kind<'s>(&self, row: &'s Row) -> (&'s str, &'s str, &'s str) {
+        self.body_kind
+            .unwrap_or((&row.group, &row.version, &row.kind))
+    }
+
+    /// `apiVersion` and `kind` of the request's body.
+    pub(super) fn type_meta(&self) -> (Value, Value) {
+        let (group, version, kind) = self.kind(&self.target.version);
+        (
+            format!("{group}/{version}").trim_start_matches('/').into(),
+            kind.into(),
+        )
+    }
+
+    pub(super) fn types<'s>(&self, row: &'s Row) -> caravel_schema::TypeRef<'s> {
+        match self.body_kind {
+            Some(_) => caravel_schema::Schema::untyped(),
+            None => caravel_registry::types(row),
+        }
+    }
+
+    /// An AdmissionRequest without its uid and its objects.
+    pub(super) fn attributes(&self, objects: &Objects) -> Value {
+        let kind = |row: &Row| {
+            let (group, version, kind) = self.kind(row);
+            json!({"group": group, "version": version, "kind": kind})
+        };
+        let resource = |row: &Row| json!({"group": row.group.as_str(), "version": row.version.as_str(), "resource": row.plural.as_str()});
+        let mut attributes = json!({
+            "kind": kind(&objects.row),
+            "resource": resource(&objects.row),
+            "requestKind": kind(&self.target.version),
+            "requestResource": resource(&self.target.version),
+            "operation": self.operation,
+            "userInfo": self.caller.user,
+            "dryRun": self.caller.dry_run,
+            "options": self.options,
+        });
+        let name = self.name(objects.new["metadata"]["name"].as_str());
+        for (field, value) in [
+            ("name", name),
+            (
+                "namespace",
+                if self.is_namespace() {
+                    name
+                } else {
+                    &self.target.namespace
+                },
+            ),
+            ("subResource", self.target.subresource),
+            ("requestSubResource", self.target.subresource),
+        ] {
+            if !value.is_empty() {
+                attributes[field] = value.into();
+            }
+        }
+        attributes
+    }
+
+    /// `pods "x" is forbidden: why`.
+    pub(super) fn forbidden(&self, objects: &Objects, why: &str) -> ApiError {
+        let (row, meta) = (&self.target.version, &objects.new["metadata"]);
+        let name = match self.name(meta["name"].as_str()) {
+            "" => meta["generateName"].as_str().unwrap_or_default(),
+            name => name,
+        };
+        ApiError::forbidden_because(&row.group, &row.plural, name, why)
+    }
+
+    /// The objects in the version of the request.
+    pub(super) async fn present(
+        &self,
+        new: Option<&dyn Object>,
+        old: Option<&dyn Object>,
+    ) -> Result<Arc<Objects>, ApiError> {
+        let row = &self.target.version;
+        let shown = |object: Option<&dyn Object>| match object {
+            None => Ok(Value::Null),
+            Some(object) if self.body_kind.is_some() => {
+                scale::of(&self.target.row, &object.to_value()).map_err(ApiError::internal)
+            }
+            Some(object) => Ok(version::shown(row, object)),
+        };
+        let (new, mut old) = (shown(new)?, shown(old)?);
+        // A deletion reads a custom resource in the version that it is stored in.
+        if self.operation == "DELETE" && conversion::applies(row) {
+            old = self.convert(old, row, row).await?;
+        }
+        Ok(Objects::new(row.clone(), new, Arc::new(old)))
+    }
+
+    /// `object` as a mutation of its presented form has left it.
+    pub(super) fn absorb(
+        &self,
+        mutated: &Value,
+        object: &dyn Object,
+    ) -> Result<Box<dyn Object>, ApiError> {
+        if self.body_kind.is_none() {
+            return version::from_value(&self.target.version, mutated.clone())
+                .map_err(ApiError::internal);
+        }
+        let replicas = &mutated["spec"]["replicas"];
+        let number = if replicas.is_null() {
+            Some(0)
+        } else {
+            replicas.as_i64().and_then(|it| i32::try_from(it).ok())
+        };
+        let number = number.ok_or_else(|| {
+            ApiError::internal(
+                "a mutation set spec.replicas to a value that is not a 32-bit integer",
+            )
+        })?;
+        let mut value = object.to_value();
+        scale::set_replicas(&self.target.row, &mut value, number);
+        self.target
+            .resource()
+            .from_value(value)
+            .map_err(ApiError::internal)
+    }
+
+    /// Decodes and defaults the result of a mutation.
+    pub(super) fn defaulted(&self, row: &Row, mutated: Value) -> Result<Value, String> {
+        if self.body_kind.is_some() {
+            return Some(mutated)
+                .filter(Value::is_object)
+                .ok_or_else(|| "the result is not an object".to_owned());
+        }
+        let mut object = version::from_value(row, mutated).map_err(|error| error.to_string())?;
+        caravel_registry::resource(row).apply_defaults(&mut *object);
+        Ok(version::shown(row, &*object))
+    }
+
+    pub(super) async fn in_version(
+        &self,
+        objects: &Arc<Objects>,
+        row: &RowRef,
+    ) -> Result<Arc<Objects>, ApiError> {
+        if objects.row == *row {
+            return Ok(objects.clone());
+        }
+        let new = self.convert(objects.new.clone(), &objects.row, row).await?;
+        let old = self
+            .convert((*objects.old).clone(), &objects.row, row)
+            .await?;
+        Ok(Objects::new(row.clone(), new, Arc::new(old)))
+    }
+
+    async fn convert(&self, mut object: Value, from: &Row, to: &Row) -> Result<Value, ApiError> {
+        if object.is_null() || self.body_kind.is_some() {
+            return Ok(object);
+        }
+        if conversion::applies(to) {
+            let mut converted = Box::pin(conversion::convert(
+                self.caller.api,
+                to,
+                vec![object],
+                &to.api_version(),
+            ))
+            .await?;
+            return Ok(converted.pop().unwrap_or_default());
+        }
+        if to.made.is_some() {
+            object["apiVersion"] = to.api_version().into();
+            return Ok(object);
+        }
+        let object = version::from_value(from, object).map_err(ApiError::internal)?;
+        let stored = caravel_registry::resource(from).encode_stored(&*object);
+        let object = caravel_registry::resource(to)
+            .decode_stored(&stored)
+            .map_err(ApiError::internal)?;
+        Ok(version::shown(to, &*object))
+    }
+
+    pub(super) fn warn(&self, text: &str) {
+        if let Some(annotations) = self.caller.annotations {
+            annotations.warn(text);
+        }
+    }
+
+    pub(super) fn annotate(&self, key: String, value: &str) {
+        if let Some(annotations) = self.caller.annotations {
+            annotations.audit(key, value);
+        }
+    }
+}

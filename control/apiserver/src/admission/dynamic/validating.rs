@@ -1,0 +1,41 @@
+//! The validating phase: policies, then all webhooks in parallel. The first denial in their order is the response.
+
+use super::configuration::{Phase, Webhook};
+use super::request::{Objects, Request};
+use super::{policy, webhook};
+use caravel_api::ApiError;
+use futures::StreamExt;
+use std::sync::Arc;
+
+/// Webhooks that one write calls at a time.
+const PARALLEL: usize = 32;
+
+pub(super) async fn validate(
+    request: &Request<'_>,
+    phase: &Phase,
+    objects: &Arc<Objects>,
+) -> Result<(), ApiError> {
+    policy::validation::validate(request, &phase.policies, objects).await?;
+    let mut calls = Vec::new();
+    for hook in &phase.webhooks {
+        if let Some(objects) = webhook::selected(request, hook, objects).await? {
+            calls.push(call(request, hook, objects, calls.len()));
+        }
+    }
+    let results: Vec<_> = futures::stream::iter(calls)
+        .buffered(PARALLEL)
+        .collect()
+        .await;
+    results.into_iter().collect()
+}
+
+async fn call(
+    request: &Request<'_>,
+    hook: &Webhook,
+    objects: Arc<Objects>,
+    index: usize,
+) -> Result<(), ApiError> {
+    webhook::call(request, hook, &objects, &format!("round_0_index_{index}"))
+        .await
+        .map(drop)
+}

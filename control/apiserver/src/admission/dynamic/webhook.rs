@@ -1,0 +1,218 @@
+//! Calls one admission webhook and applies its failure policy. Follows `apiserver/pkg/admission/plugin/webhook`.
+
+pub(crate) mod health;
+mod response;
+
+use super::cel::{self, Scope};
+use super::configuration::Webhook;
+use super::request::{Identity, Objects, Request};
+use crate::outbound::webhook::{Client, review_version};
+use bytes::Bytes;
+use caravel_api::ApiError;
+use caravel_schema::patch::{PatchError, json};
+use response::Response;
+use serde::Serialize;
+use serde_json::Value;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Room for a patch, in base64, that replaces the largest object.
+const MAX_RESPONSE: usize = 4 << 20;
+
+fn ignores_failures(hook: &Webhook) -> bool {
+    hook.spec.failure_policy.as_deref() == Some("Ignore")
+}
+
+/// A node renewing its Lease. If a webhook could fail or delay that, every node would be marked as lost.
+fn is_heartbeat(request: &Request<'_>) -> bool {
+    let target = &request.target;
+    request.caller.user.as_node().is_some()
+        && (target.row.group.as_str(), target.row.plural.as_str())
+            == ("coordination.k8s.io", "leases")
+        && target.namespace == "kube-node-lease"
+}
+
+/// The objects in the webhook's version, if it is to be called.
+pub(super) async fn selected(
+    request: &Request<'_>,
+    hook: &Webhook,
+    objects: &Arc<Objects>,
+) -> Result<Option<Arc<Objects>>, ApiError> {
+    let row = request.matched(&hook.matcher, &Identity::of_json(request, objects))?;
+    let Some(row) = row.filter(|_| !is_heartbeat(request)) else {
+        return Ok(None);
+    };
+    let objects = request.in_version(objects, row).await?;
+    if hook.conditions.is_empty() {
+        return Ok(Some(objects));
+    }
+    let holds =
+        || Scope::new(request, &objects, &caravel_cel::Value::Null, None).holds(&hook.conditions);
+    match cel::run(holds).await {
+        Ok(holds) => Ok(holds.then_some(objects)),
+        Err(_) if ignores_failures(hook) => Ok(None),
+        Err(why) => Err(request.forbidden(
+            &objects,
+            &format!("match conditions of webhook {:?}: {why}", hook.spec.name),
+        )),
+    }
+}
+
+/// Returns the patched object, if the webhook sent a patch. `position` names the call in audit annotations.
+pub(super) async fn call(
+    request: &Request<'_>,
+    hook: &Webhook,
+    objects: &Objects,
+    position: &str,
+) -> Result<Option<Value>, ApiError> {
+    let (name, metrics) = (&hook.spec.name, &request.caller.api.dynamic_metrics);
+    let started = Instant::now();
+    let (response, sent) = response(request, hook, objects).await;
+    let outcome = response.and_then(|response| decide(request, hook, objects, response));
+    let code = match &outcome {
+        Ok(Ok(_)) => 200,
+        Ok(Err(denial)) => denial.code,
+        Err(_) => 503,
+    };
+    let fails_open = outcome.is_err() && ignores_failures(hook);
+    if sent {
+        *hook.failure.lock() = outcome
+            .as_ref()
+            .err()
+            .map(|why| (Instant::now(), why.clone()));
+        metrics.webhook(hook, request.operation, code, fails_open, started.elapsed());
+    }
+    outcome.unwrap_or_else(|why| {
+        if sent {
+            tracing::warn!(
+                webhook = name,
+                configuration = hook.configuration,
+                fails_open,
+                why,
+                "calling an admission webhook failed"
+            );
+        }
+        if !fails_open {
+            return Err(ApiError::internal(format!(
+                "failed calling webhook {name:?}: {why}"
+            )));
+        }
+        let phase = if hook.mutating {
+            "mutation"
+        } else {
+            "validating"
+        };
+        request.annotate(
+            format!("failed-open.{phase}.webhook.admission.k8s.io/{position}"),
+            name,
+        );
+        Ok(None)
+    })
+}
+
+/// The outer error is a failed call, which the failure policy may ignore; the inner one rejects the request.
+fn decide(
+    request: &Request<'_>,
+    hook: &Webhook,
+    objects: &Objects,
+    response: Response,
+) -> Result<Result<Option<Value>, ApiError>, String> {
+    let name = &hook.spec.name;
+    for (key, value) in response.audit_annotations.iter().flatten() {
+        request.annotate(format!("{name}/{key}"), value);
+    }
+    response
+        .warnings
+        .iter()
+        .flatten()
+        .for_each(|text| request.warn(text));
+    if !response.allowed.unwrap_or_default() {
+        return Ok(Err(response.denial(name)));
+    }
+    let Some(patch) = response.patch()?.filter(|_| hook.mutating) else {
+        return Ok(Ok(None));
+    };
+    let failed = |why: &str| ApiError::internal(format!("admission webhook {name:?} {why}"));
+    if objects.new.is_null() {
+        return Ok(Err(failed(
+            "attempted to modify the object, which is not supported for this operation",
+        )));
+    }
+    let patched = match json::apply(&objects.new, &patch) {
+        Err(PatchError::Malformed(why)) => {
+            return Err(format!(
+                "received undecodable patch in webhook response: {}",
+                response::cut(&why)
+            ));
+        }
+        Err(error) => Err(error.to_string()),
+        Ok(patched) => request.defaulted(&objects.row, patched),
+    };
+    Ok(patched.map(Some).map_err(|why| {
+        failed(&format!(
+            "returned a patch that cannot be applied: {}",
+            response::cut(&why)
+        ))
+    }))
+}
+
+/// The response, and whether the webhook was called for it: a retried write reuses the response to an identical review.
+async fn response(
+    request: &Request<'_>,
+    hook: &Webhook,
+    objects: &Objects,
+) -> (Result<Response, String>, bool) {
+    #[derive(Serialize)]
+    #[serde(rename_all = "camelCase")]
+    struct AdmissionRequest<'a> {
+        #[serde(flatten)]
+        attributes: Value,
+        object: &'a Value,
+        old_object: &'a Value,
+    }
+    let review = AdmissionRequest {
+        attributes: request.attributes(objects),
+        object: &objects.new,
+        old_object: &objects.old,
+    };
+    // JSON values always serialize.
+    let review = Bytes::from(serde_json::to_vec(&review).unwrap_or_default());
+    let key = (std::ptr::from_ref(hook).addr(), review.clone());
+    let known = request.responses.lock().get(&key).cloned();
+    if let Some(known) = known {
+        return (known.and_then(|body| response::decode(&body)), false);
+    }
+    let body = post(request, hook, &review).await;
+    let response = body
+        .as_ref()
+        .map(|(response, _)| response.clone())
+        .map_err(String::clone);
+    request
+        .responses
+        .lock()
+        .insert(key, body.map(|(_, body)| body));
+    (response, true)
+}
+
+async fn post(
+    request: &Request<'_>,
+    hook: &Webhook,
+    review: &[u8],
+) -> Result<(Response, Bytes), String> {
+    let (spec, uid) = (&hook.spec, uuid::Uuid::new_v4().to_string());
+    let version = review_version(&spec.admission_review_versions);
+    let head = format!(
+        r#"{{"kind":"AdmissionReview","apiVersion":"admission.k8s.io/{version}","request":{{"uid":"{uid}","#
+    );
+    let body = [head.as_bytes(), review.get(1..).unwrap_or_default(), b"}"].concat();
+    let seconds = spec.timeout_seconds.unwrap_or(10).unsigned_abs().into();
+    let body = Client::new(&spec.client_config)?
+        .post(request.caller.api, body.into(), seconds, MAX_RESPONSE)
+        .await;
+    let body = body.map_err(|why| format!("failed to call webhook: {why}"))?;
+    let response = response::verify(&body, version, &uid, hook.mutating);
+    Ok((
+        response.map_err(|why| format!("received invalid webhook response: {why}"))?,
+        body,
+    ))
+}

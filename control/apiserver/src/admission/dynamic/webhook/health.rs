@@ -1,0 +1,75 @@
+//! `/debug/webhooks`: whether this server can call each admission and conversion webhook. `caravel doctor` reads it.
+//!
+//! It opens a TLS connection to each and sends no review. A webhook that connects and then fails shows by its latest call.
+
+use crate::outbound::webhook::Client;
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use caravel_registry::admissionregistration::client_config::of_conversion;
+use caravel_registry::extension::custom;
+use futures::StreamExt;
+use k8s_openapi::api::admissionregistration::v1::WebhookClientConfig;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+const PARALLEL: usize = 64;
+/// An older failure says little about a webhook that has not been called since.
+const RECENT: Duration = Duration::from_secs(300);
+
+pub(crate) async fn report(api: &ApiServer) -> Result<Value, ApiError> {
+    let (snapshot, mut probes) = (api.store.snapshot(), Vec::new());
+    let configuration = api.dynamic.current(&snapshot)?.unwrap_or_default();
+    for hook in configuration
+        .mutating
+        .webhooks
+        .iter()
+        .chain(&configuration.validating.webhooks)
+    {
+        let kind = if hook.mutating {
+            "MutatingWebhookConfiguration"
+        } else {
+            "ValidatingWebhookConfiguration"
+        };
+        let failure = hook
+            .failure
+            .lock()
+            .clone()
+            .filter(|(at, _)| at.elapsed() < RECENT);
+        let item = json!({
+            "kind": kind,
+            "name": hook.configuration,
+            "webhook": hook.spec.name,
+            "failurePolicy": hook.spec.failure_policy,
+            "error": failure.map(|(_, why)| why),
+        });
+        probes.push(probe(api, hook.spec.client_config.clone(), item));
+    }
+    for row in snapshot.catalog().stored() {
+        let webhook = custom::rules(row).and_then(custom::Rules::conversion_webhook);
+        if let Some(config) = webhook.and_then(|webhook| webhook.client_config.as_ref()) {
+            let item = json!({"kind": "CustomResourceDefinition", "name": row.group_resource(), "error": null});
+            probes.push(probe(api, of_conversion(config), item));
+        }
+    }
+    let items: Vec<Value> = futures::stream::iter(probes)
+        .buffered(PARALLEL)
+        .collect()
+        .await;
+    Ok(json!({ "items": items }))
+}
+
+async fn probe(api: &ApiServer, config: WebhookClientConfig, mut item: Value) -> Value {
+    let connected = match Client::new(&config) {
+        Ok(client) => client
+            .backend
+            .connect(api)
+            .await
+            .map(drop)
+            .map_err(|(_, why)| why),
+        Err(why) => Err(why),
+    };
+    if let Err(why) = connected {
+        item["error"] = why.into();
+    }
+    item
+}

@@ -1,0 +1,116 @@
+//! A policy can reveal its parameters in messages, so whoever chooses them must be allowed to read them.
+//! Upstream: pkg/registry/admissionregistration/*/authz.go.
+
+use super::{Admission, New, Old};
+use crate::filters::rights;
+use caravel_api::kinds::split_api_version;
+use caravel_api::{ApiError, FieldError, FieldErrors, ObjectName, Path};
+use caravel_auth::Attributes;
+use caravel_registry::Object;
+use k8s_openapi::api::admissionregistration::v1::{
+    MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, ParamKind, ParamRef,
+    ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
+};
+
+/// The parameters that an object chooses. A policy has no reference; a binding whose policy is missing has no kind.
+type Choice = (Option<ParamKind>, Option<(String, ParamRef)>);
+
+pub(super) fn readable(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let Some(choice) = object
+        .as_deref()
+        .filter(|_| write.target.row.group == "admissionregistration.k8s.io")
+        .and_then(|new| choice(write, new))
+    else {
+        return Ok(());
+    };
+    if old.and_then(|old| self::choice(write, old)).as_ref() == Some(&choice) {
+        return Ok(());
+    }
+    let (kind, reference) = (
+        choice.0.unwrap_or_default(),
+        choice.1.map(|(_, reference)| reference),
+    );
+    let (version, catalog) = (
+        kind.api_version.unwrap_or_default(),
+        write.snapshot.catalog(),
+    );
+    let row = catalog.by_api_version(&version, &kind.kind.unwrap_or_default());
+    let or_any = |field: fn(&ParamRef) -> &Option<String>| {
+        let given = reference.as_ref().and_then(|it| field(it).as_deref());
+        given.filter(|text| !text.is_empty()).unwrap_or("*")
+    };
+    let attributes = Attributes {
+        group: if version.is_empty() {
+            "*"
+        } else {
+            split_api_version(&version).0
+        },
+        resource: row.map_or("*", |row| &row.plural),
+        namespace: if row.is_none_or(|row| row.is_namespaced()) {
+            or_any(|it| &it.namespace)
+        } else {
+            ""
+        },
+        name: or_any(|it| &it.name),
+        ..Attributes::path(write.user, "get", "")
+    };
+    if rights::decide(write.api, &attributes).is_allowed() {
+        return Ok(());
+    }
+    let path = Path::new("spec").child(if reference.is_some() {
+        "paramRef"
+    } else {
+        "paramKind"
+    });
+    let why = format!(
+        "user {:?} must have \"get\" permission on the parameters ({})",
+        write.user.name,
+        attributes.group_resource()
+    );
+    Err(ApiError::invalid(
+        &write.target.row,
+        &write.target.name,
+        &FieldErrors(vec![FieldError::forbidden(&path, why)]),
+    ))
+}
+
+fn choice(write: &Admission<'_>, object: &dyn Object) -> Option<Choice> {
+    let validating = |policy: &ValidatingAdmissionPolicy| policy.spec.as_ref()?.param_kind.clone();
+    let mutating = |policy: &MutatingAdmissionPolicy| policy.spec.as_ref()?.param_kind.clone();
+    if let Some(kind) = object
+        .typed()
+        .and_then(validating)
+        .or_else(|| object.typed().and_then(mutating))
+    {
+        return Some((Some(kind), None));
+    }
+    if let Some(ValidatingAdmissionPolicyBinding { spec, .. }) = object.typed() {
+        let policy = write
+            .snapshot
+            .get(&ObjectName::cluster(spec.policy_name.clone()))
+            .ok()
+            .flatten();
+        return Some((
+            policy.as_deref().and_then(validating),
+            Some((spec.policy_name.clone(), spec.param_ref.clone()?)),
+        ));
+    }
+    let spec = object
+        .typed::<MutatingAdmissionPolicyBinding>()?
+        .spec
+        .as_ref()?;
+    let name = spec.policy_name.clone().unwrap_or_default();
+    let policy = write
+        .snapshot
+        .get(&ObjectName::cluster(name.clone()))
+        .ok()
+        .flatten();
+    Some((
+        policy.as_deref().and_then(mutating),
+        Some((name, spec.param_ref.clone()?)),
+    ))
+}

@@ -1,0 +1,194 @@
+//! Converts custom resources between versions through their CRD's webhook.
+//!
+//! Objects that are in the wanted version already are never sent, and nothing here applies to other kinds.
+//! Follows `apiextensions-apiserver/pkg/apiserver/conversion`.
+
+mod review;
+
+use crate::encoding::shape;
+use crate::outbound::webhook::{Client, review_version};
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::kinds::split_api_version;
+use caravel_api::{ApiError, Encoded, Revision, Row, RowRef};
+use caravel_registry::admissionregistration::client_config::of_conversion;
+use caravel_registry::extension::custom::{self, Rules};
+use serde_json::{Value, json};
+use std::time::Instant;
+
+const TIMEOUT_SECONDS: u64 = 30;
+/// One review holds objects up to about this size.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// The rules of a kind whose CRD has a conversion webhook.
+pub(crate) fn rules(row: &Row) -> Option<&Rules> {
+    custom::rules(row).filter(|rules| rules.conversion_webhook().is_some())
+}
+
+pub(crate) fn applies(row: &Row) -> bool {
+    rules(row).is_some()
+}
+
+/// The version, without its group, that a stored object is in.
+pub(crate) fn version_of(json: &[u8]) -> String {
+    let api_version = caravel_registry::stored_api_version(json).unwrap_or_default();
+    split_api_version(&api_version).1.to_owned()
+}
+
+/// The row of the version that an object is stored in, if that version is served.
+pub(crate) fn stored_row(api: &ApiServer, row: &Row, json: &[u8]) -> Option<RowRef> {
+    let catalog = api.store.snapshot().catalog();
+    catalog
+        .by_resource(&row.group, &version_of(json), &row.plural)
+        .cloned()
+}
+
+/// A stored object in the version of `row`, pruned and defaulted.
+pub(crate) async fn read(api: &ApiServer, row: &Row, json: Bytes) -> Result<Bytes, ApiError> {
+    if !applies(row) {
+        return Ok(json);
+    }
+    Ok(read_all(api, row, vec![json])
+        .await?
+        .pop()
+        .unwrap_or_default())
+}
+
+/// As [`read`], with many objects in one review.
+pub(crate) async fn read_all(
+    api: &ApiServer,
+    row: &Row,
+    stored: Vec<Bytes>,
+) -> Result<Vec<Bytes>, ApiError> {
+    let Some(rules) = rules(row) else {
+        return Ok(stored);
+    };
+    let (mut done, mut rest) = (
+        Vec::with_capacity(stored.len()),
+        stored.into_iter().peekable(),
+    );
+    while rest.peek().is_some() {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(mut json) = rest.next_if(|_| bytes < BATCH_BYTES) {
+            // The webhook sees the defaults of the version that it converts from.
+            if let Some(own) = stored_row(api, row, &json).filter(|own| own.version != row.version)
+            {
+                json = shape::versioned(&own, json, Revision(0))?;
+            }
+            bytes += json.len();
+            batch.push(serde_json::from_slice(&json).map_err(ApiError::internal)?);
+        }
+        for object in Box::pin(convert(api, row, batch, &row.api_version())).await? {
+            done.push(
+                rules
+                    .shown(object.to_string().as_bytes())
+                    .map_err(ApiError::internal)?
+                    .into(),
+            );
+        }
+    }
+    Ok(done)
+}
+
+/// An object in the version of `row` as it is stored: converted, and pruned by the storage version's schema.
+pub(crate) async fn for_storage(
+    api: &ApiServer,
+    row: &Row,
+    object: Encoded,
+) -> Result<Encoded, ApiError> {
+    let (Some(rules), Some(made)) = (rules(row).filter(|_| !row.is_storage_version()), &row.made)
+    else {
+        return Ok(object);
+    };
+    let object = serde_json::from_slice(&object.json).map_err(ApiError::internal)?;
+    let wanted = format!("{}/{}", row.group, made.storage_version());
+    let converted = Box::pin(convert(api, row, vec![object], &wanted))
+        .await?
+        .pop()
+        .unwrap_or_default();
+    let converted = rules
+        .decode_verbatim(converted.to_string().as_bytes())
+        .map_err(ApiError::internal)?;
+    Encoded::new(caravel_registry::resource(row).encode_stored(&*converted))
+        .map_err(ApiError::internal)
+}
+
+/// `objects` in `api_version`, in the same order. `row` is any version of their kind.
+pub(crate) async fn convert(
+    api: &ApiServer,
+    row: &Row,
+    mut objects: Vec<Value>,
+    api_version: &str,
+) -> Result<Vec<Value>, ApiError> {
+    let mut others: Vec<&mut Value> = objects
+        .iter_mut()
+        .filter(|object| object["apiVersion"] != api_version)
+        .collect();
+    let Some(from) = others
+        .first()
+        .map(|first| first["apiVersion"].as_str().unwrap_or_default().to_owned())
+    else {
+        return Ok(objects);
+    };
+    let started = Instant::now();
+    let result = call(api, row, &mut others, api_version).await;
+    api.dynamic_metrics.conversion(
+        &row.group_resource(),
+        split_api_version(api_version).1,
+        result.is_ok(),
+        started.elapsed(),
+    );
+    result.map_err(|why| {
+        ApiError::internal(format!(
+            "conversion webhook for {from}, Kind={} failed: {why}",
+            row.kind
+        ))
+    })?;
+    Ok(objects)
+}
+
+async fn call(
+    api: &ApiServer,
+    row: &Row,
+    objects: &mut [&mut Value],
+    api_version: &str,
+) -> Result<(), String> {
+    let webhook = rules(row)
+        .and_then(Rules::conversion_webhook)
+        .ok_or("no webhook is configured")?;
+    let client = Client::new(&of_conversion(
+        webhook
+            .client_config
+            .as_ref()
+            .ok_or("no clientConfig is set")?,
+    ))?;
+    let (version, uid) = (
+        review_version(&webhook.conversion_review_versions),
+        uuid::Uuid::new_v4().to_string(),
+    );
+    let body = json!({
+        "kind": "ConversionReview",
+        "apiVersion": format!("apiextensions.k8s.io/{version}"),
+        "request": {"uid": uid, "desiredAPIVersion": api_version, "objects": objects},
+    })
+    .to_string();
+    // Some webhooks echo the request beside their response.
+    let limit = (4 << 20) + 4 * body.len();
+    let response = client
+        .post(api, body.into(), TIMEOUT_SECONDS, limit)
+        .await?;
+    let converted = review::objects(&response, version, &uid)?;
+    if converted.len() != objects.len() {
+        return Err(format!(
+            "returned {} objects, expected {}",
+            converted.len(),
+            objects.len()
+        ));
+    }
+    for (index, (object, converted)) in objects.iter_mut().zip(converted).enumerate() {
+        let checked = review::checked(object, converted, api_version);
+        **object =
+            checked.map_err(|why| format!("returned invalid object at index {index}: {why}"))?;
+    }
+    Ok(())
+}

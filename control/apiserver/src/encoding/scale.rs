@@ -1,0 +1,56 @@
+//! The `autoscaling/v1 Scale` view of a workload or a custom resource.
+
+use caravel_api::Row;
+use caravel_api::selector::Selector;
+use serde_json::{Value, json};
+
+/// The scale of a workload, as `autoscaling/v1 Scale`. A custom resource that does not say how many replicas it wants has a null
+/// there.
+pub(crate) fn of(row: &Row, value: &Value) -> Result<Value, String> {
+    let number = |pointer: &str| value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
+    let (wanted, found, selector) = match caravel_registry::replicas(row) {
+        Some(replicas) => {
+            let (found, selector) = replicas.found(value)?;
+            (replicas.wanted(value)?, found, selector)
+        }
+        None => {
+            let selector = value
+                .pointer("/spec/selector")
+                .and_then(|selector| Selector::from_written(selector).ok())
+                .map(|selector| selector.to_string());
+            let found = number("/status/replicas");
+            let selector = selector.unwrap_or_default();
+            (Some(number("/spec/replicas")), found, selector)
+        }
+    };
+    let mut metadata = serde_json::Map::new();
+    for name in [
+        "name",
+        "namespace",
+        "uid",
+        "resourceVersion",
+        "creationTimestamp",
+    ] {
+        if let Some(member) = value.pointer(&format!("/metadata/{name}")) {
+            metadata.insert(name.to_owned(), member.clone());
+        }
+    }
+    let mut status = json!({ "replicas": found });
+    if !selector.is_empty() {
+        status["selector"] = selector.into();
+    }
+    Ok(json!({
+        "kind": "Scale",
+        "apiVersion": "autoscaling/v1",
+        "metadata": metadata,
+        "spec": { "replicas": wanted },
+        "status": status,
+    }))
+}
+
+pub(crate) fn set_replicas(row: &Row, object: &mut Value, replicas: i32) {
+    match caravel_registry::replicas(row) {
+        Some(place) => place.set(object, replicas.into()),
+        None => object["spec"]["replicas"] = replicas.into(),
+    }
+}

@@ -1,0 +1,87 @@
+//! Watch events of custom resources that have a conversion webhook. A failed conversion ends the watch with an error.
+
+use super::Stream;
+use crate::conversion;
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::ApiError;
+use caravel_store::{Event, EventKind, Gone, WatchItem};
+
+/// Initial objects that are converted together, by their stored size.
+const BATCH_BYTES: usize = 256 * 1024;
+
+impl Stream {
+    /// Queues the next initial objects. Returns whether there were any to convert.
+    pub(super) async fn convert_initial(&mut self) -> bool {
+        let Some(api) = self
+            .converter
+            .as_ref()
+            .filter(|_| !self.initial.is_empty())
+            .cloned()
+        else {
+            return false;
+        };
+        let (mut revisions, mut stored, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while bytes < BATCH_BYTES
+            && let Some(entry) = self.initial.pop_front()
+        {
+            bytes += entry.json.len();
+            revisions.push(entry.revision);
+            stored.push(entry.json.clone());
+        }
+        match Box::pin(conversion::read_all(&api, &self.form.row, stored)).await {
+            Err(error) => self.push_made(Err(error)),
+            Ok(objects) => {
+                for (json, revision) in objects.iter().zip(revisions) {
+                    if self.selection.matches_converted(json) {
+                        let frame = self.form.frame(EventKind::Added, json, revision);
+                        self.push_made(frame);
+                    }
+                }
+            }
+        }
+        true
+    }
+
+    pub(super) async fn take_converted(&mut self, item: Result<WatchItem, Gone>) {
+        let (Some(api), Ok(WatchItem::Event(event))) = (self.converter.clone(), &item) else {
+            return self.take(item);
+        };
+        if let Some(frame) = self.converted_frame(&api, event).await.transpose() {
+            self.push_made(frame);
+        }
+    }
+
+    /// An object that enters or leaves the selection is added or deleted.
+    async fn converted_frame(
+        &mut self,
+        api: &ApiServer,
+        event: &Event,
+    ) -> Result<Option<Bytes>, ApiError> {
+        let (row, selection) = (&self.form.row, &self.selection);
+        let (previous, current) = match event.kind {
+            EventKind::Added => (None, Some(&event.entry)),
+            EventKind::Modified => (event.previous.as_ref(), Some(&event.entry)),
+            EventKind::Deleted => (Some(&event.entry), None),
+        };
+        let mut now = None;
+        if let Some(entry) = current.filter(|entry| selection.matches(entry)) {
+            now = Some(conversion::read(api, row, entry.json.clone()).await?)
+                .filter(|json| selection.matches_converted(json));
+        }
+        let mut before = previous
+            .filter(|entry| selection.matches(entry))
+            .map(|entry| entry.encoded().at(event.revision));
+        if let Some(json) = before.take_if(|_| now.is_none() || selection.needs_conversion()) {
+            before = Some(conversion::read(api, row, json).await?)
+                .filter(|json| selection.matches_converted(json));
+        }
+        let (kind, json) = match (before, now) {
+            (None, None) => return Ok(None),
+            (None, Some(json)) => (EventKind::Added, json),
+            (Some(_), Some(json)) => (EventKind::Modified, json),
+            (Some(json), None) => (EventKind::Deleted, json),
+        };
+        self.form.frame(kind, &json, event.revision).map(Some)
+    }
+}

@@ -1,0 +1,168 @@
+//! Sends a request to a host, or to a ready endpoint of a Service through that endpoint's node.
+
+use super::tls::Tls;
+use crate::connection::body::{Body, BoxError, full};
+use crate::connection::tasks;
+use crate::proxy::pod_network::{self, Address};
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::ObjectName;
+use caravel_store::Snapshot;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
+use k8s_openapi::api::core::v1::Service;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio_util::either::Either;
+
+/// Endpoints that are tried for one request, and the time for each.
+const TRIES: usize = 3;
+const CONNECT: Duration = Duration::from_secs(4);
+
+/// A reason, as an APIService's condition `Available` has it, and a message.
+pub(crate) type Unavailable = (&'static str, String);
+pub(crate) const NO_RESPONSE: &str = "FailedDiscoveryCheck";
+
+type Stream = tokio_rustls::client::TlsStream<Either<TokioIo<hyper::upgrade::Upgraded>, TcpStream>>;
+
+pub(crate) enum Location {
+    Service(ObjectName, i32),
+    /// `host:port`
+    Host(String),
+}
+
+pub(crate) struct Backend {
+    pub location: Location,
+    pub tls: Tls,
+}
+
+impl Backend {
+    /// A connection outside the pool: for upgrades and health checks.
+    pub(crate) async fn connect(&self, server: &ApiServer) -> Result<Stream, Unavailable> {
+        let mut last = String::new();
+        for address in self.addresses(&server.store.snapshot())?.iter().take(TRIES) {
+            match self.dial(server, address).await {
+                Ok(stream) => return Ok(stream),
+                Err(error) => last = error.to_string(),
+            }
+        }
+        Err((NO_RESPONSE, last))
+    }
+
+    /// The backend may close a pooled connection just as it is used. The request is then sent again on a new one if
+    /// nothing was written, or if it is safe to repeat: `replay` is then its body.
+    pub(crate) async fn send(
+        &self,
+        server: &ApiServer,
+        mut request: Request<Body>,
+        replay: Option<Bytes>,
+    ) -> Result<Response<Incoming>, Unavailable> {
+        let mut last = String::new();
+        for address in self.addresses(&server.store.snapshot())?.iter().take(TRIES) {
+            let key = (address.host_port.clone(), self.tls.clone());
+            if let Some(mut sender) = server.connections.take(&key) {
+                let copy = replay.clone().map(|body| copy(&request, body));
+                match sender.try_send_request(request).await {
+                    Ok(response) => {
+                        server.connections.put(key, sender);
+                        return Ok(response);
+                    }
+                    Err(mut error) => match error.take_message().or(copy) {
+                        Some(again) => request = again,
+                        None => return Err((NO_RESPONSE, error.into_error().to_string())),
+                    },
+                }
+            }
+            match self.open(server, address).await {
+                Ok(mut sender) => {
+                    let response = sender.send_request(request).await;
+                    server.connections.put(key, sender);
+                    return response.map_err(|error| (NO_RESPONSE, error.to_string()));
+                }
+                Err(error) => last = error.to_string(),
+            }
+        }
+        Err((NO_RESPONSE, last))
+    }
+
+    async fn open(&self, server: &ApiServer, to: &Address) -> Result<SendRequest<Body>, BoxError> {
+        let stream = Box::new(self.dial(server, to).await?);
+        let (sender, connection) = handshake(TokioIo::new(stream)).await?;
+        tasks::drive(async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(%error, "connection to a backend closed");
+            }
+        });
+        Ok(sender)
+    }
+
+    async fn dial(&self, server: &ApiServer, to: &Address) -> Result<Stream, BoxError> {
+        let dial = Box::pin(async {
+            let connector = tokio_rustls::TlsConnector::from(self.tls.config(&server.leader.tls)?);
+            let stream = match &to.node {
+                Some(node) => {
+                    Either::Left(pod_network::through(server, node, &to.host_port).await?)
+                }
+                None => {
+                    let stream = TcpStream::connect(&to.host_port).await;
+                    let stream =
+                        stream.map_err(|error| format!("dial tcp {}: {error}", to.host_port))?;
+                    stream.set_nodelay(true)?;
+                    Either::Right(stream)
+                }
+            };
+            let stream = connector
+                .connect(self.tls.server_name.clone().try_into()?, stream)
+                .await;
+            Ok::<_, BoxError>(stream.map_err(|error| format!("tls: {error}"))?)
+        });
+        let dialled = tokio::time::timeout(CONNECT, dial).await;
+        dialled.map_err(|_| format!("dial tcp {}: i/o timeout", to.host_port))?
+    }
+
+    fn addresses(&self, snapshot: &Snapshot) -> Result<Vec<Address>, Unavailable> {
+        let direct = |host_port| {
+            Ok(vec![Address {
+                host_port,
+                node: None,
+            }])
+        };
+        let (name, port) = match &self.location {
+            Location::Host(host_port) => return direct(host_port.clone()),
+            Location::Service(name, port) => (name, *port),
+        };
+        let shown = format!("service/{} in {:?}", name.name, name.namespace);
+        let service = snapshot.get::<Service>(name).ok().flatten();
+        let spec = service.as_ref().and_then(|service| service.spec.as_ref());
+        let spec = spec.ok_or_else(|| ("ServiceNotFound", format!("{shown} is not present")))?;
+        if let (Some("ExternalName"), Some(host)) = (spec.type_.as_deref(), &spec.external_name) {
+            return direct(format!("{host}:{port}"));
+        }
+        let own = spec.ports.iter().flatten().find(|own| own.port == port);
+        let own = own.ok_or_else(|| {
+            (
+                "ServicePortError",
+                format!("{shown} is not listening on port {port}"),
+            )
+        })?;
+        let port = own.name.as_deref().unwrap_or_default();
+        let found = pod_network::endpoints(snapshot, name, port);
+        if found.is_empty() {
+            return Err((
+                "MissingEndpoints",
+                format!("endpoints for {shown} have no addresses with port name {port:?}"),
+            ));
+        }
+        Ok(found)
+    }
+}
+
+fn copy(request: &Request<Body>, body: Bytes) -> Request<Body> {
+    let mut copy = Request::new(full(body));
+    *copy.method_mut() = request.method().clone();
+    *copy.uri_mut() = request.uri().clone();
+    *copy.headers_mut() = request.headers().clone();
+    copy
+}

@@ -1,0 +1,138 @@
+//! Posts a review to an admission or conversion webhook, with a deadline and a limit on the response.
+
+use super::backend::{Backend, Location};
+use super::tls::Tls;
+use crate::connection::body::{Body, full};
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::ObjectName;
+use caravel_registry::admissionregistration::client_config::REVIEW_VERSIONS;
+use http::{Request, header};
+use http_body::Body as _;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use k8s_openapi::api::admissionregistration::v1::WebhookClientConfig;
+use std::time::Duration;
+
+pub(crate) struct Client {
+    pub backend: Backend,
+    /// `host:port`
+    authority: String,
+    path: String,
+}
+
+/// The first of a webhook's review versions that this server sends.
+pub(crate) fn review_version(accepted: &[String]) -> &str {
+    let mut accepted = accepted.iter().map(String::as_str);
+    accepted
+        .find(|version| REVIEW_VERSIONS.contains(version))
+        .unwrap_or("v1")
+}
+
+impl Client {
+    pub(crate) fn new(config: &WebhookClientConfig) -> Result<Self, String> {
+        let (location, server_name, authority, path) = match &config.service {
+            Some(service) => {
+                let (host, port) = (
+                    format!("{}.{}.svc", service.name, service.namespace),
+                    service.port.unwrap_or(443),
+                );
+                let location = Location::Service(
+                    ObjectName::new(service.namespace.clone(), service.name.clone()),
+                    port,
+                );
+                let authority = format!("{host}:{port}");
+                (
+                    location,
+                    host,
+                    authority,
+                    service.path.clone().unwrap_or_default(),
+                )
+            }
+            None => {
+                let url = url::Url::parse(config.url.as_deref().unwrap_or_default());
+                let url = url.map_err(|error| format!("invalid URL: {error}"))?;
+                let host = url.host_str().unwrap_or_default();
+                let authority = format!("{host}:{}", url.port().unwrap_or(443));
+                let name = host.trim_matches(['[', ']']).to_owned();
+                (
+                    Location::Host(authority.clone()),
+                    name,
+                    authority,
+                    url.path().to_owned(),
+                )
+            }
+        };
+        let tls = Tls {
+            server_name,
+            ca_bundle: config
+                .ca_bundle
+                .clone()
+                .map(|bundle| bundle.0)
+                .filter(|pem| !pem.is_empty()),
+            skip_verify: false,
+            front_proxy: false,
+        };
+        Ok(Self {
+            backend: Backend { location, tls },
+            authority,
+            path: if path.is_empty() {
+                "/".to_owned()
+            } else {
+                path
+            },
+        })
+    }
+
+    /// The body of a successful response, of at most `limit` bytes. Redirects are not followed.
+    pub(crate) async fn post(
+        &self,
+        server: &ApiServer,
+        review: Bytes,
+        seconds: u64,
+        limit: usize,
+    ) -> Result<Bytes, String> {
+        let target = format!("{}?timeout={seconds}s", self.path);
+        let exchange = Box::pin(self.exchange(server, &target, review, limit));
+        let result = tokio::time::timeout(Duration::from_secs(seconds), exchange).await;
+        result
+            .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
+            .map_err(|why| format!("Post \"https://{}{target}\": {why}", self.authority))
+    }
+
+    async fn exchange(
+        &self,
+        server: &ApiServer,
+        target: &str,
+        review: Bytes,
+        limit: usize,
+    ) -> Result<Bytes, String> {
+        let request = Request::post(target)
+            .header(header::HOST, &self.authority)
+            .header(header::CONTENT_TYPE, "application/json")
+            .header(header::ACCEPT, "application/json, */*")
+            .header(header::USER_AGENT, "kube-apiserver-admission")
+            .body(full(review.clone()))
+            .map_err(|error| error.to_string())?;
+        let response = self.backend.send(server, request, Some(review)).await;
+        let (head, body) = response.map_err(|(_, why)| why)?.into_parts();
+        let too_large = || format!("the response is larger than {limit} bytes");
+        if body.size_hint().lower() > limit as u64 {
+            return Err(too_large());
+        }
+        let body: Body = Limited::new(body, limit).boxed_unsync();
+        let body = match body.collect().await {
+            Ok(body) => body.to_bytes(),
+            Err(error) if error.is::<LengthLimitError>() => return Err(too_large()),
+            Err(error) => return Err(format!("reading the response: {error}")),
+        };
+        if head.status.is_success() {
+            return Ok(body);
+        }
+        let start = String::from_utf8_lossy(&body[..body.len().min(256)]);
+        Err(format!(
+            "the webhook responded with {}: {:?}",
+            head.status,
+            start.trim()
+        ))
+    }
+}

@@ -1,0 +1,107 @@
+//! Where the write recipes call dynamic admission.
+
+use super::{Target, Writer};
+use crate::admission::dynamic::{Caller, Review, Rounds};
+use crate::admission::{Operation, lists};
+use crate::request::options::Validation;
+use caravel_api::ApiError;
+
+use caravel_registry::Object;
+use caravel_store::Snapshot;
+use serde_json::{Value, json};
+
+impl<'a> Writer<'a> {
+    /// The review of a write, if a webhook or a policy has a rule for it. `options` holds the fields of DeleteOptions.
+    pub(super) fn review(
+        &self,
+        target: &Target,
+        operation: Operation,
+        options: &dyn Fn() -> Value,
+    ) -> Result<Option<Box<Review<'a>>>, ApiError> {
+        let (verb, kind) = match (operation, target.subresource) {
+            // These are reviewed as the creation of their body, by `admit_body`.
+            (Operation::Update, "binding") | (Operation::Delete, "eviction") => return Ok(None),
+            (Operation::Create, _) => ("CREATE", "CreateOptions"),
+            (Operation::Update, _) => ("UPDATE", "UpdateOptions"),
+            (Operation::Delete, _) => ("DELETE", "DeleteOptions"),
+        };
+        let caller = Caller {
+            api: self.api,
+            user: self.user,
+            annotations: self.annotations,
+            dry_run: self.options.dry_run,
+        };
+        Review::of(caller, target, verb, &|| {
+            let (mut all, own) = (options(), &self.options);
+            all["apiVersion"] = "meta.k8s.io/v1".into();
+            all["kind"] = kind.into();
+            all["dryRun"] = json!(own.dry_run.then_some(["All"]));
+            all["fieldManager"] = json!(own.manager_given.then_some(&own.manager));
+            all["fieldValidation"] =
+                json!((own.validation == Validation::Strict).then_some("Strict"));
+            if let Some(members) = all.as_object_mut() {
+                members.retain(|_, value| !value.is_null());
+            }
+            all
+        })
+    }
+
+    /// Admits a body that is not stored, such as an Eviction. Returns it as the mutations left it.
+    pub(crate) async fn admit_body(
+        &self,
+        target: &Target,
+        body: &(dyn Fn() -> Value + Sync),
+    ) -> Result<Option<Value>, ApiError> {
+        match self.review(target, Operation::Create, &Value::default)? {
+            Some(review) => Box::pin(review.admit_body(body())).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// As [`admit_body`](Self::admit_body), for a body that has a Rust type.
+    pub(crate) async fn admit_typed<T: caravel_codec::Codec + Sync>(
+        &self,
+        target: &Target,
+        body: &T,
+    ) -> Result<Option<T>, ApiError> {
+        let admitted = self
+            .admit_body(target, &|| caravel_codec::to_value(body))
+            .await?;
+        admitted
+            .map(|body| caravel_codec::from_value(&body).map_err(ApiError::internal))
+            .transpose()
+    }
+
+    /// Runs the built-in plugins that change an object, then mutating policies and webhooks; twice if those changed it.
+    ///
+    /// It comes before the kind's strategy prepares the object, so a mutation cannot set what a client cannot.
+    pub(super) async fn mutate(
+        &self,
+        review: &Review<'_>,
+        snapshot: &Snapshot,
+        target: &Target,
+        object: &mut Box<dyn Object>,
+        old: Option<&dyn Object>,
+    ) -> Result<(), ApiError> {
+        let operation = old.map_or(Operation::Create, |_| Operation::Update);
+        let mut rounds = Rounds::default();
+        for _ in 0..Rounds::COUNT {
+            let before = object.clone_object();
+            lists::change(
+                &mut self.admission(snapshot, target, operation),
+                Some(&mut **object),
+                old,
+            )
+            .await?;
+            target.resource().apply_defaults(&mut **object);
+            if !target.resource().same(&*before, &**object) {
+                rounds.changed();
+            }
+            match review.mutate(Some(&**object), old, &mut rounds).await? {
+                Some(mutated) => *object = mutated,
+                None => break,
+            }
+        }
+        Ok(())
+    }
+}

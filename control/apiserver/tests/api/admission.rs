@@ -1,0 +1,66 @@
+//! Admission webhooks, admission policies and conversion webhooks, against a webhook server on loopback.
+
+mod conversion;
+mod policies;
+mod webhook_server;
+mod webhooks;
+
+use crate::ask::{ask, prepared};
+use crate::server::{authority, server};
+use caravel_apiserver::{ApiServer, full_body};
+use caravel_auth::UserInfo;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIGURATION: &str = "/apis/admissionregistration.k8s.io/v1";
+
+async fn api() -> Arc<ApiServer> {
+    prepared(server(authority(), None).await).await
+}
+
+async fn post(api: &Arc<ApiServer>, path: &str, object: Value) -> (u16, Value) {
+    ask(api, "POST", path, &object.to_string()).await
+}
+
+async fn create(api: &Arc<ApiServer>, path: &str, object: Value) -> Value {
+    let (code, made) = post(api, path, object).await;
+    assert_eq!(code, 201, "{made}");
+    made
+}
+
+/// The status code and the `Warning` headers of a POST by `user`.
+async fn post_as(api: &Arc<ApiServer>, user: UserInfo, path: &str, object: Value) -> (u16, String) {
+    let request = http::Request::post(path)
+        .header("content-type", "application/json")
+        .extension(user);
+    let response = api
+        .handle(request.body(full_body(object.to_string())).unwrap())
+        .await;
+    let warnings = response.headers().get_all("warning").iter();
+    (
+        response.status().as_u16(),
+        warnings.map(|it| it.to_str().unwrap()).collect(),
+    )
+}
+
+fn admin() -> UserInfo {
+    UserInfo::new("admin", &["system:masters"])
+}
+
+fn map(name: &str) -> Value {
+    json!({"metadata": {"name": name}, "data": {"a": "1"}})
+}
+
+fn rules(resources: &[&str]) -> Value {
+    json!([{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources}])
+}
+
+#[track_caller]
+fn fails(response: &(u16, Value), code: u16, text: &str) {
+    let message = response.1["message"].as_str().unwrap_or_default();
+    assert!(
+        response.0 == code && message.contains(text),
+        "expected {code} with {text:?}: {response:?}"
+    );
+}

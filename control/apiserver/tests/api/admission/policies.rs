@@ -1,0 +1,239 @@
+//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
+
+use super::*;
+use caravel_schema::patch::merge;
+
+/// Replaces the policy of a phase, which matches ConfigMaps and pods, and its binding.
+async fn configure(api: &Arc<ApiServer>, phase: &str, policy: &Value, binding: &Value) {
+    let (policy_defaults, binding_defaults) = match phase {
+        "mutating" => (json!({"reinvocationPolicy": "Never"}), json!({})),
+        _ => (json!({}), json!({"validationActions": ["Deny"]})),
+    };
+    let (mut policy, mut binding) = (
+        merge::apply(&policy_defaults, policy),
+        merge::apply(&binding_defaults, binding),
+    );
+    policy["matchConstraints"] = json!({"resourceRules": rules(&["configmaps", "pods"])});
+    binding["policyName"] = "p".into();
+    for (plural, name, spec) in [("policies", "p", policy), ("policybindings", "b", binding)] {
+        let path = format!("{CONFIGURATION}/{phase}admission{plural}");
+        ask(api, "DELETE", &format!("{path}/{name}"), "").await;
+        create(
+            api,
+            &path,
+            json!({"metadata": {"name": name}, "spec": spec}),
+        )
+        .await;
+    }
+}
+
+fn validation(source: &str) -> Value {
+    json!({"validations": [{"expression": source}]})
+}
+
+#[tokio::test]
+async fn validations() {
+    let api = api().await;
+    create(
+        &api,
+        MAPS,
+        json!({"metadata": {"name": "limit", "labels": {"a": "b"}}, "data": {"a": "2"}}),
+    )
+    .await;
+    let mut with_params = validation("object.data.a == params.data.a");
+    with_params["paramKind"] = json!({"apiVersion": "v1", "kind": "ConfigMap"});
+    let param = |name: &str, action: &str| json!({"paramRef": {"name": name, "parameterNotFoundAction": action}});
+    let variables = json!({"variables": [
+        {"name": "broken", "expression": "object.nothing"}, {"name": "a", "expression": "int(object.data.a)"},
+        {"name": "twice", "expression": "variables.a * 2"}],
+        "validations": [{"expression": "variables.twice > 2", "messageExpression": "'got ' + string(variables.twice)", "reason": "Forbidden"}]});
+    let costly = validation("lists.range(2000).all(a, lists.range(2000).all(b, a + b >= 0))");
+    let none = || json!({});
+    for (policy, binding, code, text) in [
+        (
+            validation("namespaceObject.metadata.name == 'default'"),
+            none(),
+            201,
+            "",
+        ),
+        (
+            validation("false"),
+            none(),
+            422,
+            "configmaps \"a\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'b' denied request: failed expression: false",
+        ),
+        (
+            validation("false"),
+            json!({"matchResources": {"excludeResourceRules": rules(&["configmaps"])}}),
+            201,
+            "",
+        ),
+        (
+            validation("object.nothing"),
+            none(),
+            422,
+            "resulted in error: no such key: nothing",
+        ),
+        (
+            validation("object.data"),
+            none(),
+            422,
+            "must evaluate to bool but got map",
+        ),
+        (
+            merge::apply(
+                &validation("object.nothing"),
+                &json!({"failurePolicy": "Ignore"}),
+            ),
+            none(),
+            201,
+            "",
+        ),
+        (
+            merge::apply(
+                &validation("false"),
+                &json!({"matchConditions": [{"name": "a", "expression": "false"}]}),
+            ),
+            none(),
+            201,
+            "",
+        ),
+        (variables, none(), 403, "denied request: got 2"),
+        (costly, none(), 422, "cost limit exceeded"),
+        (
+            with_params.clone(),
+            param("limit", "Deny"),
+            422,
+            "failed expression",
+        ),
+        (
+            with_params.clone(),
+            param("absent", "Deny"),
+            422,
+            "no params found",
+        ),
+        (with_params.clone(), param("absent", "Allow"), 201, ""),
+        (
+            with_params,
+            json!({"paramRef": {"selector": {"matchLabels": {"a": "b"}}, "parameterNotFoundAction": "Allow"}}),
+            422,
+            "failed expression",
+        ),
+    ] {
+        configure(&api, "validating", &policy, &binding).await;
+        fails(
+            &post(&api, &format!("{MAPS}?dryRun=All"), map("a")).await,
+            code,
+            text,
+        );
+    }
+    let versioned = json!({"metadata": {"name": "a", "resourceVersion": "1"}});
+    for (source, code, text) in [
+        ("false", 422, "denied request"),
+        ("true", 500, "resourceVersion should not be set"),
+    ] {
+        configure(&api, "validating", &validation(source), &none()).await;
+        fails(&post(&api, MAPS, versioned.clone()).await, code, text);
+    }
+    configure(
+        &api,
+        "validating",
+        &validation("false"),
+        &json!({"validationActions": ["Warn", "Audit"]}),
+    )
+    .await;
+    let (code, warnings) = post_as(&api, admin(), MAPS, map("a")).await;
+    assert!(
+        code == 201 && warnings.contains("Validation failed for ValidatingAdmissionPolicy 'p'"),
+        "{code} {warnings}"
+    );
+}
+
+#[tokio::test]
+async fn mutations() {
+    let api = api().await;
+    let apply = |source: &str| json!({"mutations": [{"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": source}}]});
+    let patch = |source: &str| json!({"mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": source}}]});
+    let containers = |fields: &str| {
+        apply(&format!(
+            "Object{{spec: Object.spec{{containers: [Object.spec.containers{{{fields}}}]}}}}"
+        ))
+    };
+    for (policy, expected) in [
+        (
+            containers("name: 'c', workingDir: '/a'"),
+            Ok(("/spec/containers/0/workingDir", json!("/a"))),
+        ),
+        (
+            containers("name: 'c', workingDir: '/a'"),
+            Ok(("/spec/containers/0/image", json!("a"))),
+        ),
+        (
+            containers("name: 'c', args: ['a']"),
+            Err("may not mutate atomic arrays, maps or structs: .spec.containers[0].args"),
+        ),
+        (
+            containers("name: 'c', colour: 1"),
+            Err("colour: field not declared in schema"),
+        ),
+        (
+            patch(
+                "[JSONPatch{op: 'add', path: '/metadata/labels/' + jsonpatch.escapeKey('a.b/c'), value: object.metadata.name}]",
+            ),
+            Ok(("/metadata/labels/a.b~1c", json!("a"))),
+        ),
+        (
+            patch(
+                "[JSONPatch{op: 'test', path: '/metadata/name', value: 'b'}, JSONPatch{op: 'remove', path: '/metadata/labels'}]",
+            ),
+            Ok(("/metadata/labels/a", json!("b"))),
+        ),
+        (
+            patch("[JSONPatch{op: 'remove', path: '/nothing'}]"),
+            Err("policy 'p' with binding 'b' denied request: JSON Patch"),
+        ),
+    ] {
+        configure(&api, "mutating", &policy, &json!({})).await;
+        let pod = json!({"metadata": {"name": "a", "labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "a"}]}});
+        let response = post(&api, "/api/v1/namespaces/default/pods?dryRun=All", pod).await;
+        match expected {
+            Ok((pointer, value)) => assert_eq!(
+                response.1.pointer(pointer),
+                Some(&value),
+                "{policy}: {response:?}"
+            ),
+            Err(text) => fails(&response, 403, text),
+        }
+    }
+}
+
+#[tokio::test]
+async fn parameters_must_be_readable_by_whoever_chooses_them() {
+    let (api, rbac) = (api().await, "/apis/rbac.authorization.k8s.io/v1");
+    let rules = json!([{"verbs": ["create"], "apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"]},
+        {"verbs": ["get"], "apiGroups": [""], "resources": ["configmaps"]}]);
+    create(
+        &api,
+        &format!("{rbac}/clusterroles"),
+        json!({"metadata": {"name": "a"}, "rules": rules}),
+    )
+    .await;
+    let binding = json!({"metadata": {"name": "a"}, "roleRef": {"kind": "ClusterRole", "name": "a"}, "subjects": [{"kind": "User", "name": "u"}]});
+    create(&api, &format!("{rbac}/clusterrolebindings"), binding).await;
+    for (kind, code) in [("Secret", 422), ("ConfigMap", 201)] {
+        let mut spec = validation("true");
+        spec["matchConstraints"] = json!({"resourceRules": super::rules(&["pods"])});
+        spec["paramKind"] = json!({"apiVersion": "v1", "kind": kind});
+        let (path, policy) = (
+            format!("{CONFIGURATION}/validatingadmissionpolicies"),
+            json!({"metadata": {"name": "p"}, "spec": spec}),
+        );
+        assert_eq!(
+            post_as(&api, UserInfo::new("u", &[]), &path, policy)
+                .await
+                .0,
+            code,
+            "{kind}"
+        );
+    }
+}

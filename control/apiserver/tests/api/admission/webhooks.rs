@@ -1,0 +1,390 @@
+//! Mutating and validating webhooks.
+
+use super::webhook_server::WebhookServer;
+use super::*;
+use caravel_api::Kind;
+use caravel_schema::patch::merge;
+use k8s_openapi::api::core::v1::ConfigMap;
+use std::sync::atomic::Ordering;
+
+/// Replaces the configuration of a phase. Each webhook is a path of the server and the fields that differ from the default.
+pub async fn configure(
+    api: &Arc<ApiServer>,
+    server: &WebhookServer,
+    phase: &str,
+    hooks: &[(&str, Value)],
+) {
+    let hooks = hooks.iter().map(|(path, fields)| {
+        let hook = json!({"name": format!("{path}.example.com"), "sideEffects": "None", "admissionReviewVersions": ["v1"],
+            "timeoutSeconds": 30, "rules": rules(&["*/*"]), "clientConfig": server.client_config(path)});
+        merge::apply(&hook, fields)
+    });
+    let path = format!("{CONFIGURATION}/{phase}webhookconfigurations");
+    assert!(matches!(
+        ask(api, "DELETE", &format!("{path}/a"), "").await.0,
+        200 | 404
+    ));
+    create(
+        api,
+        &path,
+        json!({"metadata": {"name": "a"}, "webhooks": hooks.collect::<Vec<_>>()}),
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn mutations_are_reinvoked_validated_and_not_owned_by_the_writer() {
+    let (api, server) = (api().await, WebhookServer::start().await);
+    configure(
+        &api,
+        &server,
+        "mutating",
+        &[
+            ("count", json!({"reinvocationPolicy": "IfNeeded"})),
+            ("add", json!({})),
+        ],
+    )
+    .await;
+    configure(&api, &server, "validating", &[("allow", json!({}))]).await;
+    let made = create(
+        &api,
+        MAPS,
+        json!({"metadata": {"generateName": "a-"}, "data": {"a": "1"}}),
+    )
+    .await;
+    assert_eq!(
+        made["data"],
+        json!({"a": "1", "added": "yes", "count": "3"})
+    );
+    assert!(
+        !made["metadata"]["managedFields"]
+            .to_string()
+            .contains("added")
+    );
+    let requests = server.requests();
+    let names: Vec<_> = requests.iter().map(|it| it["name"].clone()).collect();
+    assert_eq!(
+        json!(names),
+        json!([null, null, null, made["metadata"]["name"]])
+    );
+    assert_eq!(requests[3]["object"]["data"], made["data"]);
+    assert_eq!(requests[3]["userInfo"]["username"], "admin");
+    for name in 0..20 {
+        create(&api, MAPS, map(&format!("m{name}"))).await;
+    }
+    assert!(
+        server.connections.load(Ordering::SeqCst) < 10,
+        "connections are reused"
+    );
+}
+
+#[tokio::test]
+async fn built_in_plugins_and_strategies_run_after_a_mutation() {
+    let (api, server) = (api().await, WebhookServer::start().await);
+    configure(
+        &api,
+        &server,
+        "mutating",
+        &[("sidecar", json!({})), ("status", json!({}))],
+    )
+    .await;
+    let pod =
+        json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "a"}]}});
+    let made = create(&api, "/api/v1/namespaces/default/pods", pod).await;
+    let sidecar = &made["spec"]["containers"][1];
+    assert_eq!(sidecar["terminationMessagePolicy"], "File");
+    assert_eq!(
+        sidecar["volumeMounts"],
+        made["spec"]["containers"][0]["volumeMounts"]
+    );
+    assert_eq!(made["spec"]["volumes"].as_array().unwrap().len(), 1);
+    assert_eq!(made["status"]["phase"], "Pending");
+}
+
+#[tokio::test]
+async fn a_bad_webhook_gives_a_precise_error_and_is_ignored_only_if_the_call_failed() {
+    let (api, server, other) = (
+        api().await,
+        WebhookServer::start().await,
+        WebhookServer::start().await,
+    );
+    let foreign = json!({"clientConfig": {"caBundle": other.client_config("")["caBundle"]}});
+    for (path, mut fields, code, text, ignorable) in [
+        (
+            "hang",
+            json!({"timeoutSeconds": 1}),
+            500,
+            "/hang?timeout=1s\": context deadline exceeded",
+            true,
+        ),
+        ("garbage", json!({}), 500, "not an AdmissionReview", true),
+        ("huge", json!({}), 500, "larger than 4194304 bytes", true),
+        ("wrong-uid", json!({}), 500, "expected response.uid=", true),
+        ("not-a-patch", json!({}), 500, "undecodable patch", true),
+        ("allow", foreign, 500, "tls: invalid peer certificate", true),
+        (
+            "allow",
+            json!({"clientConfig": {"url": null, "service": {"namespace": "a", "name": "b"}}}),
+            500,
+            "service/b in \"a\" is not present",
+            true,
+        ),
+        (
+            "allow",
+            json!({"matchConditions": [{"name": "a", "expression": "object.nothing == 1"}]}),
+            403,
+            "no such key: nothing",
+            true,
+        ),
+        (
+            "missing-path",
+            json!({}),
+            500,
+            "patch that cannot be applied",
+            false,
+        ),
+        (
+            "wrong-type",
+            json!({}),
+            500,
+            "patch that cannot be applied",
+            false,
+        ),
+        (
+            "move",
+            json!({}),
+            400,
+            "does not match the namespace",
+            false,
+        ),
+        (
+            "deny",
+            json!({}),
+            403,
+            "admission webhook \"deny.example.com\" denied the request: no",
+            false,
+        ),
+    ] {
+        let dry = format!("{MAPS}?dryRun=All");
+        configure(&api, &server, "mutating", &[(path, fields.clone())]).await;
+        fails(&post(&api, &dry, map("a")).await, code, text);
+        if ignorable && code == 500 {
+            let report = ask(&api, "GET", "/debug/webhooks", "").await.1;
+            assert!(report["items"][0]["error"].is_string(), "{path}: {report}");
+        }
+        fields["failurePolicy"] = "Ignore".into();
+        configure(&api, &server, "mutating", &[(path, fields)]).await;
+        assert_eq!(
+            post(&api, &dry, map("a")).await.0,
+            if ignorable { 201 } else { code },
+            "{path}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_webhook_that_denies_everything_spares_heartbeats_and_the_server() {
+    let (api, server) = (api().await, WebhookServer::start().await);
+    create(
+        &api,
+        "/api/v1/namespaces",
+        json!({"metadata": {"name": "kube-node-lease"}}),
+    )
+    .await;
+    configure(&api, &server, "validating", &[("deny", json!({}))]).await;
+    assert_eq!(
+        post_as(&api, admin(), MAPS, map("a")).await,
+        (403, "299 - \"careful\"".to_owned())
+    );
+    assert_eq!(server.requests().len(), 1);
+    let (leases, lease) = (
+        "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases",
+        json!({"metadata": {"name": "n"}}),
+    );
+    assert_eq!(post_as(&api, admin(), leases, lease.clone()).await.0, 403);
+    assert_eq!(
+        post_as(&api, UserInfo::node("n"), leases, lease).await.0,
+        201
+    );
+    for (user, admitted) in [
+        (UserInfo::controller("job-controller"), false),
+        (UserInfo::apiserver(), true),
+    ] {
+        let written = api
+            .internal(user, None)
+            .create(ConfigMap::row(), "default", map("a"))
+            .await;
+        assert_eq!(written.is_ok(), admitted, "{written:?}");
+    }
+    assert_eq!(
+        post_as(&api, UserInfo::apiserver(), MAPS, map("b")).await.0,
+        403,
+        "only in process"
+    );
+}
+
+#[tokio::test]
+async fn selectors_and_conditions_skip_a_webhook() {
+    let (api, server) = (api().await, WebhookServer::start().await);
+    let selector = |key: &str, value: &str| json!({"matchLabels": {key: value}});
+    let condition =
+        |source: &str| json!({"matchConditions": [{"name": "a", "expression": source}]});
+    for (fields, code) in [
+        (
+            json!({"namespaceSelector": selector("kubernetes.io/metadata.name", "default")}),
+            403,
+        ),
+        (json!({"namespaceSelector": selector("a", "b")}), 201),
+        (json!({"objectSelector": selector("a", "b")}), 403),
+        (json!({"objectSelector": selector("a", "c")}), 201),
+        (json!({"rules": null}), 201),
+        (
+            condition("request.dryRun && oldObject == null && request.namespace == 'default'"),
+            403,
+        ),
+        (
+            condition("!authorizer.requestResource.check('create').allowed()"),
+            201,
+        ),
+        (
+            condition(
+                "!authorizer.serviceAccount('a', 'b').group('').resource('pods').check('get').allowed()",
+            ),
+            403,
+        ),
+    ] {
+        configure(&api, &server, "validating", &[("deny", fields.clone())]).await;
+        let object = json!({"metadata": {"name": "a", "labels": {"a": "b"}}});
+        let (got, body) = post(&api, &format!("{MAPS}?dryRun=All"), object).await;
+        assert_eq!(
+            (got, server.requests().len()),
+            (code, usize::from(code == 403)),
+            "{fields}: {body}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn subresources_are_reviewed_with_their_own_kind() {
+    let (api, server) = (api().await, WebhookServer::start().await);
+    let (core, spec) = (
+        "/api/v1/namespaces/default",
+        json!({"containers": [{"name": "c", "image": "a"}]}),
+    );
+    create(
+        &api,
+        &format!("{core}/pods"),
+        json!({"metadata": {"name": "a"}, "spec": spec}),
+    )
+    .await;
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": spec});
+    create(
+        &api,
+        &format!("{core}/replicationcontrollers"),
+        json!({"metadata": {"name": "a"}, "spec": {"template": template}}),
+    )
+    .await;
+    configure(&api, &server, "validating", &[("deny", json!({}))]).await;
+    let (scale, binding) = (
+        r#"{"spec":{"replicas":2}}"#,
+        r#"{"metadata":{"name":"a"},"target":{"name":"n"}}"#,
+    );
+    for (method, path, body, operation, kind, pointer, expected) in [
+        (
+            "PUT",
+            "replicationcontrollers/a/scale",
+            scale,
+            "UPDATE",
+            "Scale",
+            "/oldObject/spec/replicas",
+            json!(1),
+        ),
+        (
+            "POST",
+            "pods/a/binding",
+            binding,
+            "CREATE",
+            "Binding",
+            "/object/target/name",
+            json!("n"),
+        ),
+        (
+            "POST",
+            "bindings",
+            binding,
+            "CREATE",
+            "Binding",
+            "/resource/resource",
+            json!("bindings"),
+        ),
+        (
+            "POST",
+            "pods/a/eviction",
+            "{}",
+            "CREATE",
+            "Eviction",
+            "/name",
+            json!("a"),
+        ),
+        (
+            "POST",
+            "serviceaccounts/default/token",
+            "{}",
+            "CREATE",
+            "TokenRequest",
+            "/subResource",
+            json!("token"),
+        ),
+        (
+            "POST",
+            "pods/a/exec?command=ls&stdout=1",
+            "",
+            "CONNECT",
+            "PodExecOptions",
+            "/object/command",
+            json!(["ls"]),
+        ),
+        (
+            "GET",
+            "pods/a:80/proxy/x/y",
+            "",
+            "CONNECT",
+            "PodProxyOptions",
+            "/object/path",
+            json!("/x/y"),
+        ),
+        (
+            "DELETE",
+            "pods/a?gracePeriodSeconds=3",
+            "",
+            "DELETE",
+            "Pod",
+            "/options/gracePeriodSeconds",
+            json!(3),
+        ),
+    ] {
+        fails(
+            &ask(&api, method, &format!("{core}/{path}"), body).await,
+            403,
+            "denied the request",
+        );
+        let request = server.requests().remove(0);
+        let seen = json!([
+            request["operation"],
+            request["kind"]["kind"],
+            request.pointer(pointer)
+        ]);
+        assert_eq!(seen, json!([operation, kind, expected]), "{path}");
+    }
+    configure(&api, &server, "validating", &[]).await;
+    configure(&api, &server, "mutating", &[("replicas", json!({}))]).await;
+    let scaled = ask(
+        &api,
+        "PUT",
+        &format!("{core}/replicationcontrollers/a/scale"),
+        scale,
+    )
+    .await
+    .1;
+    assert_eq!(scaled["spec"]["replicas"], 7, "{scaled}");
+}

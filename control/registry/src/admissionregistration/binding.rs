@@ -1,0 +1,132 @@
+//! ValidatingAdmissionPolicyBinding and MutatingAdmissionPolicyBinding.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::admissionregistration::v1::{
+    MatchResources, MutatingAdmissionPolicyBinding, ParamRef, ValidatingAdmissionPolicyBinding,
+};
+
+use super::matching;
+use crate::found::{At, Found, text};
+use crate::strategy::Strategy;
+use crate::{labels, names};
+
+const SPEC: At<'static> = At::Member(&At::Root, "spec");
+
+impl Strategy for ValidatingAdmissionPolicyBinding {
+    const GENERATION: bool = true;
+    const UNCONDITIONAL: bool = false;
+
+    fn apply_defaults(&mut self) {
+        self.spec
+            .match_resources
+            .iter_mut()
+            .for_each(matching::apply_defaults);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let spec = &self.spec;
+        let mut found = validate(
+            &spec.policy_name,
+            spec.param_ref.as_ref(),
+            spec.match_resources.as_ref(),
+            matching::OPERATIONS,
+        );
+        let (actions, at) = (&spec.validation_actions, SPEC.child("validationActions"));
+        if actions.is_empty() {
+            found.required(&at, "at least one validation action is required");
+        }
+        let mut seen = std::collections::BTreeSet::new();
+        for (index, action) in actions.iter().enumerate() {
+            found.one_of(&at.index(index), Some(action), &["Audit", "Deny", "Warn"]);
+            if !seen.insert(action.as_str()) {
+                found.duplicate(&at.index(index), action.as_str());
+            }
+        }
+        if seen.contains("Deny") && seen.contains("Warn") {
+            found.invalid(
+                &at,
+                actions.as_slice(),
+                "must not contain both Deny and Warn",
+            );
+        }
+        found.into_errors()
+    }
+}
+
+impl Strategy for MutatingAdmissionPolicyBinding {
+    const GENERATION: bool = true;
+    const UNCONDITIONAL: bool = false;
+
+    fn apply_defaults(&mut self) {
+        let spec = self.spec.get_or_insert_default();
+        spec.match_resources
+            .iter_mut()
+            .for_each(matching::apply_defaults);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let spec = self.spec.clone().unwrap_or_default();
+        let policy = spec.policy_name.as_deref().unwrap_or_default();
+        validate(
+            policy,
+            spec.param_ref.as_ref(),
+            spec.match_resources.as_ref(),
+            matching::MUTATING_OPERATIONS,
+        )
+        .into_errors()
+    }
+}
+
+fn validate(
+    policy: &str,
+    param: Option<&ParamRef>,
+    resources: Option<&MatchResources>,
+    operations: &[&str],
+) -> Found {
+    let mut found = Found::new();
+    match policy {
+        "" => found.required(&SPEC.child("policyName"), ""),
+        _ => found.faults(
+            &SPEC.child("policyName"),
+            policy,
+            names::dns_subdomain(policy),
+        ),
+    }
+    if let Some(resources) = resources {
+        matching::validate(
+            &mut found,
+            resources,
+            "resourceRules",
+            operations,
+            &SPEC.child("matchResources"),
+        );
+    }
+    let Some(param) = param else { return found };
+    let at = SPEC.child("paramRef");
+    match (text(&param.name), &param.selector) {
+        (Some(name), None) => found.faults(&at.child("name"), name, names::path_segment(name)),
+        (None, Some(selector)) => {
+            labels::validate_selector(&mut found, selector, &at.child("selector"))
+        }
+        (Some(_), Some(_)) => found.forbidden(
+            &at.child("name"),
+            "name and selector are mutually exclusive",
+        ),
+        (None, None) => found.required(&at, "one of name or selector must be specified"),
+    }
+    let action = param.parameter_not_found_action.as_deref();
+    found.one_of(
+        &at.child("parameterNotFoundAction"),
+        action,
+        &["Deny", "Allow"],
+    );
+    found
+}

@@ -1,0 +1,149 @@
+//! The CEL environment of admission: which variables an expression may use, and which type it must have.
+//! Follows `apiserver/pkg/admission/plugin/cel/compile.go`.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use caravel_cel::{AUTHORIZER, Patterns, Program, Type};
+use k8s_openapi::api::admissionregistration::v1::Variable;
+
+use crate::found::{At, Found};
+
+const STRING: Type = Type::named("string");
+
+/// What an expression is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// A match condition or a validation.
+    Condition,
+    Variable,
+    Message,
+    AuditAnnotation,
+    ApplyConfiguration,
+    JsonPatch,
+}
+
+/// The declarations for the expressions of one webhook or policy.
+pub struct Environment {
+    declared: Vec<(&'static str, Type)>,
+    variables: Rc<BTreeMap<String, Type>>,
+    patterns: Patterns,
+}
+
+fn object<const N: usize>(fields: [(&str, Type); N]) -> Type {
+    Type::Object(Rc::new(
+        fields.map(|(name, it)| (name.to_owned(), it)).into(),
+    ))
+}
+
+fn request() -> Type {
+    let named = |last| object([("group", STRING), ("version", STRING), (last, STRING)]);
+    let strings = Type::List(STRING.into(), 1);
+    let user = object([
+        ("username", STRING),
+        ("uid", STRING),
+        ("groups", strings.clone()),
+        ("extra", Type::Map("string", strings.into(), 1)),
+    ]);
+    object([
+        ("kind", named("kind")),
+        ("resource", named("resource")),
+        ("subResource", STRING),
+        ("requestKind", named("kind")),
+        ("requestResource", named("resource")),
+        ("requestSubResource", STRING),
+        ("name", STRING),
+        ("namespace", STRING),
+        ("operation", STRING),
+        ("userInfo", user),
+        ("dryRun", Type::BOOL),
+        ("options", Type::DYN),
+    ])
+}
+
+impl Environment {
+    /// For objects of any kind.
+    pub fn new(has_params: bool) -> Self {
+        Self::typed(Type::DYN, has_params.then_some(Type::DYN))
+    }
+
+    pub(super) fn typed(object: Type, params: Option<Type>) -> Self {
+        let mut declared = vec![
+            ("object", object.clone()),
+            ("oldObject", object),
+            ("request", request()),
+            ("namespaceObject", Type::DYN),
+        ];
+        declared.extend(params.map(|params| ("params", params)));
+        Self {
+            declared,
+            variables: Rc::default(),
+            patterns: Patterns::default(),
+        }
+    }
+
+    /// Compiles a variable and declares it for later expressions, so variables cannot form a cycle.
+    pub fn declare(&mut self, variable: &Variable) -> Result<Program, String> {
+        let compiled = self.check(&variable.expression, Purpose::Variable);
+        let result = compiled
+            .as_ref()
+            .map_or(Type::DYN, |(_, result)| result.clone());
+        Rc::make_mut(&mut self.variables).insert(variable.name.clone(), result);
+        compiled.map(|(program, _)| program)
+    }
+
+    pub fn compile(&mut self, source: &str, purpose: Purpose) -> Result<Program, String> {
+        let (program, result) = self.check(source, purpose)?;
+        let wanted: &[&str] = match purpose {
+            Purpose::Condition => &["bool"],
+            Purpose::Variable => &["dyn"],
+            Purpose::Message => &["string"],
+            Purpose::AuditAnnotation => &["string", "null_type"],
+            Purpose::ApplyConfiguration => &["object"],
+            Purpose::JsonPatch => &["list"],
+        };
+        if wanted.iter().any(|name| result.may_be(name)) {
+            return Ok(program);
+        }
+        Err(format!(
+            "must evaluate to {} but got {}",
+            wanted.join(" or "),
+            result.name()
+        ))
+    }
+
+    fn check(&mut self, source: &str, purpose: Purpose) -> Result<(Program, Type), String> {
+        let mut declared = self.declared.clone();
+        declared.push(("variables", Type::Object(self.variables.clone())));
+        if purpose != Purpose::Message {
+            declared.push(("authorizer", Type::named(AUTHORIZER)));
+        }
+        if matches!(
+            purpose,
+            Purpose::Variable | Purpose::ApplyConfiguration | Purpose::JsonPatch
+        ) {
+            let operation = object([
+                ("op", STRING),
+                ("path", STRING),
+                ("from", STRING),
+                ("value", Type::DYN),
+            ]);
+            declared.extend([("Object{}", Type::DYN), ("JSONPatch{}", operation)]);
+        }
+        let failed = |why| format!("compilation failed: {why}");
+        let program = Program::parse(source.trim()).map_err(failed)?;
+        let checked = program
+            .check(&declared, &mut self.patterns)
+            .map_err(failed)?;
+        Ok((program, checked.result))
+    }
+
+    /// Reports an expression that is missing or does not compile.
+    pub(super) fn validate(&mut self, found: &mut Found, source: &str, purpose: Purpose, at: &At) {
+        if source.trim().is_empty() {
+            found.required(at, "expression is not specified");
+        } else if let Err(why) = self.compile(source, purpose) {
+            found.invalid(at, source, why);
+        }
+    }
+}

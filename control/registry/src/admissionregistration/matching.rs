@@ -1,0 +1,176 @@
+//! Defaults and validation of what selects requests: rules, selectors and match conditions.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::admissionregistration::v1::{
+    MatchCondition, MatchResources, NamedRuleWithOperations,
+};
+
+use super::expression::{Environment, Purpose};
+use crate::found::{At, Found, default_text};
+use crate::{labels, names};
+
+pub(super) const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
+/// A deletion has no object to mutate.
+pub(super) const MUTATING_OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "UPDATE"];
+const MAX_CONDITIONS: usize = 64;
+
+pub(super) fn apply_defaults(resources: &mut MatchResources) {
+    default_text(&mut resources.match_policy, "Equivalent");
+    resources.namespace_selector.get_or_insert_default();
+    resources.object_selector.get_or_insert_default();
+    let lists = [
+        &mut resources.resource_rules,
+        &mut resources.exclude_resource_rules,
+    ];
+    for rule in lists.into_iter().flatten().flatten() {
+        default_text(&mut rule.scope, "*");
+    }
+}
+
+/// `rules` is the name of the field that holds the rules.
+pub(super) fn validate(
+    found: &mut Found,
+    resources: &MatchResources,
+    rules: &str,
+    operations: &[&str],
+    at: &At,
+) {
+    found.one_of(
+        &at.child("matchPolicy"),
+        resources.match_policy.as_deref(),
+        &["Equivalent", "Exact"],
+    );
+    for (field, selector) in [
+        ("namespaceSelector", &resources.namespace_selector),
+        ("objectSelector", &resources.object_selector),
+    ] {
+        if let Some(selector) = selector {
+            labels::validate_selector(found, selector, &at.child(field));
+        }
+    }
+    for (field, list, operations) in [
+        (rules, &resources.resource_rules, operations),
+        (
+            "excludeResourceRules",
+            &resources.exclude_resource_rules,
+            OPERATIONS,
+        ),
+    ] {
+        for (index, one) in list.iter().flatten().enumerate() {
+            rule(found, one, operations, &at.child(field).index(index));
+        }
+    }
+}
+
+fn rule(found: &mut Found, rule: &NamedRuleWithOperations, operations: &[&str], at: &At) {
+    for (field, values, others) in [
+        ("operations", &rule.operations, "operations"),
+        ("apiGroups", &rule.api_groups, "API groups"),
+        ("apiVersions", &rule.api_versions, "API versions"),
+    ] {
+        let (values, at) = (values.as_deref().unwrap_or_default(), at.child(field));
+        if values.is_empty() {
+            found.required(&at, "");
+        } else if values.len() > 1 && values.iter().any(|value| value == "*") {
+            found.invalid(
+                &at,
+                values,
+                format!("if '*' is present, must not specify other {others}"),
+            );
+        }
+        for (index, value) in values.iter().enumerate() {
+            match field {
+                "operations" => found.one_of(&at.index(index), Some(value), operations),
+                "apiVersions" if value.is_empty() => found.required(&at.index(index), ""),
+                _ => {}
+            }
+        }
+    }
+    resources(
+        found,
+        rule.resources.as_deref().unwrap_or_default(),
+        &at.child("resources"),
+    );
+    found.one_of(
+        &at.child("scope"),
+        rule.scope.as_deref(),
+        &["*", "Cluster", "Namespaced"],
+    );
+    let (mut seen, at) = (BTreeSet::new(), at.child("resourceNames"));
+    for (index, name) in rule.resource_names.iter().flatten().enumerate() {
+        found.faults(&at.index(index), name, names::path_segment(name));
+        if !seen.insert(name) {
+            found.duplicate(&at.index(index), name.as_str());
+        }
+    }
+}
+
+/// An entry may not follow a wildcard that covers it.
+fn resources(found: &mut Found, resources: &[String], at: &At) {
+    if resources.is_empty() {
+        found.required(at, "");
+    }
+    let mut earlier = BTreeSet::new();
+    for (index, entry) in resources.iter().enumerate() {
+        if entry.is_empty() {
+            found.required(&at.index(index), "");
+        }
+        let wildcards = entry
+            .split_once('/')
+            .map(|(resource, sub)| [format!("{resource}/*"), format!("*/{sub}")]);
+        for wildcard in wildcards.into_iter().flatten() {
+            if earlier.contains(wildcard.as_str()) {
+                let why = format!("if '{wildcard}' is present, must not specify {entry}");
+                found.invalid(&at.index(index), entry.as_str(), why);
+            }
+        }
+        earlier.insert(entry.as_str());
+    }
+    if resources.len() > 1 && earlier.contains("*/*") {
+        found.invalid(
+            at,
+            resources,
+            "if '*/*' is present, must not specify other resources",
+        );
+    }
+    // Only the last plain entry counts, as in Kubernetes: it accepts `[pods, "*"]`.
+    let last_plain = resources.iter().rfind(|entry| !entry.contains('/'));
+    if earlier.contains("*") && last_plain.is_some_and(|entry| entry != "*") {
+        found.invalid(
+            at,
+            resources,
+            "if '*' is present, must not specify other resources without subresources",
+        );
+    }
+}
+
+pub(super) fn conditions(
+    found: &mut Found,
+    conditions: Option<&[MatchCondition]>,
+    has_params: bool,
+    at: &At,
+) {
+    let (conditions, at) = (conditions.unwrap_or_default(), at.child("matchConditions"));
+    if conditions.len() > MAX_CONDITIONS {
+        return found.too_many(&at, conditions.len(), MAX_CONDITIONS);
+    }
+    let (mut environment, mut seen) = (Environment::new(has_params), BTreeSet::new());
+    for (index, condition) in conditions.iter().enumerate() {
+        let (at, name) = (at.index(index), condition.name.as_str());
+        environment.validate(
+            found,
+            &condition.expression,
+            Purpose::Condition,
+            &at.child("expression"),
+        );
+        let at = at.child("name");
+        if name.is_empty() {
+            found.required(&at, "");
+        } else if seen.insert(name) {
+            found.faults(&at, name, names::qualified_name(name));
+        } else {
+            found.duplicate(&at, name);
+        }
+    }
+}

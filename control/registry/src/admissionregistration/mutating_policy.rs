@@ -1,0 +1,105 @@
+//! MutatingAdmissionPolicy.
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::admissionregistration::v1::{
+    MutatingAdmissionPolicy, MutatingAdmissionPolicySpec, Mutation,
+};
+
+use super::expression::{Environment, Purpose};
+use super::matching;
+use super::policy::Shared;
+use crate::extension::blocking::blocking;
+use crate::found::{At, Found, default_text};
+use crate::strategy::Strategy;
+
+impl Strategy for MutatingAdmissionPolicy {
+    const GENERATION: bool = true;
+    const UNCONDITIONAL: bool = false;
+
+    fn apply_defaults(&mut self) {
+        let spec = self.spec.get_or_insert_default();
+        default_text(&mut spec.failure_policy, "Fail");
+        spec.match_constraints
+            .iter_mut()
+            .for_each(matching::apply_defaults);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        blocking(|| validate(&self.spec.clone().unwrap_or_default()))
+    }
+}
+
+fn validate(spec: &MutatingAdmissionPolicySpec) -> FieldErrors {
+    let (mut found, at) = (Found::new(), At::Root.child("spec"));
+    let shared = Shared {
+        failure_policy: spec.failure_policy.as_deref(),
+        param_kind: spec.param_kind.as_ref(),
+        constraints: spec.match_constraints.as_ref(),
+        conditions: spec.match_conditions.as_deref(),
+        variables: spec.variables.as_deref().unwrap_or_default(),
+    };
+    let mut environment = shared.validate(&mut found, matching::MUTATING_OPERATIONS, &at);
+    found.one_of(
+        &at.child("reinvocationPolicy"),
+        spec.reinvocation_policy.as_deref(),
+        &["IfNeeded", "Never"],
+    );
+    let (mutations, at) = (
+        spec.mutations.as_deref().unwrap_or_default(),
+        at.child("mutations"),
+    );
+    if mutations.is_empty() {
+        found.required(&at, "mutations must contain at least one item");
+    }
+    for (index, one) in mutations.iter().enumerate() {
+        mutation(&mut found, &mut environment, one, &at.index(index));
+    }
+    found.into_errors()
+}
+
+fn mutation(found: &mut Found, environment: &mut Environment, mutation: &Mutation, at: &At) {
+    let chosen = mutation.patch_type.as_str();
+    let apply = mutation
+        .apply_configuration
+        .as_ref()
+        .map(|it| &it.expression);
+    let patch = mutation.json_patch.as_ref().map(|it| &it.expression);
+    found.one_of(
+        &at.child("patchType"),
+        Some(chosen),
+        &["ApplyConfiguration", "JSONPatch"],
+    );
+    for (patch_type, field, source, purpose) in [
+        (
+            "ApplyConfiguration",
+            "applyConfiguration",
+            apply,
+            Purpose::ApplyConfiguration,
+        ),
+        ("JSONPatch", "jsonPatch", patch, Purpose::JsonPatch),
+    ] {
+        let at = at.child(field);
+        match (source, patch_type == chosen) {
+            (Some(source), true) => {
+                environment.validate(
+                    found,
+                    source.as_deref().unwrap_or_default(),
+                    purpose,
+                    &at.child("expression"),
+                );
+            }
+            (None, true) => {
+                found.required(&at, format!("must be specified when patchType is {chosen}"))
+            }
+            (Some(_), false) => found.wrong(
+                &at,
+                format!("must not be specified when patchType is {chosen}"),
+            ),
+            (None, false) => {}
+        }
+    }
+}

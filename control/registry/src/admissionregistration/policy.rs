@@ -1,0 +1,105 @@
+//! The fields that validating and mutating admission policies share.
+
+use std::collections::BTreeSet;
+
+use caravel_api::kinds::split_api_version;
+use k8s_openapi::api::admissionregistration::v1::{
+    MatchCondition, MatchResources, ParamKind, Variable,
+};
+
+use super::expression::Environment;
+use super::matching;
+use crate::found::{At, Found, text};
+use crate::names;
+
+pub(super) struct Shared<'a> {
+    pub failure_policy: Option<&'a str>,
+    pub param_kind: Option<&'a ParamKind>,
+    pub constraints: Option<&'a MatchResources>,
+    pub conditions: Option<&'a [MatchCondition]>,
+    pub variables: &'a [Variable],
+}
+
+impl Shared<'_> {
+    /// Returns the environment of the policy's other expressions.
+    pub(super) fn validate(
+        &self,
+        found: &mut Found,
+        operations: &[&str],
+        spec: &At,
+    ) -> Environment {
+        found.one_of(
+            &spec.child("failurePolicy"),
+            self.failure_policy,
+            &["Fail", "Ignore"],
+        );
+        if let Some(kind) = self.param_kind {
+            param_kind(found, kind, &spec.child("paramKind"));
+        }
+        let at = spec.child("matchConstraints");
+        match self.constraints {
+            None => found.required(&at, ""),
+            Some(constraints) => {
+                matching::validate(found, constraints, "resourceRules", operations, &at);
+                if constraints
+                    .resource_rules
+                    .as_ref()
+                    .is_none_or(Vec::is_empty)
+                {
+                    found.required(&at.child("resourceRules"), "");
+                }
+            }
+        }
+        matching::conditions(found, self.conditions, self.param_kind.is_some(), spec);
+        let (mut environment, mut seen) =
+            (Environment::new(self.param_kind.is_some()), BTreeSet::new());
+        let list = spec.child("variables");
+        for (index, variable) in self.variables.iter().enumerate() {
+            let (at, name) = (list.index(index), variable.name.as_str());
+            if name.trim().is_empty() {
+                found.required(&at.child("name"), "name is not specified");
+            } else if !is_identifier(name) {
+                found.invalid(&at.child("name"), name, "must be a valid CEL identifier");
+            } else if !seen.insert(name) {
+                found.duplicate(&at.child("name"), name);
+            }
+            if variable.expression.trim().is_empty() {
+                found.required(&at.child("expression"), "expression is not specified");
+            } else if let Err(why) = environment.declare(variable) {
+                found.invalid(&at.child("expression"), variable.expression.as_str(), why);
+            }
+        }
+        environment
+    }
+}
+
+fn is_identifier(name: &str) -> bool {
+    !name.starts_with(|first: char| first.is_ascii_digit())
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && !matches!(name, "true" | "false" | "null" | "in")
+}
+
+fn param_kind(found: &mut Found, kind: &ParamKind, at: &At) {
+    let version_at = at.child("apiVersion");
+    match text(&kind.api_version).map(split_api_version) {
+        None => found.required(&version_at, ""),
+        Some((group, version)) => {
+            if !group.is_empty() {
+                found.faults(&version_at, group, names::dns_subdomain(group));
+            }
+            found.faults(&version_at, version, names::dns_1035_label(version));
+        }
+    }
+    let Some(name) = text(&kind.kind) else {
+        return found.required(&at.child("kind"), "");
+    };
+    for fault in names::dns_1035_label(&name.to_lowercase()) {
+        found.invalid(
+            &at.child("kind"),
+            name,
+            format!("may have mixed case, but should otherwise match: {fault}"),
+        );
+    }
+}

@@ -1,0 +1,138 @@
+//! Checks a ValidatingAdmissionPolicy against the schemas of the kinds that it names. The result only warns.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use caravel_api::catalog::Catalog;
+use caravel_api::{Row, RowRef};
+use caravel_cel::Type;
+use caravel_schema::tree::{Scalar, Shape, TypeRef};
+use k8s_openapi::api::admissionregistration::v1::{
+    ExpressionWarning, ValidatingAdmissionPolicySpec,
+};
+
+use super::expression::{Environment, Purpose};
+use crate::extension::blocking::blocking;
+use crate::extension::custom;
+use crate::fields::types;
+
+/// Kinds that are checked for one policy.
+const MAX_KINDS: usize = 10;
+
+pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<ExpressionWarning> {
+    let mut expressions = Vec::new();
+    for (index, validation) in spec.validations.iter().flatten().enumerate() {
+        let at = |field| format!("spec.validations[{index}].{field}");
+        expressions.push((
+            at("expression"),
+            &validation.expression,
+            Purpose::Condition,
+            Vec::new(),
+        ));
+        if let Some(source) = &validation.message_expression {
+            expressions.push((
+                at("messageExpression"),
+                source,
+                Purpose::Message,
+                Vec::new(),
+            ));
+        }
+    }
+    blocking(|| {
+        let params = spec.param_kind.as_ref().map(|kind| {
+            let named = kind.api_version.as_deref().zip(kind.kind.as_deref());
+            let row = named.and_then(|(version, kind)| catalog.by_api_version(version, kind));
+            row.map_or(Type::DYN, |row| of_kind(row))
+        });
+        for row in catalog
+            .rows()
+            .filter(|row| is_named(spec, row))
+            .take(MAX_KINDS)
+        {
+            let mut environment = Environment::typed(of_kind(row), params.clone());
+            for variable in spec.variables.iter().flatten() {
+                // A variable that does not compile is declared as `dyn`.
+                let _ = environment.declare(variable);
+            }
+            for (_, source, purpose, found) in &mut expressions {
+                if let Err(why) = environment.compile(source, *purpose) {
+                    found.push(format!(
+                        "{}/{}, Kind={}: {why}",
+                        row.group, row.version, row.kind
+                    ));
+                }
+            }
+        }
+    });
+    let failed = expressions
+        .into_iter()
+        .filter(|(.., found)| !found.is_empty());
+    let warnings = failed.map(|(field_ref, .., found)| ExpressionWarning {
+        field_ref,
+        warning: found.join("\n"),
+    });
+    warnings.collect()
+}
+
+/// Wildcards name no kind.
+fn is_named(spec: &ValidatingAdmissionPolicySpec, row: &RowRef) -> bool {
+    let has =
+        |list: &Option<Vec<String>>, value: &str| list.iter().flatten().any(|one| one == value);
+    let rules = spec
+        .match_constraints
+        .iter()
+        .flat_map(|it| &it.resource_rules);
+    rules.flatten().any(|rule| {
+        has(&rule.api_groups, &row.group)
+            && has(&rule.api_versions, &row.version)
+            && has(&rule.resources, &row.plural)
+    })
+}
+
+fn of_kind(row: &Row) -> Type {
+    let Some(rules) = custom::rules(row) else {
+        return of_shape(types(row), &mut Vec::new());
+    };
+    // A policy sees all of the metadata, a CRD's own rules only the name.
+    match (rules.cel_type(), types(row).child("metadata")) {
+        (Type::Object(mut fields), Some(metadata)) => {
+            Rc::make_mut(&mut fields)
+                .insert("metadata".to_owned(), of_shape(metadata, &mut Vec::new()));
+            Type::Object(fields)
+        }
+        _ => Type::DYN,
+    }
+}
+
+/// `outer` holds the enclosing types: a type that contains itself is `dyn` there.
+fn of_shape<'a>(ty: TypeRef<'a>, outer: &mut Vec<&'a Shape>) -> Type {
+    let shape = ty.shape();
+    if outer.iter().any(|known| std::ptr::eq(*known, shape)) {
+        return Type::DYN;
+    }
+    outer.push(shape);
+    let mut child = |name: &str| {
+        ty.child(name)
+            .map_or(Type::DYN, |child| of_shape(child, outer))
+    };
+    let found = match shape {
+        Shape::Struct {
+            fields,
+            open: false,
+            ..
+        } => {
+            let fields = fields
+                .iter()
+                .map(|field| (field.name.to_string(), child(&field.name)));
+            Type::Object(Rc::new(fields.collect::<BTreeMap<_, _>>()))
+        }
+        Shape::Map { .. } => Type::Map("string", child("").into(), 1),
+        Shape::List { .. } => Type::List(of_shape(ty.item(), outer).into(), 1),
+        Shape::Scalar(Scalar::String | Scalar::Bytes) => Type::named("string"),
+        Shape::Scalar(Scalar::Number) => Type::named("int"),
+        Shape::Scalar(Scalar::Boolean) => Type::BOOL,
+        _ => Type::DYN,
+    };
+    outer.pop();
+    found
+}

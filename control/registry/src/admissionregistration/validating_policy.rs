@@ -1,0 +1,188 @@
+//! ValidatingAdmissionPolicy.
+
+use std::collections::BTreeSet;
+
+use caravel_api::FieldErrors;
+use k8s_openapi::api::admissionregistration::v1::{
+    AuditAnnotation, ValidatingAdmissionPolicy, ValidatingAdmissionPolicySpec, Validation,
+};
+
+use super::expression::{Environment, Purpose};
+use super::matching;
+use super::policy::Shared;
+use crate::extension::blocking::blocking;
+use crate::found::{At, Found, default_text, drop_zero, text};
+use crate::names;
+use crate::strategy::Strategy;
+
+const MAX_ANNOTATIONS: usize = 20;
+const MAX_ANNOTATION_BYTES: usize = 5 * 1024;
+
+impl Strategy for ValidatingAdmissionPolicy {
+    const GENERATION: bool = true;
+    const UNCONDITIONAL: bool = false;
+
+    fn normalise(&mut self) {
+        let validations = self.spec.iter_mut().flat_map(|spec| &mut spec.validations);
+        for validation in validations.flatten() {
+            drop_zero(&mut validation.message);
+            drop_zero(&mut validation.message_expression);
+        }
+    }
+
+    fn apply_defaults(&mut self) {
+        let spec = self.spec.get_or_insert_default();
+        default_text(&mut spec.failure_policy, "Fail");
+        spec.match_constraints
+            .iter_mut()
+            .for_each(matching::apply_defaults);
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(Default::default());
+    }
+
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+    }
+
+    fn desired_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self) -> FieldErrors {
+        let name = self.metadata.name.as_deref().unwrap_or_default();
+        blocking(|| validate(name, &self.spec.clone().unwrap_or_default()))
+    }
+
+    fn validate_status(&self, _: &Self) -> FieldErrors {
+        let mut found = Found::new();
+        let checking = self.status.iter().flat_map(|status| &status.type_checking);
+        let list = At::Root.child("status.typeChecking.expressionWarnings");
+        for (index, warning) in checking
+            .flat_map(|it| &it.expression_warnings)
+            .flatten()
+            .enumerate()
+        {
+            for (field, value) in [
+                ("fieldRef", &warning.field_ref),
+                ("warning", &warning.warning),
+            ] {
+                if value.trim().is_empty() {
+                    found.required(&list.index(index).child(field), "");
+                }
+            }
+        }
+        found.into_errors()
+    }
+}
+
+fn validate(name: &str, spec: &ValidatingAdmissionPolicySpec) -> FieldErrors {
+    let (mut found, at) = (Found::new(), At::Root.child("spec"));
+    let shared = Shared {
+        failure_policy: spec.failure_policy.as_deref(),
+        param_kind: spec.param_kind.as_ref(),
+        constraints: spec.match_constraints.as_ref(),
+        conditions: spec.match_conditions.as_deref(),
+        variables: spec.variables.as_deref().unwrap_or_default(),
+    };
+    let mut environment = shared.validate(&mut found, matching::OPERATIONS, &at);
+    let validations = spec.validations.as_deref().unwrap_or_default();
+    let annotations = spec.audit_annotations.as_deref().unwrap_or_default();
+    if validations.is_empty() && annotations.is_empty() {
+        for field in ["validations", "auditAnnotations"] {
+            found.required(
+                &at.child(field),
+                "validations or auditAnnotations must contain at least one item",
+            );
+        }
+    }
+    for (index, one) in validations.iter().enumerate() {
+        validation(
+            &mut found,
+            &mut environment,
+            one,
+            &at.child("validations").index(index),
+        );
+    }
+    audit_annotations(
+        &mut found,
+        &mut environment,
+        name,
+        annotations,
+        &at.child("auditAnnotations"),
+    );
+    found.into_errors()
+}
+
+fn validation(found: &mut Found, environment: &mut Environment, validation: &Validation, at: &At) {
+    environment.validate(
+        found,
+        &validation.expression,
+        Purpose::Condition,
+        &at.child("expression"),
+    );
+    if let Some(source) = text(&validation.message_expression) {
+        environment.validate(
+            found,
+            source,
+            Purpose::Message,
+            &at.child("messageExpression"),
+        );
+    }
+    if let Some(message) = text(&validation.message) {
+        if message.trim().is_empty() {
+            found.invalid(
+                &at.child("message"),
+                message,
+                "must be non-empty if specified",
+            );
+        } else if message.trim().contains(['\n', '\r']) {
+            found.invalid(
+                &at.child("message"),
+                message,
+                "must not contain line breaks",
+            );
+        }
+    }
+    if let Some(reason) = &validation.reason {
+        found.one_of(
+            &at.child("reason"),
+            Some(reason),
+            &["Forbidden", "Invalid", "RequestEntityTooLarge"],
+        );
+    }
+}
+
+fn audit_annotations(
+    found: &mut Found,
+    environment: &mut Environment,
+    policy: &str,
+    annotations: &[AuditAnnotation],
+    at: &At,
+) {
+    if annotations.len() > MAX_ANNOTATIONS {
+        return found.too_many(at, annotations.len(), MAX_ANNOTATIONS);
+    }
+    let mut seen = BTreeSet::new();
+    for (index, annotation) in annotations.iter().enumerate() {
+        let (at, key) = (at.index(index), format!("{policy}/{}", annotation.key));
+        found.faults(&at.child("key"), &key, names::qualified_name(&key));
+        if !seen.insert(key) {
+            found.duplicate(&at.child("key"), annotation.key.as_str());
+        }
+        let (at, source) = (
+            at.child("valueExpression"),
+            annotation.value_expression.trim(),
+        );
+        if source.len() > MAX_ANNOTATION_BYTES {
+            found.too_long(&at, MAX_ANNOTATION_BYTES);
+        } else {
+            environment.validate(found, source, Purpose::AuditAnnotation, &at);
+        }
+    }
+}
