@@ -9,6 +9,7 @@ mod findings;
 mod node_remedies;
 mod redact;
 mod unsupported;
+mod webhooks;
 
 use crate::cli::{DoctorArgs, Output};
 use crate::member;
@@ -23,6 +24,7 @@ pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let mut findings = findings::findings(&facts);
     if facts.nodes.is_ok() {
         findings.extend(unsupported::findings(&kubeconfig).await);
+        findings.extend(webhooks::findings(&kubeconfig, &facts).await);
         findings.sort_by_key(|finding| finding.severity);
     }
     match args.output {
