@@ -52,8 +52,14 @@ k exec p -c live -- rm /dev/shm/used
 eventually 30 shows '20000 16777216' limits live
 ok "a resize passes quotas, must fit the node, and waits for memory to be freed"
 
-k exec p -c live -- sh -c 'find /nginx -name nginx | grep -q . && ! touch /nginx/new'
 node=$(field '{.spec.nodeName}')
+lab kill "$node"
+resize live '{"limits": {"cpu": "300m"}}'
+lab start "$node"
+eventually 60 shows '30000 16777216' limits live
+ok "a resize during the daemon's absence is applied after it"
+
+k exec p -c live -- sh -c 'find /nginx -name nginx | grep -q . && ! touch /nginx/new'
 eventually 30 lab exec "$node" -- curl -fsS -m 2 http://127.0.0.1:8041/hostname
 eventually 30 shows 'Probe terminated redirects, Response body: moved' k get events --field-selector reason=ProbeWarning
 echo hello | timeout 30 kubectl -n "$NS" attach -i p -c restarts

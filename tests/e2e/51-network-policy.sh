@@ -72,6 +72,19 @@ policy api "{podSelector: {matchLabels: {role: job}}, policyTypes: [Egress], egr
 open job kubernetes.default 443
 ok "egress is limited from a pod's first packet; probes, DNS and the API work where allowed"
 
+k label pod far role=app --overwrite
+open far "$db" 80
+lab kill "$here"
+closed far "$db" 81
+open far "$db" 80
+lab start "$here"
+eventually 60 k exec job -- true
+is "$(connects job "$near" 80)" closed
+lab exec "$here" -- nft flush ruleset
+closed job "$near" 80
+open job "$far" 80
+ok "the rules outlive the daemon, and return after a flush"
+
 as_node=(kubectl --as "system:node:$here" --as-group system:nodes)
 shows Forbidden "${as_node[@]}" -n "$NS" get pod far
 shows Forbidden kubectl --as nobody get --raw /caravel/v1/network-policy
