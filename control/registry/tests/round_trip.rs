@@ -71,6 +71,12 @@ fn samples() -> Vec<(&'static str, &'static str, Value)> {
             json!({"metadata": cluster, "spec": {"controller": "example.com/proxy"}}),
         ),
         (
+            "networking.k8s.io/v1",
+            "NetworkPolicy",
+            json!({"metadata": {"name": "a", "namespace": "n"}, "spec": {"podSelector": {}, "egress": [{},
+                {"to": [{"namespaceSelector": {}}, {"ipBlock": {"cidr": "10.0.0.0/8"}}], "ports": [{"port": "http"}]}]}}),
+        ),
+        (
             "node.k8s.io/v1",
             "RuntimeClass",
             json!({"metadata": cluster, "handler": "runc", "overhead": {"podFixed": {"cpu": "0.25"}}}),
