@@ -14,8 +14,6 @@ use caravel_api::Quantity;
 use caravel_pod::placement::{NodeRules, is_tolerated};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use crate::pod::resize::Pending;
-
 pub(crate) use requests::Requests;
 pub use sysctls::Sysctls;
 
@@ -37,6 +35,20 @@ impl Refusal {
     /// A newer Node may say otherwise: its labels and taints are others' to change.
     pub fn depends_on_node(&self) -> bool {
         matches!(self.reason.as_str(), "NodeAffinity" | "TaintToleration")
+    }
+}
+
+/// Why the node has not admitted a resize.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Pending {
+    pub reason: &'static str,
+    pub message: String,
+}
+
+impl Pending {
+    pub fn deferred(message: String) -> Self {
+        let reason = "Deferred";
+        Self { reason, message }
     }
 }
 

@@ -75,6 +75,11 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Holds a pod's volumes and files.
+    pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
+        self.kubelet_dir.join("pods").join(uid)
+    }
+
     /// Holds a file for each pod that has an address.
     pub(crate) fn address_dir(&self) -> PathBuf {
         self.data_dir.join("network")

@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
 use crate::downward::{self, Facts};
 use crate::error::Cause;
 use crate::needs::{Objects, request};
-use crate::setup::fs_group;
 
 /// One file of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -229,6 +228,11 @@ fn token(
             user,
         },
     )]))
+}
+
+pub(crate) fn fs_group(pod: &Pod) -> Option<u32> {
+    let group = pod.spec.as_ref()?.security_context.as_ref()?.fs_group?;
+    u32::try_from(group).ok()
 }
 
 /// The `runAsUser` of all containers, if they have the same. Upstream: `FsUserFrom`.

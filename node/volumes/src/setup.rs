@@ -12,7 +12,7 @@ use caravel_api::quantity::Quantity;
 use caravel_api::storage::claim_of;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, Volume};
 
-use crate::content::files;
+use crate::content::{files, fs_group};
 use crate::downward::Facts;
 use crate::error::{Cause, VolumeError, io};
 use crate::host_path;
@@ -69,11 +69,6 @@ pub fn refresh(
 
 fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     pod.spec.iter().flat_map(|s| s.volumes.iter().flatten())
-}
-
-pub(crate) fn fs_group(pod: &Pod) -> Option<u32> {
-    let group = pod.spec.as_ref()?.security_context.as_ref()?.fs_group?;
-    u32::try_from(group).ok()
 }
 
 fn place(pod_dir: &Path, volume: &Volume) -> PathBuf {

@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use caravel_runtime::{ContainerState, Exit};
+use caravel_runtime::{ContainerState, Exit, Resources};
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ResourceRequirements;
 
-use super::resize::Resize;
-use crate::admission::Refusal;
+use crate::admission::{Pending, Refusal};
 use crate::status::termination::Termination;
 
 /// Labels on the runtime's containers, by which a new daemon knows them again.
@@ -75,6 +75,24 @@ impl Observed {
     pub fn last(&self, container: &str) -> Option<&Attempt> {
         self.attempts.get(container)?.last()
     }
+}
+
+/// How far the cgroups have followed the pod's resources.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Resize {
+    pub pending: Option<Pending>,
+    /// What the pod's cgroup enforces, once it has one.
+    pub pod: Option<Resources>,
+    /// `spec.resources` as of that cgroup.
+    pub pod_level: Option<ResourceRequirements>,
+    /// What each container's cgroup enforces, by container ID.
+    pub containers: BTreeMap<String, ResourceRequirements>,
+    /// The previous daemon may have written cgroups and not the status, so all are written again.
+    pub is_uncertain: bool,
+    /// Never `Ready`.
+    pub stage: Stage<()>,
+    /// Why the last attempt failed, until one succeeds.
+    pub error: Option<String>,
 }
 
 /// Something that must be made once.

@@ -3,8 +3,6 @@
 //! Containers whose resize policy demands it are stopped first, then `apply` writes the cgroups, then containers may start again.
 //! Follows `doPodResizeAction` of pkg/kubelet/kuberuntime.
 
-use std::collections::BTreeMap;
-
 use caravel_pod::resize::changed;
 use caravel_pod::spec::containers;
 use caravel_runtime::{Resources, Runtime};
@@ -12,37 +10,6 @@ use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 
 use super::observed::{Attempt, Observed, Stage};
 use crate::container::qos;
-
-/// Why the node has not admitted a resize.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Pending {
-    pub reason: &'static str,
-    pub message: String,
-}
-
-impl Pending {
-    pub fn deferred(message: String) -> Self {
-        let reason = "Deferred";
-        Self { reason, message }
-    }
-}
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Resize {
-    pub pending: Option<Pending>,
-    /// What the pod's cgroup enforces, once it has one.
-    pub pod: Option<Resources>,
-    /// `spec.resources` as of that cgroup.
-    pub pod_level: Option<ResourceRequirements>,
-    /// What each container's cgroup enforces, by container ID.
-    pub containers: BTreeMap<String, ResourceRequirements>,
-    /// The previous daemon may have written cgroups and not the status, so all are written again.
-    pub is_uncertain: bool,
-    /// Never `Ready`.
-    pub stage: Stage<()>,
-    /// Why the last attempt failed, until one succeeds.
-    pub error: Option<String>,
-}
 
 /// What `apply` is to write.
 #[derive(Clone, Debug)]

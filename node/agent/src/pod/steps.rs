@@ -116,9 +116,7 @@ async fn has_runtime(world: &World, pod: &Pod) -> Result<(), String> {
 pub(crate) fn pod_directory(world: &World, pod: &Pod) -> PathBuf {
     world
         .config
-        .kubelet_dir
-        .join("pods")
-        .join(pod.metadata.uid.as_deref().unwrap_or("unknown"))
+        .pod_dir(pod.metadata.uid.as_deref().unwrap_or("unknown"))
 }
 
 /// Every volume; name -> path on this machine.

@@ -15,7 +15,6 @@ use tokio::time::Instant;
 
 use crate::machine::{self, Disk};
 use crate::pod::order;
-use crate::pod::steps::pod_directory;
 use crate::tasks::blocking;
 use crate::world::World;
 
@@ -184,7 +183,7 @@ async fn once(
             .flat_map(|c| c.spec.lower.iter().cloned())
             .chain(
                 world.pods.list().iter().flat_map(|view| {
-                    caravel_volumes::image::layers(&pod_directory(world, &view.pod))
+                    caravel_volumes::image::layers(&world.config.pod_dir(&view.uid))
                 }),
             )
             .collect();

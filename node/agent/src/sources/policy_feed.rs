@@ -1,5 +1,7 @@
 //! Follows the API server's stream of NetworkPolicies and their peers. What is known stays known while no server answers.
 
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +31,15 @@ pub(crate) struct Known {
     pub objects: Option<Arc<Objects>>,
     /// Every policy up to this revision is in `objects`. The maximum while the server is of a release without NetworkPolicy.
     pub revision: u64,
+}
+
+/// What the kernel's rules cover.
+#[derive(Default)]
+pub(crate) struct InForce {
+    pub revision: u64,
+    /// By UID. `None` where pods need no rules of their own, because there is no policy.
+    pub pods: Option<BTreeMap<String, Ipv4Addr>>,
+    pub error: Option<String>,
 }
 
 impl Feed {
@@ -92,7 +103,7 @@ impl Feed {
     }
 }
 
-fn set<T>(all: &mut std::collections::BTreeMap<String, Arc<T>>, key: String, value: Option<T>) {
+fn set<T>(all: &mut BTreeMap<String, Arc<T>>, key: String, value: Option<T>) {
     match value {
         Some(value) => all.insert(key, Arc::new(value)),
         None => all.remove(&key),

@@ -5,8 +5,8 @@ use caravel_pod::resize;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 
+use crate::admission::Pending;
 use crate::pod::phase::Phase;
-use crate::pod::resize::Pending;
 use crate::status::termination::DISRUPTION_REASON;
 
 pub(crate) struct Facts {

@@ -18,7 +18,7 @@ use kube::runtime::reflector::{ObjectRef, Store};
 
 use super::kernel::Events;
 use crate::sources::followed::number;
-use crate::sources::policy_feed::Known;
+use crate::sources::policy_feed::{InForce, Known};
 use crate::sources::static_pods::is_static;
 use crate::tasks::blocking;
 use crate::world::World;
@@ -29,15 +29,6 @@ const RETRY: Duration = Duration::from_secs(1);
 const PERIOD: Duration = Duration::from_secs(60);
 /// A pod waits this long before it reports why.
 const PATIENCE: Duration = Duration::from_secs(20);
-
-/// What the kernel's rules cover.
-#[derive(Default)]
-pub(crate) struct InForce {
-    revision: u64,
-    /// By UID. `None` where pods need no rules of their own, because there is no policy.
-    pods: Option<BTreeMap<String, Ipv4Addr>>,
-    error: Option<String>,
-}
 
 /// Waits until every policy that is older than the pod applies to it. The pod has its IP and no container yet.
 pub(crate) async fn cover(world: &World, pod: &Pod, ip: Ipv4Addr) -> Result<(), String> {

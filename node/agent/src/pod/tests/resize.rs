@@ -1,8 +1,8 @@
 //! Stories of in-place resizes.
 
 use super::*;
+use crate::admission::Pending;
 use crate::container::qos;
-use crate::pod::resize::Pending;
 
 fn sized(cpu: &str, memory: &str) -> Pod {
     pod(

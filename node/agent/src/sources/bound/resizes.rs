@@ -9,9 +9,8 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::reflector::ObjectRef;
 
 use super::Bound;
-use crate::admission;
+use crate::admission::{self, Pending};
 use crate::pod::actor::Handed;
-use crate::pod::resize::Pending;
 use crate::status::events::Kind;
 
 impl Bound {
