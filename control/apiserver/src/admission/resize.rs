@@ -5,6 +5,7 @@ use caravel_api::{ApiError, ObjectName, Quantity};
 use caravel_pod::resize::RESIZABLE;
 use caravel_pod::resources::{read, requests};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::StatusCause;
 
 pub(super) fn fits_node(
     write: &mut Admission<'_>,
@@ -38,7 +39,12 @@ pub(super) fn fits_node(
         return Ok(());
     }
     let short = short.join("; ");
-    Err(write.forbidden(format!(
+    let mut error = write.forbidden(format!(
         "node didn't have enough allocatable resources: {short}"
-    )))
+    ));
+    error.details.get_or_insert_default().causes = Some(vec![StatusCause {
+        reason: Some("NodeCapacity".to_owned()),
+        ..StatusCause::default()
+    }]);
+    Err(error)
 }
