@@ -287,8 +287,30 @@ fn driver_and_flow_samples() -> Vec<(&'static str, &'static str, Value)> {
     ]
 }
 
+#[rustfmt::skip]
+fn admission_samples() -> Vec<(&'static str, &'static str, Value)> {
+    let (version, cluster) = ("admissionregistration.k8s.io/v1", json!({"name": "x"}));
+    let rules = json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]);
+    let hooks = json!({"metadata": cluster, "webhooks": [{"name": "a.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"], "rules": rules, "clientConfig": {"service": {"namespace": "a", "name": "b"}}}]});
+    let mutations = json!([{"patchType": "JSONPatch", "jsonPatch": {"expression": "[]"}}]);
+    vec![
+        (version, "MutatingWebhookConfiguration", hooks.clone()),
+        (version, "ValidatingWebhookConfiguration", hooks),
+        (version, "ValidatingAdmissionPolicy", json!({"metadata": cluster, "spec": {"matchConstraints": {"resourceRules": rules}, "validations": [{"expression": "true", "message": ""}]}})),
+        (version, "ValidatingAdmissionPolicyBinding", json!({"metadata": cluster, "spec": {"policyName": "x", "validationActions": ["Deny"], "matchResources": {}}})),
+        (version, "MutatingAdmissionPolicy", json!({"metadata": cluster, "spec": {"matchConstraints": {"resourceRules": rules}, "reinvocationPolicy": "Never", "mutations": mutations}})),
+        (version, "MutatingAdmissionPolicyBinding", json!({"metadata": cluster, "spec": {"policyName": "x"}})),
+    ]
+}
+
 fn all_samples() -> Vec<(&'static str, &'static str, Value)> {
-    [samples(), certificate_samples(), driver_and_flow_samples()].concat()
+    [
+        samples(),
+        certificate_samples(),
+        driver_and_flow_samples(),
+        admission_samples(),
+    ]
+    .concat()
 }
 
 fn row(api_version: &str, kind: &str) -> &'static dyn Resource {
