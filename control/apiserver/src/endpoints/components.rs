@@ -2,6 +2,7 @@
 
 use crate::aggregation::leader::Leads;
 use crate::connection::body::Body;
+use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::request::ask::Ask;
@@ -52,9 +53,16 @@ pub(crate) fn answer(api: &ApiServer, ask: &Ask, row: &Row) -> Result<Response<B
             include,
             true,
         )?,
-        _ => encoded(
-            &json!({"kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": items}),
-        ),
+        _ => {
+            let list = List {
+                api_version: "v1",
+                kind: "ComponentStatusList",
+                metadata: &json!({}),
+                items: items.iter().map(encoded).collect(),
+                built_in: Some("ComponentStatus"),
+            };
+            return list.respond(ask.accepted);
+        }
     };
     Ok(respond::document(StatusCode::OK, document, ask.accepted))
 }
