@@ -1,17 +1,27 @@
-//! One codec: the program holds one JSON decoder for each Kubernetes type, and one encoder each for bytes and for values.
+//! One codec: the program holds one JSON decoder for each Kubernetes type, and one set of encoders.
 //!
 //! Source text does not show which types a call to serde is compiled for, so this reads the symbols of an unoptimized build.
+//! There a direct `serde_json::from_slice` reuses the codec's instance and goes unnoticed; every other input makes a copy.
 
 use std::collections::BTreeMap;
 
 /// The function that each instance of a decoder or an encoder has exactly once, and how many instances are allowed.
+/// There are encoders to bytes and to values, and serde_json compiles a second one of each for raw values.
 const INSTANCES: [(&str, &str, usize); 2] = [
     (
         "decoders",
         "::Visitor as serde_core::de::Visitor>::visit_map",
         1,
     ),
-    ("encoders", " as serde_core::ser::Serialize>::serialize", 2),
+    ("encoders", " as serde_core::ser::Serialize>::serialize", 4),
+];
+
+/// Small types that the scheduler's configuration file embeds.
+const IN_CONFIGURATION: [&str; 4] = [
+    "::node_affinity::",
+    "::node_selector",
+    "::preferred_scheduling_term::",
+    "::topology_spread_constraint::",
 ];
 
 /// Every type with surplus copies, from demangled symbol names. Also complains when it recognizes no symbol at all.
@@ -21,7 +31,7 @@ pub fn surplus<'a>(symbols: impl Iterator<Item = &'a str> + Clone) -> Vec<String
         let mut counts = BTreeMap::<&str, usize>::new();
         for symbol in symbols.clone().filter(|symbol| symbol.ends_with(suffix)) {
             let ty = symbol.trim_start_matches('<').split(' ').next();
-            if let Some(ty) = ty.filter(|ty| ty.starts_with("k8s_openapi::api::")) {
+            if let Some(ty) = ty.filter(|ty| is_checked(ty)) {
                 *counts.entry(ty).or_default() += 1;
             }
         }
@@ -34,6 +44,13 @@ pub fn surplus<'a>(symbols: impl Iterator<Item = &'a str> + Clone) -> Vec<String
         found.extend(copies.map(|(ty, count)| format!("{ty} has {count} {what}")));
     }
     found
+}
+
+fn is_checked(ty: &str) -> bool {
+    ty.starts_with("k8s_openapi::")
+        && ty.contains("::api::")
+        && !ty.contains("::apimachinery::")
+        && !IN_CONFIGURATION.iter().any(|part| ty.contains(part))
 }
 
 #[cfg(test)]
