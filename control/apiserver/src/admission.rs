@@ -86,14 +86,23 @@ impl Admission<'_> {
             &self.target.namespace,
             other.meta().name.as_deref().unwrap_or_default(),
         );
-        let expect = self
-            .snapshot
-            .entry(&key)
+        let entry = self.snapshot.entry(&key);
+        let expect = entry
+            .as_ref()
             .map_or(Expect::Absent, |entry| Expect::At(entry.revision));
+        // Cached objects come without managedFields, and this write bypasses field management.
+        let mut value = other.to_value();
+        let stored = entry.as_ref().and_then(|entry| {
+            caravel_codec::splice::find(&entry.json, &["metadata", "managedFields"])
+        });
+        if let Some(stored) = stored {
+            value["metadata"]["managedFields"] =
+                serde_json::from_slice(stored).map_err(ApiError::internal)?;
+        }
         self.changes.push(Change::Put {
             key,
             expect,
-            object: Encoded::new(other.to_vec()).map_err(ApiError::internal)?,
+            object: Encoded::new(value.to_string().into_bytes()).map_err(ApiError::internal)?,
         });
         Ok(())
     }

@@ -49,6 +49,29 @@ fn count(answers: &[(u16, Value)], code: u16) -> usize {
 }
 
 #[tokio::test]
+async fn charging_a_quota_keeps_its_managed_fields() {
+    let [api, _] = servers().await;
+    let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "2"}}});
+    with_status(
+        &api,
+        format!("{CORE}/resourcequotas"),
+        quota,
+        json!({"used": {"pods": "0"}}),
+    )
+    .await;
+    let path = format!("{CORE}/resourcequotas/q");
+    let (_, before) = ask(&api, "GET", &path, "").await;
+    assert_eq!(post(&api, format!("{CORE}/pods"), pod(1)).await.0, 201);
+    let (_, after) = ask(&api, "GET", &path, "").await;
+    assert_eq!(after["status"]["used"]["pods"], "1");
+    assert!(before["metadata"]["managedFields"].is_array());
+    assert_eq!(
+        after["metadata"]["managedFields"],
+        before["metadata"]["managedFields"]
+    );
+}
+
+#[tokio::test]
 async fn concurrent_writers_fill_a_quota_exactly() {
     let apis = servers().await;
     let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "20"}}});
