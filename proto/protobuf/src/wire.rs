@@ -85,6 +85,7 @@ impl<'a> Reader<'a> {
         }
         let tag = self.varint()?;
         let value = match tag & 7 {
+            _ if tag >> 3 == 0 => return Err(Error::WireType),
             0 => Wire::Number(self.varint()?),
             1 => Wire::Number(self.fixed(8)?),
             2 => {

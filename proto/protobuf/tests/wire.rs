@@ -116,6 +116,7 @@ fn broken_documents_are_refused() {
         (config(&[10, 200]), Error::Truncated),
         (config(&[0xff; 11]), Error::Truncated),
         (config(&[8, 1]), Error::WireType),
+        (config(&[0, 0]), Error::WireType),
         (config(&field(1, &[&field(1, &[b"\xff"])])), Error::Utf8),
         (
             config(&field(

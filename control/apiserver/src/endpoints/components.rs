@@ -5,6 +5,7 @@ use crate::connection::body::Body;
 use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
+use crate::endpoints::verbs::list::metadata_list;
 use crate::request::ask::Ask;
 use crate::request::negotiate::Shape;
 use crate::server::ApiServer;
@@ -53,6 +54,11 @@ pub(crate) fn answer(api: &ApiServer, ask: &Ask, row: &Row) -> Result<Response<B
             include,
             true,
         )?,
+        (_, Shape::Metadata | Shape::MetadataList) => {
+            let items: Vec<_> = items.iter().map(encoded).collect();
+            return metadata_list(&json!({}), items.iter().map(|item| &item[..]))?
+                .respond(ask.accepted);
+        }
         _ => {
             let list = List {
                 api_version: "v1",

@@ -60,7 +60,11 @@ pub(crate) fn shown(
     status: StatusCode,
     object: &impl serde::Serialize,
 ) -> Result<Response<Body>, ApiError> {
-    let has = |_, shape| shape != Shape::Table;
+    // A metadata client can read the whole object as JSON, but not as protobuf.
+    let has = |encoding, shape| match encoding {
+        negotiate::Encoding::Protobuf => shape == Shape::Object,
+        _ => shape != Shape::Table,
+    };
     let accepted = negotiate::accept_if(&ask.headers, ask.accepted.pretty, has)
         .ok_or_else(|| ApiError::not_acceptable(respond::OFFERED))?;
     let json = serde_json::to_vec(object).map_err(ApiError::internal)?;

@@ -253,7 +253,18 @@ fn negotiate_form(ask: &mut Ask) -> Result<(), ApiError> {
                 ask.info.subresource.as_str(),
                 "log" | "proxy" | "exec" | "attach" | "portforward"
             ) => {}
-        None => return Err(ApiError::not_acceptable(respond::OFFERED)),
+        None => {
+            let protobuf = caravel_protobuf::MEDIA_TYPE;
+            let refused = ask
+                .headers
+                .get(header::ACCEPT)
+                .and_then(|accept| accept.to_str().ok());
+            let mut offered = respond::OFFERED.to_vec();
+            offered.retain(|media| {
+                *media != protobuf || !refused.is_some_and(|accept| accept.contains(protobuf))
+            });
+            return Err(ApiError::not_acceptable(&offered));
+        }
     }
     Ok(())
 }

@@ -86,12 +86,17 @@ async fn a_watch_sends_length_prefixed_frames() {
         if name == "after" {
             create(&api, name).await;
         }
-        let (_, stored) = ask(&api, "GET", &format!("{MAPS}/{name}"), "").await;
+        let stored = send(
+            &api,
+            "GET",
+            &format!("{MAPS}/{name}"),
+            "application/json",
+            None,
+        )
+        .await;
+        let stored = stored.into_body().collect().await.unwrap().to_bytes();
         let frame = body.frame().await.unwrap().unwrap().into_data().unwrap();
-        assert_eq!(
-            frame,
-            watch_frame("ADDED", stored.to_string().as_bytes()).unwrap()
-        );
+        assert_eq!(frame, watch_frame("ADDED", &stored).unwrap());
     }
 }
 
