@@ -25,7 +25,7 @@ pub enum TokenError {
     Key(String),
     #[error("cannot sign: {0}")]
     Sign(#[source] jsonwebtoken::errors::Error),
-    #[error("this is no token of this cluster")]
+    #[error("the token was not issued by this cluster")]
     Foreign,
     #[error("invalid bearer token: {0}")]
     Invalid(#[source] jsonwebtoken::errors::Error),

@@ -97,7 +97,9 @@ pub enum ServerConfigError {
     )]
     Timing { heartbeat: u64, election: u64 },
     /// Nothing else reaches an unspecified or a loopback address; the Endpoints of the API must not name one.
-    #[error("advertise-address {0} is no address that others can reach: name this machine's own")]
+    #[error(
+        "advertise-address {0} is not reachable from other machines: use an address of this machine"
+    )]
     Advertise(IpAddr),
 }
 

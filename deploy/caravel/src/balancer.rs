@@ -25,7 +25,7 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     let list = watch::Sender::new(servers::read(&args.servers)?);
     let listen = |address| {
         caravel_dns::listener(address).with_context(|| {
-            format!("listen on {address} for the way to the servers (--balancer-port)")
+            format!("listen on {address} for the API server load balancer (--balancer-port)")
         })
     };
     let listeners = args.listen.into_iter().map(listen);

@@ -64,7 +64,7 @@ fn table(facts: &facts::Facts, findings: &[Finding]) -> String {
         .filter(|finding| finding.severity == Severity::Problem)
         .count();
     let seen = format!(
-        "{} server(s) and {} node(s) looked at",
+        "{} server(s) and {} node(s) checked",
         facts.servers.len(),
         facts.nodes.as_ref().map_or(0, Vec::len)
     );

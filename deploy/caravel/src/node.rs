@@ -202,7 +202,7 @@ async fn until_open(way: SocketAddr) {
         }
     };
     if tokio::time::timeout(WAY_WITHIN, open).await.is_err() {
-        tracing::warn!(%way, "nobody listens yet on the way to the servers");
+        tracing::warn!(%way, "the API server load balancer is not listening yet");
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) enum Refusal {
     Reserved(String),
     #[error("node name {0:?} is a server's, and this is not its machine: give another --node-name")]
     ServersName(String),
-    #[error("{0} is no address of a machine: give this machine's own as --node-ip")]
+    #[error("{0} is not a valid node address: set --node-ip to an address of this machine")]
     NoMachine(IpAddr),
     #[error(
         "{0} is a server's address, and this is not its machine: give this machine's own as --node-ip"

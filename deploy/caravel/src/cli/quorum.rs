@@ -113,6 +113,7 @@ pub enum SnapshotCommand {
     },
     /// Restore a snapshot as a new cluster with this server as its only member. Stop the server first. Other servers must then
     /// rejoin.
+    #[command(mut_args(|arg| { let rare = arg.get_help_heading().is_some(); arg.hide_short_help(rare) }))]
     Restore {
         /// Snapshot file.
         file: PathBuf,

@@ -438,8 +438,8 @@ fn certificates(facts: &Facts, found: &mut Found) {
             Ok(span) if is_ending(span, facts.now) => {
                 let days = (span.until - facts.now).div_euclid(86_400);
                 let word = match days < 0 {
-                    true => "has ended".to_owned(),
-                    false => format!("ends in {days} days"),
+                    true => "has expired".to_owned(),
+                    false => format!("expires in {days} days"),
                 };
                 found.problem(
                     "certificate-ends",

@@ -137,7 +137,7 @@ pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<St
         text += &caravel_yaml::to_string(&json!({key: value}));
     }
     caravel_yaml::from_str::<Option<Mapping>>(&text).with_context(|| {
-        format!("{name} is written in a form that no line can be added to: write KEY: VALUE, a line each")
+        format!("cannot add a key to {name}: write it as one KEY: VALUE per line")
     })?;
     Ok(text)
 }
