@@ -1,7 +1,6 @@
 //! What is wrong with the security contexts of pods and containers.
 //!
-//! Follows `ValidateSecurityContext` and `validatePodSpecSecurityContext` of `pkg/apis/core/validation`. Windows' options
-//! are refused: no node runs it.
+//! Follows `ValidateSecurityContext` and `validatePodSpecSecurityContext` of `pkg/apis/core/validation`.
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, PodSpec, SeccompProfile, SecurityContext};
 use serde_json::json;
@@ -103,12 +102,6 @@ pub fn validate_pod(found: &mut Found, spec: &PodSpec, at: &At) {
     if let Some(profile) = &context.app_armor_profile {
         app_armor(found, profile, &context_at.child("appArmorProfile"));
     }
-    if context.windows_options.is_some() {
-        found.forbidden(
-            &context_at.child("windowsOptions"),
-            "windows options cannot be set for a linux pod",
-        );
-    }
 }
 
 /// Host namespaces make no sense for a pod with users of its own.
@@ -123,6 +116,41 @@ pub fn validate_host_users(found: &mut Found, spec: &PodSpec, at: &At) {
     ] {
         if value == Some(true) {
             found.forbidden(&at.child(name), "when `pod.Spec.HostUsers` is false");
+        }
+    }
+}
+
+/// Only a pod that declares Linux may not have Windows options. Upstream: `validateLinux`.
+pub fn validate_linux(found: &mut Found, spec: &PodSpec, at: &At) {
+    let mut refuse = |at: &At| {
+        let context = at.child("securityContext");
+        found.forbidden(
+            &context.child("windowsOptions"),
+            "windows options cannot be set for a linux pod",
+        );
+    };
+    if spec
+        .security_context
+        .as_ref()
+        .is_some_and(|context| context.windows_options.is_some())
+    {
+        refuse(at);
+    }
+    for (list, containers) in [
+        ("containers", &spec.containers[..]),
+        (
+            "initContainers",
+            spec.init_containers.as_deref().unwrap_or_default(),
+        ),
+    ] {
+        for (index, container) in containers.iter().enumerate() {
+            if container
+                .security_context
+                .as_ref()
+                .is_some_and(|context| context.windows_options.is_some())
+            {
+                refuse(&at.child(list).index(index));
+            }
         }
     }
 }
@@ -181,12 +209,6 @@ pub fn validate_container(found: &mut Found, context: &SecurityContext, host_use
     }
     if let Some(profile) = &context.app_armor_profile {
         app_armor(found, profile, &at.child("appArmorProfile"));
-    }
-    if context.windows_options.is_some() {
-        found.forbidden(
-            &at.child("windowsOptions"),
-            "windows options cannot be set for a linux pod",
-        );
     }
 }
 

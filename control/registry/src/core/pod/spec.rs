@@ -175,6 +175,9 @@ pub fn validate(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
         &at.child("topologySpreadConstraints"),
     );
     security::validate_host_users(found, spec, at);
+    if spec.os.as_ref().is_some_and(|os| os.name == "linux") {
+        security::validate_linux(found, spec, at);
+    }
     for (name, value) in [
         ("serviceAccountName", &spec.service_account_name),
         ("nodeName", &spec.node_name),

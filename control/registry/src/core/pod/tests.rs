@@ -57,6 +57,14 @@ fn new_pods() {
             "spec.hostnameOverride: Forbidden: may not be specified when setHostnameAsFQDN is true",
         ),
         (
+            json!({"spec": {"securityContext": {"windowsOptions": {"runAsUserName": "a"}}}}),
+            "",
+        ),
+        (
+            json!({"spec": {"os": {"name": "linux"}, "securityContext": {"windowsOptions": {"runAsUserName": "a"}}}}),
+            "spec.securityContext.windowsOptions: Forbidden: windows options cannot be set for a linux pod",
+        ),
+        (
             json!({"spec": {"hostnameOverride": "a", "hostNetwork": true}}),
             "spec.hostnameOverride: Forbidden: may not be specified when hostNetwork is true",
         ),
