@@ -29,7 +29,14 @@ pub fn suffix(length: usize) -> String {
 
 /// A new `metadata.uid`: a random UUID.
 pub fn uid() -> Uid {
-    Uid::from(uuid::Uuid::new_v4().to_string())
+    Uid::from(uuid())
+}
+
+/// A random UUID from the thread's generator, which saves a system call for each.
+pub fn uuid() -> String {
+    uuid::Builder::from_random_bytes(rand::random())
+        .into_uuid()
+        .to_string()
 }
 
 /// Makes a hash's digits unlikely to spell words, as the pod-template-hash label is written.

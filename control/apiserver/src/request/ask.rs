@@ -66,8 +66,8 @@ impl Ask {
         let catalog = store.snapshot().catalog();
         let path = request.uri().path();
         let info = RequestInfo::parse(request.method(), path, &query, &catalog);
-        let id = given_id(request.headers())
-            .map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
+        let id =
+            given_id(request.headers()).map_or_else(caravel_api::generate::uuid, str::to_owned);
         Self {
             method: request.method().clone(),
             accepted: Accepted::default(),
