@@ -8,7 +8,7 @@ use bytes::Bytes;
 use caravel_api::Kind;
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
-use caravel_registry::aggregation::{group_version, set_available};
+use caravel_registry::aggregation::{available, group_version, set_available};
 use caravel_schema::openapi::{Document, Extension};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -108,12 +108,13 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
     name
 }
 
-/// Reads a backend's resources if this server has none yet, so that discovery lists whatever a client was just served.
-pub(crate) async fn discover(server: &ApiServer, api: &APIService) {
-    if server.backends.lock().contains_key(name(api)) {
-        return;
-    }
-    if let Ok(resources) = resources(server, api).await {
+/// Checks a backend that has served a request ahead of its first periodic check, so that the client then finds its resources
+/// in discovery and the condition `Available`.
+pub(crate) async fn discover(server: &Arc<ApiServer>, api: &APIService) {
+    if !server.backends.lock().contains_key(name(api)) {
+        let Ok(resources) = resources(server, api).await else {
+            return;
+        };
         let served = Served {
             resources,
             openapi: None,
@@ -124,6 +125,18 @@ pub(crate) async fn discover(server: &ApiServer, api: &APIService) {
             .lock()
             .entry(name(api).to_owned())
             .or_insert(served);
+    }
+    if available(api).is_none() {
+        let mut checked = api.clone();
+        set_available(&mut checked, true, "Passed", "all checks passed");
+        let verbs = server.internal(UserInfo::apiserver(), None);
+        // Conditional on the revision that was read, so the leader's own result is never overwritten.
+        if let Err(error) = verbs
+            .update_status(APIService::row(), "", checked.to_value())
+            .await
+        {
+            tracing::debug!(name = name(api), %error, "availability not written");
+        }
     }
 }
 
