@@ -58,7 +58,7 @@ fn new_pods() {
         ),
         (
             json!({"spec": {"securityContext": {"windowsOptions": {"runAsUserName": "a"}}}}),
-            "",
+            "[]",
         ),
         (
             json!({"spec": {"os": {"name": "linux"}, "securityContext": {"windowsOptions": {"runAsUserName": "a"}}}}),
