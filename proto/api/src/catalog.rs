@@ -229,6 +229,18 @@ mod tests {
     }
 
     #[test]
+    fn a_crd_has_no_objects_under_the_name_of_a_built_in_kind() {
+        let (plural, group) = ("networkpolicies", "networking.k8s.io");
+        let stub = definition(plural, group, &["v1", "v9"], 1);
+        let catalog = catalog(&[("networkpolicies.networking.k8s.io", stub, 7)], None);
+        assert!(catalog.by_resource(group, "v9", plural).is_none());
+        assert_eq!(
+            catalog.stored().filter(|row| row.plural == plural).count(),
+            1
+        );
+    }
+
+    #[test]
     fn built_in_kinds_and_made_ones() {
         let stored = [
             (

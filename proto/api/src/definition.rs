@@ -165,7 +165,7 @@ impl Definition {
 
     /// The rows of the versions that are served, in the definition's order; none before its names are accepted.
     pub(crate) fn rows(self: &Arc<Self>, source: &Source) -> Vec<Arc<Row>> {
-        if !self.has("Established") || self.status.accepted_names.plural.is_empty() {
+        if !self.has("Established") || !self.has_own_objects() {
             return Vec::new();
         }
         let versions = self.spec.versions.iter().enumerate();
@@ -175,6 +175,14 @@ impl Definition {
             .collect()
     }
 
+    /// False before its names are accepted, and for a CRD that stood in for a kind which is now built in: the objects under
+    /// that name are the built-in kind's, and deleting the CRD must not delete them.
+    fn has_own_objects(&self) -> bool {
+        let (group, plural) = (&self.spec.group, &self.status.accepted_names.plural);
+        let is_taken = |row: &&Row| row.group == **group && row.plural == **plural;
+        !plural.is_empty() && !crate::kinds::KINDS.iter().any(is_taken)
+    }
+
     /// A row for objects that nobody is served any more; none if there never were any.
     pub(crate) fn hidden_row(self: &Arc<Self>, source: &Source) -> Option<Row> {
         let at = self
@@ -182,7 +190,7 @@ impl Definition {
             .versions
             .iter()
             .position(|version| version.storage)?;
-        (!self.status.accepted_names.plural.is_empty()).then(|| self.row(at, source))
+        self.has_own_objects().then(|| self.row(at, source))
     }
 
     fn row(self: &Arc<Self>, at: usize, source: &Source) -> Row {
