@@ -8,6 +8,7 @@ use std::time::Duration;
 use caravel_network::policy::Objects;
 use caravel_pod::policy_feed::{HEARTBEAT, PATH, Update};
 use futures::{AsyncBufReadExt, StreamExt};
+use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -52,8 +53,13 @@ impl Feed {
             let is_refused = matches!(error.downcast_ref().and_then(code), Some(403 | 404));
             // The request also moves to another server if this one is down.
             if lacks_policies(api).await && is_refused {
-                self.known.lock().revision = u64::MAX;
-                self.changed.notify_one();
+                if self.known.lock().objects.is_none() {
+                    self.known.lock().revision = u64::MAX;
+                    self.changed.notify_one();
+                } else {
+                    tracing::warn!("this server's release has no NetworkPolicy: trying another");
+                    api.reconnect().await;
+                }
             } else {
                 tracing::warn!(%error, "the stream of NetworkPolicies was interrupted");
             }
@@ -70,7 +76,7 @@ impl Feed {
             match serde_json::from_str(&line?)? {
                 Update::Synced(revision) => {
                     let is_whole = std::mem::take(&mut is_first);
-                    self.apply(std::mem::take(&mut updates), is_whole, revision)?;
+                    self.apply(std::mem::take(&mut updates), is_whole, revision);
                 }
                 update => updates.push(update),
             }
@@ -80,7 +86,7 @@ impl Feed {
     }
 
     /// `is_whole`: the updates replace what was known.
-    fn apply(&self, updates: Vec<Update>, is_whole: bool, revision: u64) -> anyhow::Result<()> {
+    fn apply(&self, updates: Vec<Update>, is_whole: bool, revision: u64) {
         let mut known = self.known.lock();
         let before = known.objects.clone().filter(|_| !is_whole);
         let mut objects = before.unwrap_or_default();
@@ -88,8 +94,8 @@ impl Feed {
             let objects = Arc::make_mut(&mut objects);
             match update {
                 Update::Policy(key, json) => {
-                    let policy = json.map(|json| caravel_codec::from_slice(json.get().as_bytes()));
-                    set(&mut objects.policies, key, policy.transpose()?);
+                    let policy = json.map(|json| decode(&key, json.get()));
+                    set(&mut objects.policies, key, policy);
                 }
                 Update::Namespace(name, labels) => set(&mut objects.namespaces, name, labels),
                 Update::Pod(key, peer) => set(&mut objects.pods, key, peer),
@@ -99,8 +105,19 @@ impl Feed {
         let objects = Some(objects);
         *known = Known { objects, revision };
         self.changed.notify_one();
-        Ok(())
     }
+}
+
+/// A policy that cannot be decoded isolates its own namespace, and does not hold up the others.
+fn decode(key: &str, json: &str) -> NetworkPolicy {
+    caravel_codec::from_slice(json.as_bytes()).unwrap_or_else(|error| {
+        tracing::warn!(policy = key, %error, "invalid NetworkPolicy: denying all traffic of its namespace");
+        let spec = NetworkPolicySpec {
+            policy_types: Some(vec!["Ingress".into(), "Egress".into()]),
+            ..NetworkPolicySpec::default()
+        };
+        NetworkPolicy { spec: Some(spec), ..NetworkPolicy::default() }
+    })
 }
 
 fn set<T>(all: &mut BTreeMap<String, Arc<T>>, key: String, value: Option<T>) {
