@@ -44,7 +44,6 @@ const ROUTES: &[(&str, &str, i32, &str, &str, Requests)] = &[
     ("probes", EXEMPT, 2, "", EVERYONE, Requests::Probes),
     ("system-leader-election", "leader-election", 100, "ByUser", "user=system:kube-controller-manager user=system:kube-scheduler account=*", Requests::Elections),
     ("endpoint-controller", "workload-high", 150, "ByUser", "account=endpoint-controller", Requests::Endpoints),
-    ("workload-leader-election", "leader-election", 200, "ByUser", "group=system:serviceaccounts", Requests::Elections),
     ("system-node-high", "node-high", 400, "ByUser", "group=system:nodes", Requests::Heartbeats),
     ("system-nodes", "system", 500, "ByUser", "group=system:nodes", Requests::All),
     ("kube-controller-manager", "workload-high", 800, "ByNamespace", "user=system:kube-controller-manager", Requests::All),

@@ -176,7 +176,7 @@ mod tests {
                 &app,
                 "PUT",
                 &format!("{leases}/x"),
-                "workload-leader-election leader-election system:serviceaccount:shop:app",
+                "service-accounts workload-low system:serviceaccount:shop:app",
             ),
             (
                 &app,
