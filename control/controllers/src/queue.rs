@@ -60,7 +60,14 @@ impl Queue {
     /// Each stalled key adds another spare.
     /// A controller with one worker relies on running serially and has no spare.
     pub fn take(&mut self, workers: usize) -> Option<ObjectName> {
-        let is_idle = |namespace: &String| self.busy.iter().all(|key| key.namespace != *namespace);
+        // Cluster-scoped keys, such as Namespaces, are not one tenant's: a stalled one does not count.
+        let counts = |key: &&ObjectName| !(key.namespace.is_empty() && self.stalled.contains(*key));
+        let is_idle = |namespace: &String| {
+            self.busy
+                .iter()
+                .filter(counts)
+                .all(|key| key.namespace != *namespace)
+        };
         let turn = match self.busy.len() {
             busy if busy < workers => 0,
             busy if workers > 1 && busy < 2 * workers + self.stalled.len().min(MAX_STALLED) => {
