@@ -36,6 +36,11 @@ pub use delete::{DeleteOptions, Propagation};
 /// How often a recipe runs before the conflict is the client's.
 pub(crate) const ATTEMPTS: usize = 8;
 
+/// An attempt that waits for webhooks conflicts more often, so it gets more. The request's deadline still applies.
+fn attempts(is_reviewed: bool) -> usize {
+    if is_reviewed { 8 * ATTEMPTS } else { ATTEMPTS }
+}
+
 /// Who writes and how.
 #[derive(Clone)]
 pub(crate) struct Writer<'a> {

@@ -43,7 +43,8 @@ pub(crate) async fn untyped(
     let ty = caravel_schema::Schema::get().of(definition);
     let bytes = json_body(ask, body, ty).await?;
     check_depth(&bytes)?;
-    let mut value = serde_json::from_slice(&bytes).map_err(|error| unrecognized(kind, &error))?;
+    let members = serde_json::from_slice(&bytes).map_err(|error| unrecognized(kind, &error))?;
+    let mut value = Value::Object(members);
     caravel_registry::lenient::fill(&mut value, ty);
     Ok(value)
 }
@@ -172,6 +173,15 @@ pub(crate) async fn bind(
     let admitted = writer.admit_typed(target, binding).await?;
     let binding = admitted.as_ref().unwrap_or(binding);
     let node = binding.target.name.clone().unwrap_or_default();
+    if node.is_empty() {
+        let required = FieldError::required(&Path::new("target").child("name"), "");
+        return Err(ApiError::invalid_kind(
+            "",
+            "Binding",
+            &target.name,
+            &FieldErrors(vec![required]),
+        ));
+    }
     writer
         .update(target, Part::Raw, |current: &Current<'_>| {
             let mut object = current.old.clone_object();

@@ -2,7 +2,7 @@
 //! Upstream: registry/rest/delete.go, registry/generic/registry/store.go (`Delete`, `deletionFinalizersForGarbageCollection`).
 
 use super::transaction::{Commit, Steps};
-use super::{ATTEMPTS, Target, Writer, Written};
+use super::{Target, Writer, Written, attempts};
 use crate::admission::dynamic::{Review, Rounds};
 use crate::admission::{Operation, allocate, lists};
 use crate::conversion;
@@ -147,7 +147,7 @@ impl Writer<'_> {
         let mut snapshot = self.api.store.snapshot();
         let mut looked = false;
         let review = self.review(target, Operation::Delete, &|| options.to_json())?;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..attempts(review.is_some()) {
             let tried = self
                 .delete_on(&snapshot, target, options, review.as_deref())
                 .await;

@@ -2,7 +2,7 @@
 //! Upstream: registry/rest/update.go, registry/generic/registry/store.go (`Update`).
 
 use super::transaction::{Commit, Steps};
-use super::{ATTEMPTS, Target, Writer, Written, place};
+use super::{Target, Writer, Written, attempts, place};
 use crate::admission::dynamic::Review;
 use crate::admission::{Operation, allocate, lists};
 use crate::conversion;
@@ -10,6 +10,7 @@ use caravel_api::{ApiError, Revision};
 use caravel_registry::Object;
 use caravel_registry::core::pod::{ephemeral, resize};
 use caravel_store::{Change, Entry, Expect, Snapshot};
+use k8s_openapi::api::core::v1::Namespace;
 
 /// What part of the object the writer may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +76,7 @@ impl Writer<'_> {
         let mut snapshot = self.api.store.snapshot();
         let mut looked = false;
         let review = self.review(target, Operation::Update, &Default::default)?;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..attempts(review.is_some()) {
             let tried = self
                 .update_on(&snapshot, target, part, review.as_deref(), &mut |current| {
                     edit(current).map(Into::into)
@@ -104,7 +105,7 @@ impl Writer<'_> {
         &self,
         snapshot: &Snapshot,
         target: &Target,
-        part: Part,
+        mut part: Part,
         review: Option<&Review<'_>>,
         edit: &mut Edit<'_>,
     ) -> Result<Result<Written, Revision>, ApiError> {
@@ -128,7 +129,19 @@ impl Writer<'_> {
             if !std::mem::replace(&mut tracked, true) && part != Part::Raw {
                 self.track(target, &mut *new, Some(&*old))?;
             }
+            let edited = (part == Part::Raw).then(|| new.clone_object());
             Box::pin(self.mutate(review, snapshot, target, &mut new, Some(&*old))).await?;
+            // A raw edit is trusted; what a mutation makes of it is not.
+            if let Some(edited) = edited.filter(|edited| !resource.same(&**edited, &*new)) {
+                match new
+                    .typed_mut::<Namespace>()
+                    .zip(edited.typed::<Namespace>())
+                {
+                    Some((new, edited)) => new.status.clone_from(&edited.status),
+                    None if target.subresource.is_empty() => part = Part::Main,
+                    None => new = edited,
+                }
+            }
             identify(&mut *new, &*old, &entry, target)?;
         }
         match part {

@@ -207,10 +207,12 @@ impl<'a> Request<'a> {
         let selected = if matcher.namespaces.is_empty() {
             true
         } else if self.is_namespace() {
-            identity
-                .labels
-                .first()
-                .is_some_and(|labels| matcher.namespaces.matches(labels))
+            // A write to a subresource is matched by the stored labels, which come last.
+            let labels = match self.target.subresource {
+                "" => identity.labels.first(),
+                _ => identity.labels.last(),
+            };
+            labels.is_some_and(|labels| matcher.namespaces.matches(labels))
         } else {
             self.namespace()?
                 .is_none_or(|namespace| matcher.namespaces.matches(&namespace.meta.labels))
@@ -340,6 +342,9 @@ impl<'a> Request<'a> {
 
     /// Decodes and defaults the result of a mutation.
     pub(super) fn defaulted(&self, row: &Row, mutated: Value) -> Result<Value, String> {
+        if mutated.to_string().len() > crate::connection::body::MAX_BODY {
+            return Err("the mutated object is too large".to_owned());
+        }
         if self.body_kind.is_some() {
             return Some(mutated)
                 .filter(Value::is_object)

@@ -44,6 +44,11 @@ pub(crate) async fn token(
         annotations: Some(&ask.annotations),
         options,
     };
+    request
+        .spec
+        .get_or_insert_default()
+        .expiration_seconds
+        .get_or_insert(3600);
     request = writer
         .admit_typed(target, &request)
         .await?

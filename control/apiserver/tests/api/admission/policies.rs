@@ -237,3 +237,59 @@ async fn parameters_must_be_readable_by_whoever_chooses_them() {
         );
     }
 }
+
+#[tokio::test]
+async fn subresources_are_matched_and_defaulted_before_a_policy_sees_them() {
+    let api = api().await;
+    let namespace = "/api/v1/namespaces/default";
+    let label = |value: Value| json!({"metadata": {"labels": {"protected": value}}}).to_string();
+    ask(
+        &api,
+        "PATCH",
+        &format!("merge:{namespace}"),
+        &label(json!("yes")),
+    )
+    .await;
+    let rules = rules(&[
+        "namespaces/status",
+        "serviceaccounts/token",
+        "pods/eviction",
+    ]);
+    let mut policy =
+        validation("request.subResource == 'token' && object.spec.expirationSeconds == 3600");
+    policy["matchConstraints"] =
+        json!({"resourceRules": rules, "namespaceSelector": {"matchLabels": {"protected": "yes"}}});
+    let binding = json!({"policyName": "p", "validationActions": ["Deny"]});
+    for (plural, spec) in [("policies", policy), ("policybindings", binding)] {
+        let path = format!("{CONFIGURATION}/validatingadmission{plural}");
+        create(
+            &api,
+            &path,
+            json!({"metadata": {"name": "p"}, "spec": spec}),
+        )
+        .await;
+    }
+    for (method, path, body, code) in [
+        (
+            "PATCH",
+            format!("merge:{namespace}/status"),
+            label(Value::Null),
+            422,
+        ),
+        (
+            "POST",
+            format!("{namespace}/serviceaccounts/default/token"),
+            "{}".into(),
+            201,
+        ),
+        (
+            "POST",
+            format!("{namespace}/pods/p/eviction"),
+            "[]".into(),
+            400,
+        ),
+    ] {
+        let (status, answer) = ask(&api, method, &path, &body).await;
+        assert_eq!(status, code, "{path}: {answer}");
+    }
+}
