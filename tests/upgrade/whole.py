@@ -30,8 +30,19 @@ def read(path: str) -> dict[str, Object]:
     return {name: lasting(item) for name, item in named.items() if not name.startswith(("Event ", "Secret kube-system/join-token-"))}
 
 
+def is_kept(item: Object, now: Object | None) -> bool:
+    """A default role that asks for it gains the rules that a later release appends, as in Kubernetes. It loses none."""
+    annotations = item["metadata"].get("annotations", {})
+    if now is None or now == item or annotations.get("rbac.authorization.kubernetes.io/autoupdate") != "true":
+        return now == item
+    rules, grown = item.get("rules") or [], now.get("rules") or []
+    written = {name: now["metadata"][name] for name in ("resourceVersion", "managedFields")}
+    expected = item | {"rules": rules + grown[len(rules) :], "metadata": item["metadata"] | written}
+    return len(grown) > len(rules) and now == expected
+
+
 earlier, later = read(sys.argv[1]), read(sys.argv[2])
-wrong = [f"{name} was\n{item}\nand is\n{later.get(name)}" for name, item in earlier.items() if later.get(name) != item]
+wrong = [f"{name} was\n{item}\nand is\n{later.get(name)}" for name, item in earlier.items() if not is_kept(item, later.get(name))]
 if wrong or not earlier:
     sys.exit("\n".join(wrong) or "no earlier objects")
 print(f"     all {len(earlier)} objects are as they were")
