@@ -8,7 +8,7 @@ import sys
 
 
 def flags(command, inherited=()):
-    text = subprocess.check_output([sys.argv[1], *command, "-h"], text=True, env={})
+    text = subprocess.check_output([sys.argv[1], *command, "--help"], text=True, env={})
     head, options = text.split("\nOptions:", 1)
     yield " ".join(["caravel", *command]), []
     names = []
@@ -17,6 +17,7 @@ def flags(command, inherited=()):
         facts = ["value" if words and words[0].startswith("<") else "switch"]
         for key, values in re.findall(r"\[(env|default|possible values): ([^]]*)\]", " ".join(words)):
             facts += [f"{key.split()[0]}={value.rstrip('=')}" for value in values.split(", ")]
+        facts += [f"possible={value}" for value in re.findall(r"^ +- ([\w-]+)", option.partition("Possible values:")[2], re.M)]
         names.append(name)
         if name not in inherited:
             yield " ".join(["caravel", *command, name]), facts
