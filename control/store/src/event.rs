@@ -66,7 +66,7 @@ impl Event {
     /// `{"type":..,"object":..}` and a newline, at the storage version. Encoded at the first call.
     pub fn frame(&self) -> Bytes {
         self.frame
-            .get_or_init(|| Held::bytes(frame(self.kind, &self.entry.json)))
+            .get_or_init(|| Held::bytes(frame(self.kind.as_str(), &self.entry.json)))
             .clone()
     }
 
@@ -84,11 +84,11 @@ impl Event {
     }
 }
 
-/// A watch frame around an object's JSON.
-pub fn frame(kind: EventKind, object: &[u8]) -> Bytes {
+/// A watch frame of a type, such as `ADDED`, around an object's JSON.
+pub fn frame(event: &str, object: &[u8]) -> Bytes {
     let parts: [&[u8]; 5] = [
         b"{\"type\":\"",
-        kind.as_str().as_bytes(),
+        event.as_bytes(),
         b"\",\"object\":",
         object,
         b"}\n",

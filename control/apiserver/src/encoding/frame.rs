@@ -16,20 +16,11 @@ pub(crate) fn media_type(encoding: Encoding) -> &'static str {
 
 /// An event of a type, such as `ADDED`, around an object's JSON.
 pub(crate) fn of(encoding: Encoding, event: &str, object: &[u8]) -> Result<Bytes, ApiError> {
-    let frame = match encoding {
-        Encoding::Protobuf => {
-            caravel_protobuf::watch_frame(event, object).map_err(ApiError::internal)?
-        }
-        Encoding::Json | Encoding::Yaml => [
-            br#"{"type":""#,
-            event.as_bytes(),
-            br#"","object":"#,
-            object,
-            b"}\n",
-        ]
-        .concat(),
-    };
-    Ok(frame.into())
+    if encoding != Encoding::Protobuf {
+        return Ok(caravel_store::frame(event, object));
+    }
+    let frame = caravel_protobuf::watch_frame(event, object);
+    frame.map(Bytes::from).map_err(ApiError::internal)
 }
 
 /// A stored change, encoded once for all watchers.
