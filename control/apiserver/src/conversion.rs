@@ -164,7 +164,7 @@ async fn call(
     ))?;
     let (version, uid) = (
         review_version(&webhook.conversion_review_versions),
-        uuid::Uuid::new_v4().to_string(),
+        caravel_api::generate::uuid(),
     );
     let body = json!({
         "kind": "ConversionReview",

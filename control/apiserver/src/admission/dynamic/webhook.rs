@@ -199,7 +199,7 @@ async fn post(
     hook: &Webhook,
     review: &[u8],
 ) -> Result<(Response, Bytes), String> {
-    let (spec, uid) = (&hook.spec, uuid::Uuid::new_v4().to_string());
+    let (spec, uid) = (&hook.spec, caravel_api::generate::uuid());
     let version = review_version(&spec.admission_review_versions);
     let head = format!(
         r#"{{"kind":"AdmissionReview","apiVersion":"admission.k8s.io/{version}","request":{{"uid":"{uid}","#
