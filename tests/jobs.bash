@@ -2,7 +2,7 @@
 # Runs jobs side by side and prints each one's log, whole, when it ends. The caller sets $work, LABS and CARAVEL.
 #
 #   class       runs
-#   sensitive   first, and never beside a heavy or background job
+#   sensitive   first, with half as many labs at a time, and never beside a heavy or background job
 #   normal      whenever fewer than LABS jobs run
 #   heavy       likewise, after the sensitive jobs
 #   background  one at a time at the lowest priority, after the sensitive jobs; it has no lab and does not count
@@ -79,7 +79,7 @@ may_start() { # JOB
   case ${job_classes[$1]} in
     background) ((!sensitive && !background)) ;;
     heavy) ((!sensitive && labs < LABS)) ;;
-    *) ((labs < LABS)) ;;
+    *) ((labs < (sensitive ? (LABS + 1) / 2 : LABS))) ;;
   esac
 }
 

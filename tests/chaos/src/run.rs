@@ -77,7 +77,7 @@ pub async fn run(
         }
         Err(error) => {
             failed = Some(match failed {
-                Some(first) => first.context(format!("then: {error:#}")),
+                Some(first) => anyhow::anyhow!("{first:#}; then: {error:#}"),
                 None => error,
             });
             (None, 0)

@@ -296,11 +296,19 @@ impl Field<'_> {
 
     /// One that has the old cluster's disk is no member of the new one, serves nothing and is heard by nobody.
     async fn old_one_is_refused(&mut self, name: &str, restored: &Client) -> anyhow::Result<()> {
+        let attempts = || self.lab.said(name, "waiting for a majority");
+        let before = attempts()?;
         self.lab.lab("start", &[name]).await?;
         let client = self.clients[name].clone();
-        let end = Instant::now() + OLD;
+        let started = Instant::now();
         let mut asked = 0;
-        while Instant::now() < end {
+        // On a busy machine, the server may need longer than `OLD` to open its store and make its first attempt.
+        while started.elapsed() < OLD || asked == 0 || attempts()? == before {
+            ensure!(
+                started.elapsed() < PATIENCE,
+                "{name} logged {} attempts to reach a majority, and the members were listed {asked} times",
+                attempts()? - before
+            );
             ensure!(
                 !client.ready().await,
                 "{name} of the old cluster says that it is ready"
@@ -318,10 +326,6 @@ impl Field<'_> {
             }
             sleep(AGAIN).await;
         }
-        ensure!(
-            asked > 0 && self.lab.said(name, "waiting for a majority")? > 0,
-            "{name} tried nothing"
-        );
         self.lab.lab("stop", &[name]).await?;
         self.notes.push(format!(
             "{name} of the old cluster was refused: not ready, no reads, no member"
