@@ -29,6 +29,7 @@ mod step;
 pub mod tasks;
 mod tell;
 pub mod volumes;
+mod window;
 mod world;
 
 pub use config::Config;

@@ -11,17 +11,16 @@ use caravel_store::{EventKind, Gone, Store, Watch, WatchError, WatchItem};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use tokio::sync::mpsc;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::scheduler::Scheduler;
 use crate::step::Outcome;
+use crate::window::Window;
 use crate::world::{AsScheduler, World};
 
-/// Writes under way at once. The store puts those that wait together into one flush.
-const WRITES: usize = 128;
 /// Pods looked at before changes are looked at again.
 const IN_A_ROW: usize = 32;
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
@@ -116,20 +115,20 @@ async fn begin(world: &World, scheduler: &mut Scheduler) -> Result<Watches, Watc
 }
 
 async fn work(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -> Result<(), Gone> {
-    let mut writes: JoinSet<Wrote> = JoinSet::new();
+    let (mut writes, mut window) = (JoinSet::<Wrote>::new(), Window::new());
     loop {
         catch_up(world, scheduler, watches)?;
-        while let Some(wrote) = writes.try_join_next() {
-            ended(world, scheduler, wrote);
+        while let Some(wrote) = writes.try_join_next_with_id() {
+            ended(world, scheduler, &mut window, wrote);
         }
         scheduler.flush(Instant::now());
-        let idle = look(world, scheduler, &mut writes);
-        if !idle && writes.len() < WRITES {
+        let idle = look(world, scheduler, &mut writes, &mut window);
+        if !idle && !window.is_full(Instant::now()) {
             tokio::task::yield_now().await;
             continue;
         }
-        let due = scheduler
-            .next_due()
+        let opens = window.opens_at().filter(|_| !idle);
+        let due = (scheduler.next_due().into_iter().chain(opens).min())
             .unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
         tokio::select! {
             item = watches.pods.next() => if let WatchItem::Event(event) = item? {
@@ -141,7 +140,7 @@ async fn work(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -
             item = watches.claims.next() => storage_changed(world, scheduler, item?),
             item = watches.volumes.next() => storage_changed(world, scheduler, item?),
             item = watches.classes.next() => storage_changed(world, scheduler, item?),
-            Some(wrote) = writes.join_next(), if !writes.is_empty() => ended(world, scheduler, wrote),
+            Some(wrote) = writes.join_next_with_id(), if !writes.is_empty() => ended(world, scheduler, &mut window, wrote),
             () = sleep_until(due) => {}
         }
     }
@@ -185,23 +184,35 @@ fn catch_up(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -> 
 }
 
 /// Looks at some pods. True when none waits.
-fn look(world: &World, scheduler: &mut Scheduler, writes: &mut JoinSet<Wrote>) -> bool {
+fn look(
+    world: &World,
+    scheduler: &mut Scheduler,
+    writes: &mut JoinSet<Wrote>,
+    window: &mut Window<Id>,
+) -> bool {
     let snapshot = world.store.snapshot();
     for _ in 0..IN_A_ROW {
-        if writes.len() >= WRITES {
+        if window.is_full(Instant::now()) {
             return false;
         }
         let Some(step) = scheduler.next(&snapshot, Instant::now()) else {
             return true;
         };
-        writes.spawn(world.clone().carry_out(step));
+        let write = writes.spawn(world.clone().carry_out(step));
+        window.start(write.id(), Instant::now());
     }
     false
 }
 
-fn ended(world: &World, scheduler: &mut Scheduler, wrote: Result<Wrote, JoinError>) {
+fn ended(
+    world: &World,
+    scheduler: &mut Scheduler,
+    window: &mut Window<Id>,
+    wrote: Result<(Id, Wrote), JoinError>,
+) {
+    window.finish(&wrote.as_ref().map_or_else(JoinError::id, |(id, _)| *id));
     match wrote {
-        Ok((pod, outcome)) => {
+        Ok((_, (pod, outcome))) => {
             scheduler.ended(&pod, outcome, &world.store.snapshot(), Instant::now())
         }
         Err(error) => tracing::error!(%error, "a write ended badly"),

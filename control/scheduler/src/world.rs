@@ -18,6 +18,8 @@ use crate::step::{Outcome, Step, Work};
 use crate::{extender, tell};
 
 const DEADLINE: Duration = Duration::from_secs(30);
+/// Longer than a webhook may take, so that its failure policy applies and its error is reported.
+const WRITE_DEADLINE: Duration = Duration::from_secs(65);
 const POLL: Duration = Duration::from_millis(50);
 
 /// Events name their profile, but every profile writes as the scheduler.
@@ -178,7 +180,12 @@ impl World {
     }
 
     async fn write(&self, action: Action) -> Result<Revision, ApiError> {
-        match timeout(DEADLINE, self.hand.apply(self.epoch, SCHEDULER, action)).await {
+        match timeout(
+            WRITE_DEADLINE,
+            self.hand.apply(self.epoch, SCHEDULER, action),
+        )
+        .await
+        {
             Ok(result) => result.map(|applied| applied.revision),
             Err(_) => Err(ApiError::timeout(
                 "the write took too long; it may have been committed",

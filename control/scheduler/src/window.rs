@@ -1,0 +1,81 @@
+//! How many of the scheduler's writes may be in flight. Pure.
+//!
+//! A write that waits for a slow webhook stops counting after a while, so that pods in other namespaces are still bound.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Recent writes at once. The store puts those that wait together into one flush.
+const RECENT: usize = 128;
+/// All writes at once, stalled ones included.
+const TOTAL: usize = 8192;
+const STALLED_AFTER: Duration = Duration::from_millis(500);
+
+pub(crate) struct Window<Id> {
+    /// Oldest first.
+    recent: VecDeque<(Id, Instant)>,
+    total: usize,
+}
+
+impl<Id: PartialEq> Window<Id> {
+    pub fn new() -> Self {
+        Self {
+            recent: VecDeque::new(),
+            total: 0,
+        }
+    }
+
+    pub fn is_full(&self, now: Instant) -> bool {
+        self.total >= TOTAL || self.opens_at().is_some_and(|at| now < at)
+    }
+
+    /// When there is room for another write even if none finishes, while only the recent writes prevent it.
+    pub fn opens_at(&self) -> Option<Instant> {
+        let (_, oldest) = self.recent.front()?;
+        (self.recent.len() >= RECENT && self.total < TOTAL).then(|| *oldest + STALLED_AFTER)
+    }
+
+    pub fn start(&mut self, id: Id, now: Instant) {
+        if self.recent.len() >= RECENT {
+            self.recent.pop_front();
+        }
+        self.recent.push_back((id, now));
+        self.total += 1;
+    }
+
+    pub fn finish(&mut self, id: &Id) {
+        self.recent.retain(|(other, _)| other != id);
+        self.total -= 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stalled_writes_make_room_up_to_a_limit() {
+        let (mut window, mut now, mut started) = (Window::new(), Instant::now(), 0);
+        let mut fill = |window: &mut Window<usize>, now| {
+            while !window.is_full(now) {
+                window.start(started, now);
+                started += 1;
+            }
+            started
+        };
+        assert_eq!(fill(&mut window, now), RECENT);
+        window.finish(&7);
+        assert_eq!(fill(&mut window, now), RECENT + 1);
+        now = window.opens_at().unwrap();
+        assert_eq!(fill(&mut window, now), 2 * RECENT + 1);
+        while let Some(at) = window.opens_at() {
+            now = at;
+            fill(&mut window, now);
+        }
+        assert_eq!(fill(&mut window, now + STALLED_AFTER), TOTAL + 1);
+        window.finish(&0);
+        assert!(!window.is_full(now + STALLED_AFTER));
+    }
+}
