@@ -66,3 +66,26 @@ echo hello | timeout 30 kubectl -n "$NS" attach -i p -c restarts
 eventually 30 shows hello k logs p -c restarts
 is "$(field '{..restartCount}')" '0 1'
 ok "the image volume is read-only, the host port answers on loopback, the redirect is reported, and attach returns"
+
+api=$(kubectl get service kubernetes -o jsonpath='{.spec.clusterIP}')
+k apply -f - << END
+apiVersion: v1
+kind: Pod
+metadata: {name: squatter}
+spec:
+  nodeName: $node
+  terminationGracePeriodSeconds: 0
+  containers:
+  - name: c
+    image: busybox:1.36
+    command: [httpd, -f, -h, /etc]
+    resources: {limits: {cpu: 100m}}
+    ports:
+    - {containerPort: 53, hostPort: 53, protocol: UDP}
+    - {containerPort: 80, hostPort: 443, hostIP: $api}
+    - {containerPort: 80, hostPort: 8042, hostIP: 127.0.0.1}
+END
+eventually 60 shows squatter lab exec "$node" -- curl -fsS -m 2 http://127.0.0.1:8042/hostname
+k exec p -c live -- nslookup kubernetes.default.svc.cluster.local
+lab exec "$node" -- curl -fksS -m 10 "https://$api/livez"
+ok "host ports take over neither cluster DNS nor a Service"

@@ -15,7 +15,7 @@ const MAX_ENDPOINTS: usize = 1000;
 /// The rules of this machine.
 pub fn compile(cluster: &ServiceSet) -> RuleSet {
     let mut rules = RuleSet {
-        base: base(&cluster.cluster_cidr, &cluster.ranges),
+        base: base(&cluster.cluster_cidr, &cluster.ranges, cluster.dns_ip),
         ..RuleSet::default()
     };
     let mut slices: BTreeMap<(&str, &str), Vec<&EndpointSlice>> = BTreeMap::new();
@@ -63,7 +63,7 @@ pub fn compile(cluster: &ServiceSet) -> RuleSet {
         let ip = ip.unwrap_or(Ipv4Addr::LOCALHOST);
         // No pod may take over the port on which the node reaches the API servers.
         if !(ip.is_loopback() && number == cluster.api.port()) {
-            (rules.services).insert(format!("{protocol} . {ip} . {number}"), verdict);
+            (rules.hostports).insert(format!("{protocol} . {ip} . {number}"), verdict);
         }
     }
     rules

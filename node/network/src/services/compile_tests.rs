@@ -217,7 +217,7 @@ set aff/ns/a/tcp/80/10.42.1.2/8080/10800 10800s",
                 })
             }),
             "\
-services: tcp . 127.0.0.1 . 8081 -> goto host/tcp/8081/10.42.1.9
+hostports: tcp . 127.0.0.1 . 8081 -> goto host/tcp/8081/10.42.1.9
 nodeports: tcp . 8081 -> goto host/tcp/8081/10.42.1.9
 host/tcp/8081/10.42.1.9: ip saddr 10.42.1.9 jump to-masquerade
 host/tcp/8081/10.42.1.9: meta l4proto tcp dnat to 10.42.1.9:80",

@@ -1,7 +1,7 @@
 //! The wanted state of our one nftables table, as data.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddrV4;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 /// The endpoints of each UDP destination. A node port has the address 0.0.0.0.
 pub type UdpRoutes = BTreeMap<SocketAddrV4, BTreeSet<SocketAddrV4>>;
@@ -22,6 +22,8 @@ pub struct RuleSet {
     pub services: BTreeMap<String, String>,
     /// Elements of the verdict map `nodeports`: `proto . port` -> verdict.
     pub nodeports: BTreeMap<String, String>,
+    /// Elements of the verdict map `hostports`: `proto . address . port` -> verdict. Only the node's own addresses match.
+    pub hostports: BTreeMap<String, String>,
     /// Elements of the verdict map `refused`: destinations that have no endpoint.
     pub refused: BTreeMap<String, String>,
     /// Elements of the verdict map `refusedports`: node ports that have no endpoint.
@@ -38,9 +40,10 @@ pub struct RuleSet {
 
 impl RuleSet {
     /// The verdict maps with their names, in a fixed order.
-    pub(crate) fn maps(&self) -> [(&'static str, &BTreeMap<String, String>); 5] {
+    pub(crate) fn maps(&self) -> [(&'static str, &BTreeMap<String, String>); 6] {
         [
             ("services", &self.services),
+            ("hostports", &self.hostports),
             ("nodeports", &self.nodeports),
             ("refused", &self.refused),
             ("clusterips", &self.clusterips),
@@ -54,7 +57,12 @@ impl RuleSet {
 /// `cluster` is the range of all pods. Traffic that leaves it, that comes to a Service from outside it, or
 /// that a pod sends to itself by way of a Service, is masqueraded (mark 0x4000), as upstream does.
 /// Host ports on loopback need `route_localnet` on the bridge; the chain `martians` does the check that this disables.
-pub(crate) fn base(cluster: &ipnet::Ipv4Net, services: &BTreeSet<ipnet::Ipv4Net>) -> String {
+/// `dns` is a local address, on which no host port or node port may take over the node's DNS server or API balancer.
+pub(crate) fn base(
+    cluster: &ipnet::Ipv4Net,
+    services: &BTreeSet<ipnet::Ipv4Net>,
+    dns: Ipv4Addr,
+) -> String {
     // Dropped, not rejected: the Service may be new, and the client's next packet gets through.
     let drop = |range| {
         format!("add rule ip caravel refuse ip daddr {range} fib daddr type != local drop\n")
@@ -63,6 +71,7 @@ pub(crate) fn base(cluster: &ipnet::Ipv4Net, services: &BTreeSet<ipnet::Ipv4Net>
     format!(
         "\
 add map ip caravel services {{ type inet_proto . ipv4_addr . inet_service : verdict; }}
+add map ip caravel hostports {{ type inet_proto . ipv4_addr . inet_service : verdict; }}
 add map ip caravel nodeports {{ type inet_proto . inet_service : verdict; }}
 add map ip caravel refused {{ type inet_proto . ipv4_addr . inet_service : verdict; }}
 add map ip caravel refusedports {{ type inet_proto . inet_service : verdict; }}
@@ -73,6 +82,8 @@ add chain ip caravel no-endpoint
 add rule ip caravel no-endpoint reject
 add chain ip caravel dispatch
 add rule ip caravel dispatch meta l4proto . ip daddr . th dport vmap @services
+add rule ip caravel dispatch ip daddr {dns} return
+add rule ip caravel dispatch fib daddr type local meta l4proto . ip daddr . th dport vmap @hostports
 add rule ip caravel dispatch ip daddr != 127.0.0.0/8 fib daddr type local meta l4proto . th dport vmap @nodeports
 add chain ip caravel martians {{ type filter hook prerouting priority raw; policy accept; }}
 add rule ip caravel martians iif != lo ip saddr 127.0.0.0/8 drop
