@@ -14,6 +14,7 @@ mod proxy;
 mod ruleset;
 
 pub use compile::compile;
+pub use conntrack::forget_address;
 pub use diff::{RuleDiff, diff};
 pub use endpoints::{HealthCheck, HostPort, ServiceSet};
 pub use fake::FakeFirewall;

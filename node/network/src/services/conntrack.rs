@@ -1,4 +1,4 @@
-//! Removes tracked UDP flows that lead to a former endpoint, by ctnetlink.
+//! Removes tracked flows by ctnetlink: UDP flows that lead to a former endpoint, and those of an IP's former pod.
 //!
 //! UDP has no end of a connection: a client that keeps its source port would be led to a dead pod for ever.
 //! Upstream: pkg/proxy/conntrack. Numbers: linux/netfilter/nfnetlink_conntrack.h.
@@ -30,6 +30,29 @@ const SOURCE: (u16, u16) = (1, 2);
 const DESTINATION: (u16, u16) = (2, 3);
 
 pub(super) fn forget_stale(routes: &UdpRoutes) -> io::Result<()> {
+    forget(|flow| stale(flow, routes))
+}
+
+/// Removes every flow to or from `ip`. Established flows bypass NetworkPolicies, so a new pod must not inherit them.
+///
+/// # Errors
+/// When the kernel does not list its flows.
+pub fn forget_address(ip: Ipv4Addr) -> io::Result<()> {
+    forget(|flow| {
+        let tuples = [
+            attribute(flow, TUPLE_ORIGINAL)?,
+            attribute(flow, TUPLE_REPLY)?,
+        ];
+        let source = |tuple| attribute(attribute(tuple, TUPLE_IP)?, SOURCE.0);
+        let involved = tuples
+            .iter()
+            .any(|tuple| source(tuple).is_some_and(|it| it == ip.octets()));
+        involved.then_some(tuples[0])
+    })
+}
+
+/// `select` returns the original tuple of a flow that is to be removed.
+fn forget(select: impl Fn(&[u8]) -> Option<&[u8]>) -> io::Result<()> {
     let socket = socket(
         AddressFamily::Netlink,
         SockType::Raw,
@@ -55,7 +78,7 @@ pub(super) fn forget_stale(routes: &UdpRoutes) -> io::Result<()> {
             let flow = rest
                 .get(HEADERS..length)
                 .ok_or(io::ErrorKind::InvalidData)?;
-            if let Some(tuple) = stale(flow, routes) {
+            if let Some(tuple) = select(flow) {
                 let head = [
                     (tuple.len() as u16 + 4).to_ne_bytes(),
                     (TUPLE_ORIGINAL | NESTED).to_ne_bytes(),
@@ -119,4 +142,49 @@ fn message(kind: u16, flags: i32, attributes: &[u8]) -> Vec<u8> {
         attributes,
     ]
     .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::UdpSocket;
+    use std::process::Command;
+
+    #[test]
+    fn the_flows_of_an_address_are_removed_in_both_directions() {
+        if !nix::unistd::geteuid().is_root() {
+            return;
+        }
+        let in_namespace = std::thread::spawn(|| {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+            let track = "ip link set lo up && nft 'table ip t { chain c { type filter hook output priority 0; ct state new; }; }'";
+            assert!(
+                Command::new("sh")
+                    .args(["-c", track])
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+            let sockets = [1, 2, 3]
+                .map(|host| UdpSocket::bind((Ipv4Addr::new(127, 0, 0, host), 99)).unwrap());
+            for (from, to) in [(0, 1), (1, 2), (0, 2)] {
+                sockets[from]
+                    .send_to(b"a", sockets[to].local_addr().unwrap())
+                    .unwrap();
+            }
+            let flows = || {
+                let count = std::cell::Cell::new(0);
+                forget(|_| {
+                    count.set(count.get() + 1);
+                    None
+                })
+                .unwrap();
+                count.get()
+            };
+            assert_eq!(flows(), 3);
+            forget_address(Ipv4Addr::new(127, 0, 0, 2)).unwrap();
+            assert_eq!(flows(), 1);
+        });
+        in_namespace.join().unwrap();
+    }
 }

@@ -43,7 +43,13 @@ pub(crate) async fn cover(world: &World, pod: &Pod, ip: Ipv4Addr) -> Result<(), 
     world.policy_feed.changed.notify_one();
     let mut in_force = world.policies.subscribe();
     if (tokio::time::timeout(PATIENCE, in_force.wait_for(covers)).await).is_ok() {
-        return Ok(());
+        if in_force.borrow().pods.is_none() {
+            return Ok(());
+        }
+        let forgotten =
+            crate::tasks::blocking(move || caravel_network::services::forget_address(ip));
+        return (forgotten.await)
+            .map_err(|error| format!("remove the tracked connections of {ip}: {error}"));
     }
     let error = world.policies.borrow().error.clone();
     let why = error.unwrap_or_else(|| "the node has not received them from the API server".into());
