@@ -48,7 +48,7 @@ type Labels = &'static [(&'static str, &'static str)];
 const ROLES: &[(&str, Labels, &[RuleRow])] = &[
     ("cluster-admin", &[], &[("*", "*", "*"), ("*", "url", "*")]),
     ("system:discovery", &[], &[("get", "url", "/api /api/* /apis /apis/* /healthz /livez /openapi /openapi/* /readyz /version /version/")]),
-    ("system:monitoring", &[], &[("get", "url", "/healthz /healthz/* /livez /livez/* /metrics /metrics/slis /readyz /readyz/*")]),
+    ("system:monitoring", &[], &[("get", "url", "/healthz /healthz/* /livez /livez/* /metrics /metrics/slis /readyz /readyz/*"), ("get", "core", "nodes/metrics")]),
     ("system:basic-user", &[], &[("create", "authorization.k8s.io", "selfsubjectaccessreviews selfsubjectrulesreviews"), ("create", "authentication.k8s.io", "selfsubjectreviews")]),
     ("system:public-info-viewer", &[], &[("get", "url", "/healthz /livez /readyz /version /version/")]),
     ("system:service-account-issuer-discovery", &[], &[("get", "url", "/.well-known/openid-configuration /.well-known/openid-configuration/ /openid/v1/jwks /openid/v1/jwks/")]),
@@ -65,6 +65,7 @@ const ROLES: &[(&str, Labels, &[RuleRow])] = &[
         ("W", "extensions", "daemonsets deployments deployments/scale deployments/rollback ingresses replicasets replicasets/scale replicationcontrollers/scale networkpolicies"),
         ("W", "policy", "poddisruptionbudgets"), ("W", "networking.k8s.io", "networkpolicies ingresses"),
         ("create delete deletecollection get list patch update watch", "coordination.k8s.io", "leases"), ("W", "resource.k8s.io", "resourceclaims resourceclaimtemplates"),
+        ("W", "events.k8s.io", "events"),
     ]),
     ("system:aggregate-to-view", &[TO_VIEW], &[
         (READ, "core", "pods replicationcontrollers replicationcontrollers/scale serviceaccounts services services/status endpoints persistentvolumeclaims persistentvolumeclaims/status configmaps"),
@@ -74,7 +75,7 @@ const ROLES: &[(&str, Labels, &[RuleRow])] = &[
         (READ, "autoscaling", "horizontalpodautoscalers horizontalpodautoscalers/status"), (READ, "batch", "jobs cronjobs cronjobs/status jobs/status"),
         (READ, "extensions", "daemonsets daemonsets/status deployments deployments/scale deployments/status ingresses ingresses/status replicasets replicasets/scale replicasets/status replicationcontrollers/scale networkpolicies"),
         (READ, "policy", "poddisruptionbudgets poddisruptionbudgets/status"), (READ, "networking.k8s.io", "networkpolicies ingresses ingresses/status"),
-        (READ, "resource.k8s.io", "resourceclaims resourceclaims/status resourceclaimtemplates"),
+        (READ, "resource.k8s.io", "resourceclaims resourceclaims/status resourceclaimtemplates"), (READ, "events.k8s.io", "events"),
     ]),
     ("system:heapster", &[], &[(READ, "core", "events pods nodes namespaces"), (READ, "extensions", "deployments")]),
     ("system:node", &[], NODE),
@@ -106,6 +107,7 @@ const ROLES: &[(&str, Labels, &[RuleRow])] = &[
         ("create", "authentication.k8s.io", "tokenreviews"), ("create", "authorization.k8s.io", "subjectaccessreviews"), (READ, "storage.k8s.io", "csinodes csidrivers csistoragecapacities"), (READ, "core", "namespaces"),
         (READ, "storage.k8s.io", "volumeattachments"), (READ, "resource.k8s.io", "deviceclasses devicetaintrules resourceslices"), ("R create delete patch update", "resource.k8s.io", "resourceclaims"),
         ("R patch update", "resource.k8s.io", "resourceclaims/status"), ("patch update", "resource.k8s.io", "resourceclaims/binding"), ("update", "core", "pods/finalizers"),
+        ("list watch", "coordination.k8s.io", "leases [kube-scheduler]"), ("R W", "coordination.k8s.io", "leasecandidates"),
     ]),
     ("system:cluster-trust-bundle-discovery", &[], &[(READ, "certificates.k8s.io", "clustertrustbundles")]),
     ("system:node-proxier", &[], &[
@@ -147,14 +149,20 @@ const BINDINGS: &[(&str, &str, &str)] = &[
     ("caravel:node", "caravel:node", "group:system:nodes"),
 ];
 
+const LEADER_LOCKS: RuleRow = (
+    "create R update",
+    "coordination.k8s.io",
+    "leases leasecandidates",
+);
+
 #[rustfmt::skip] // a table
 const NAMESPACED: &[(&str, &str, &[RuleRow])] = &[
     ("kube-system", "extension-apiserver-authentication-reader", &[(READ, "core", "configmaps [extension-apiserver-authentication]")]),
     ("kube-system", "system:controller:bootstrap-signer", &[(READ, "core", "secrets")]),
     ("kube-system", "system:controller:cloud-provider", &[("create R update", "core", "configmaps")]),
     ("kube-system", "system:controller:token-cleaner", &[("R delete", "core", "secrets"), EVENTS]),
-    ("kube-system", "system::leader-locking-kube-controller-manager", &[("watch", "core", "configmaps"), ("get update", "core", "configmaps [kube-controller-manager]")]),
-    ("kube-system", "system::leader-locking-kube-scheduler", &[("watch", "core", "configmaps"), ("get update", "core", "configmaps [kube-scheduler]")]),
+    ("kube-system", "system::leader-locking-kube-controller-manager", &[("watch", "core", "configmaps"), ("get update", "core", "configmaps [kube-controller-manager]"), LEADER_LOCKS]),
+    ("kube-system", "system::leader-locking-kube-scheduler", &[("watch", "core", "configmaps"), ("get update", "core", "configmaps [kube-scheduler]"), LEADER_LOCKS]),
     ("kube-public", "system:controller:bootstrap-signer", &[(READ, "core", "configmaps"), ("update", "core", "configmaps [cluster-info]"), EVENTS]),
 ];
 
