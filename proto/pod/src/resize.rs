@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
 
-use crate::resources::{ResourceList, limited, read, requested};
+use crate::resources::{ResourceList, limited, limits, read, requested};
 use crate::spec::{containers, containers_mut};
 use crate::status::condition;
 
@@ -17,6 +17,11 @@ use crate::status::condition;
 pub const PENDING: &str = "PodResizePending";
 /// The condition of a resize that is admitted and not yet in force.
 pub const IN_PROGRESS: &str = "PodResizeInProgress";
+/// What a node that resizes pods lists in `status.declaredFeatures`, sorted.
+pub const NODE_FEATURES: [&str; 2] = [
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
+];
 pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 
 type List = Option<BTreeMap<String, Written>>;
@@ -100,6 +105,16 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
         &status.allocated_resources,
         &status.resources,
     );
+    // A pod-level limit replaces the containers' in the total, which it may do only once it is in force.
+    if let Some(mut own) = spec.resources.take() {
+        let (desired, actual) = (limited(Some(&own)), limited(status.resources.as_ref()));
+        let mut until_then = limits(&spec);
+        until_then.retain(|name, _| desired.contains_key(name) && !actual.contains_key(name));
+        if status.container_statuses.is_some() {
+            raise(&mut own.limits, &until_then);
+        }
+        spec.resources = Some(own);
+    }
     Some(Cow::Owned(spec))
 }
 
@@ -118,6 +133,24 @@ mod tests {
 
     use super::*;
     use crate::resources::requests;
+
+    #[test]
+    fn a_new_pod_level_limit_counts_once_it_is_in_force() {
+        let limit = |cpu: &str| json!({"limits": {"cpu": cpu}});
+        for (in_force, expected) in [
+            (None, 8),
+            (Some(json!({"requests": {"cpu": "1"}})), 8),
+            (Some(limit("1")), 1),
+        ] {
+            let pod = json!({
+                "metadata": {"generation": 2},
+                "spec": {"resources": limit("1"), "containers": [{"name": "c", "resources": limit("1")}]},
+                "status": {"resources": in_force, "containerStatuses": [{"name": "c", "resources": limit("8")}]},
+            });
+            let pod = serde_json::from_value(pod).unwrap();
+            assert_eq!(limits(&reserved(&pod).unwrap())["cpu"].value(), expected);
+        }
+    }
 
     #[test]
     fn the_largest_size_is_reserved() {

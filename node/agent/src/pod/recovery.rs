@@ -35,8 +35,11 @@ pub(super) fn recover(
         };
         seen.sandbox = seen.ip.map_or(Stage::Absent, |_| Stage::Ready(()));
         seen.resize.pod = Some(cpu_and_memory(&sandbox.spec.resources));
-        seen.resize.pod_level = pod.spec.as_ref().and_then(|it| it.resources.clone());
         seen.resize.is_uncertain = caravel_pod::resize::may_be_resized(pod);
+        seen.resize.pod_level = match seen.resize.is_uncertain {
+            true => pod.status.as_ref().and_then(|it| it.resources.clone()),
+            false => pod.spec.as_ref().and_then(|it| it.resources.clone()),
+        };
     }
     for container in found {
         let Some(name) = container.labels().get(label::CONTAINER) else {

@@ -156,11 +156,10 @@ pub(crate) fn status(
         ),
         observed_generation: pod.metadata.generation,
         allocated_resources: spec.resources.as_ref().and_then(|it| it.requests.clone()),
-        resources: seen
-            .resize
-            .pod_level
-            .clone()
-            .or_else(|| spec.resources.clone()),
+        resources: match seen.resize.pod {
+            Some(_) => seen.resize.pod_level.clone(),
+            None => spec.resources.clone(),
+        },
         init_container_statuses: init,
         container_statuses: main,
         ephemeral_container_statuses: ephemeral,
