@@ -2,6 +2,8 @@
 //!
 //! Upstream: `jsonpatch` as used by `patch.go` (`maxJSONPatchOperations`, `AccumulatedCopySizeLimit`).
 
+mod lenient;
+
 use json_patch::PatchOperation;
 use serde_json::Value;
 
@@ -23,7 +25,7 @@ const MAX_MEASURED: usize = 64;
 
 /// Applies a JSON patch. All operations or none: `original` is not changed.
 pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
-    let operations: Vec<PatchOperation> = serde_json::from_slice(patch)
+    let operations = lenient::decode(patch)
         .map_err(|error| PatchError::Malformed(format!("error decoding patch: {error}")))?;
     if operations.len() > MAX_OPERATIONS {
         return Err(PatchError::TooLarge(format!(
@@ -37,7 +39,10 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     // No less than the true depth; worked out anew only when it may be too much.
     let mut at_most = depth(&patched);
     let mut measured = 0;
-    for operation in &operations {
+    for operation in operations {
+        let Some(operation) = &lenient::standard(&patched, operation) else {
+            continue;
+        };
         if let PatchOperation::Copy(copy) = operation {
             let size = patched.pointer(copy.from.as_str()).map_or(0, weight);
             copied += size;

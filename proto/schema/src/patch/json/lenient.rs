@@ -1,0 +1,110 @@
+//! Where the Go library that Kubernetes uses accepts more than RFC 6902. Webhooks and scripts rely on it.
+//!
+//! A missing `value` is null, `replace` sets an absent member, an absent member tests as null, and negative indices count from the end.
+
+use json_patch::jsonptr::PointerBuf;
+use json_patch::{AddOperation, PatchOperation};
+use serde_json::{Map, Value};
+
+pub(super) fn decode(patch: &[u8]) -> serde_json::Result<Vec<PatchOperation>> {
+    serde_json::from_slice(patch).or_else(|strict| {
+        let operations: Vec<Map<String, Value>> =
+            serde_json::from_slice(patch).map_err(|_| strict)?;
+        let complete = |mut operation: Map<String, Value>| {
+            operation.entry("value").or_insert(Value::Null);
+            serde_json::from_value(operation.into())
+        };
+        operations.into_iter().map(complete).collect()
+    })
+}
+
+/// The operation of RFC 6902 with the same effect on `document`; none if it has no effect.
+pub(super) fn standard(document: &Value, mut operation: PatchOperation) -> Option<PatchOperation> {
+    let (path, from, inserts) = match &mut operation {
+        PatchOperation::Add(it) => (&mut it.path, None, true),
+        PatchOperation::Remove(it) => (&mut it.path, None, false),
+        PatchOperation::Replace(it) => (&mut it.path, None, false),
+        PatchOperation::Test(it) => (&mut it.path, None, false),
+        PatchOperation::Move(it) => (&mut it.path, Some(&mut it.from), true),
+        PatchOperation::Copy(it) => (&mut it.path, Some(&mut it.from), true),
+    };
+    count_from_start(document, path, inserts);
+    if let Some(from) = from {
+        count_from_start(document, from, false);
+    }
+    let is_absent_member = |path: &PointerBuf| {
+        let parent = path.parent().and_then(|it| document.pointer(it.as_str()));
+        parent.is_some_and(Value::is_object) && document.pointer(path.as_str()).is_none()
+    };
+    match operation {
+        PatchOperation::Replace(it) if is_absent_member(&it.path) => {
+            let (path, value) = (it.path, it.value);
+            Some(PatchOperation::Add(AddOperation { path, value }))
+        }
+        PatchOperation::Test(it) if it.value.is_null() && is_absent_member(&it.path) => None,
+        other => Some(other),
+    }
+}
+
+/// Where an item is inserted, -1 is the place after the last one.
+fn count_from_start(document: &Value, path: &mut PointerBuf, inserts: bool) {
+    if !path.as_str().contains("/-") {
+        return;
+    }
+    let (mut at, mut resolved) = (Some(document), PointerBuf::new());
+    let mut tokens = path.tokens().peekable();
+    while let Some(token) = tokens.next() {
+        let mut name = token.decoded().into_owned();
+        at = match at {
+            Some(Value::Array(items)) => {
+                let places = items.len() + usize::from(inserts && tokens.peek().is_none());
+                let back = name.strip_prefix('-').and_then(|it| it.parse().ok());
+                if let Some(index) = back
+                    .filter(|it| *it > 0)
+                    .and_then(|it| places.checked_sub(it))
+                {
+                    name = index.to_string();
+                }
+                name.parse().ok().and_then(|index: usize| items.get(index))
+            }
+            other => other.and_then(|it| it.get(&name)),
+        };
+        resolved.push_back(name);
+    }
+    *path = resolved;
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn what_upstream_accepts() {
+        let original = json!({"l": [{"a": 1}, {"a": 2}], "-1": 0});
+        #[rustfmt::skip] // a table
+        let cases = [
+            (json!({"op": "replace", "path": "/b", "value": 1}), Some(("/b", json!(1)))),
+            (json!({"op": "replace", "path": "/b/c", "value": 1}), None),
+            (json!({"op": "replace", "path": "/l/2", "value": 1}), None),
+            (json!({"op": "add", "path": "/b"}), Some(("/b", json!(null)))),
+            (json!({"op": "test", "path": "/b", "value": null}), Some(("/-1", json!(0)))),
+            (json!({"op": "test", "path": "/b/c", "value": null}), None),
+            (json!({"op": "test", "path": "/b", "value": 1}), None),
+            (json!({"op": "remove", "path": "/l/-1"}), Some(("/l", json!([{"a": 1}])))),
+            (json!({"op": "remove", "path": "/l/-3"}), None),
+            (json!({"op": "add", "path": "/l/-1", "value": 3}), Some(("/l/2", json!(3)))),
+            (json!({"op": "add", "path": "/l/-1/b", "value": 3}), Some(("/l/1/b", json!(3)))),
+            (json!({"op": "copy", "from": "/l/-2/a", "path": "/-1"}), Some(("/-1", json!(1)))),
+            (json!({"op": "add", "value": 1}), None),
+        ];
+        for (operation, expected) in cases {
+            let patched = super::super::apply(&original, json!([operation]).to_string().as_bytes());
+            match expected {
+                Some((at, value)) => {
+                    assert_eq!(patched.unwrap().pointer(at), Some(&value), "{operation}")
+                }
+                None => assert!(patched.is_err(), "{operation}"),
+            }
+        }
+    }
+}
