@@ -136,10 +136,11 @@ impl<'a> Evaluator<'a> {
                 {
                     return it.call(name, rest, host, self.budget);
                 }
-                // Literal patterns were counted by the checker; others are paid for here, cached or not.
+                // Literal patterns were counted by the checker; others are paid for at their first use, cached or not.
                 if takes_pattern(name)
                     && !matches!(arguments.get(1), Some(Node::Literal(_)))
                     && let Some(Value::Text(text)) = values.get(1)
+                    && !self.budget.patterns.contains(text)
                 {
                     self.budget.spend(text.len() * 50 * UNIT)?;
                     self.budget.spend(pattern::compiled(text).size / 2)?;

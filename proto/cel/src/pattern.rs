@@ -82,6 +82,10 @@ impl Patterns {
         self.fit().map_err(BadPattern)
     }
 
+    pub(crate) fn contains(&self, text: &str) -> bool {
+        self.seen.contains(text)
+    }
+
     pub fn fit(&self) -> Result<(), String> {
         if self.size > MAX_TOTAL {
             return Err(format!(

@@ -39,7 +39,7 @@ fn search(name: &str, text: &str, pattern: &str, most: usize, budget: &mut Budge
     let compiled = pattern::compiled(pattern);
     let regex = compiled.regex.as_ref().map_err(Failure::of)?;
     let per_byte = pattern.len().max(compiled.size >> 12).div_ceil(4);
-    budget.spend(text.len().saturating_mul(per_byte))?;
+    budget.spend((text.len() + 1).saturating_mul(per_byte))?;
     Ok(match name {
         ".find" => Value::text(regex.find(text).map_or("", |found| found.as_str())),
         ".findAll" => {
