@@ -21,7 +21,8 @@ const TOGETHER: usize = 32;
 const CREATES: usize = 128;
 /// A batch is closed once its objects reach this size as JSON. In memory they take some tens of times as much.
 const BATCH_BYTES: usize = 256 * 1024;
-const DEADLINE: Duration = Duration::from_secs(30);
+/// Longer than a webhook may take, so that its failure policy applies and its error is reported.
+const DEADLINE: Duration = Duration::from_secs(65);
 
 /// What came of a plan.
 #[derive(Debug, Default)]

@@ -2,10 +2,13 @@
 //!
 //! Events are best effort: a refused one is dropped, never retried, and never holds up a controller.
 
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, time};
 use caravel_store::{Epoch, Store};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::Event;
 use tokio::sync::mpsc;
 
@@ -13,10 +16,12 @@ use crate::action::Action;
 use crate::events::{Correlator, EventRecord, Told};
 use crate::hand::Hand;
 
-/// Records that wait to be written; more are dropped.
+/// Records that wait to be written, in the channel and for each namespace; more are dropped.
 pub const WAITING: usize = 1024;
+/// Namespaces with a write in flight.
+const NAMESPACES: usize = 64;
 
-/// Writes records until all senders are gone.
+/// Writes records until all senders are gone: one at a time in each namespace, so that a slow webhook delays no other.
 pub async fn record(
     store: Store,
     hand: Arc<dyn Hand>,
@@ -24,15 +29,42 @@ pub async fn record(
     mut records: mpsc::Receiver<EventRecord>,
 ) {
     let mut correlator = Correlator::default();
-    while let Some(record) = records.recv().await {
+    let mut write = |record: EventRecord| {
         let nonce = u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or_default();
         let action = match correlator.correlate(&record, time::now(), nonce) {
-            Told::Spam => continue,
-            Told::New(event) => Action::create(&*event),
-            Told::Again { name, event } => again(&store, &name, *event),
+            Told::Spam => None,
+            Told::New(event) => Some(Action::create(&*event)),
+            Told::Again { name, event } => Some(again(&store, &name, *event)),
         };
-        if let Err(error) = hand.apply(epoch, &record.component, action).await {
-            tracing::debug!(%record, %error, "an event was not written");
+        let hand = hand.clone();
+        async move {
+            if let Some(action) = action
+                && let Err(error) = hand.apply(epoch, &record.component, action).await
+            {
+                tracing::debug!(%record, %error, "an event was not written");
+            }
+            record.about.namespace
+        }
+    };
+    let mut writes = FuturesUnordered::new();
+    let mut queues = HashMap::<Option<String>, VecDeque<EventRecord>>::new();
+    loop {
+        tokio::select! {
+            Some(record) = records.recv(), if queues.len() < NAMESPACES => {
+                if let Some(queue) = queues.get_mut(&record.about.namespace) {
+                    queue.extend((queue.len() < WAITING).then_some(record));
+                } else {
+                    queues.insert(record.about.namespace.clone(), VecDeque::new());
+                    writes.push(write(record));
+                }
+            }
+            Some(namespace) = writes.next() => {
+                match queues.get_mut(&namespace).and_then(VecDeque::pop_front) {
+                    Some(record) => writes.push(write(record)),
+                    None => drop(queues.remove(&namespace)),
+                }
+            }
+            else => return,
         }
     }
 }
@@ -50,5 +82,63 @@ fn again(store: &Store, name: &ObjectName, event: Event) -> Action {
             Action::update(&new)
         }
         None => Action::create(&event),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::hand::Applied;
+    use k8s_openapi::api::core::v1::ObjectReference;
+
+    /// Never finishes a write of the component `stuck`, and reports the others.
+    struct Stuck(mpsc::UnboundedSender<String>);
+
+    #[async_trait::async_trait]
+    impl Hand for Stuck {
+        async fn apply(
+            &self,
+            _: Epoch,
+            identity: &str,
+            _: Action,
+        ) -> Result<Applied, caravel_api::ApiError> {
+            if identity == "stuck" {
+                std::future::pending::<()>().await;
+            }
+            self.0.send(identity.to_owned()).unwrap();
+            Err(caravel_api::ApiError::unavailable("not stored"))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stuck_namespace_delays_no_other() {
+        let store = Store::memory().await.unwrap();
+        let epoch = store
+            .leadership()
+            .wait_for(Option::is_some)
+            .await
+            .unwrap()
+            .unwrap();
+        let ((events, records), (written, mut seen)) =
+            (mpsc::channel(8), mpsc::unbounded_channel());
+        for (namespace, component) in [
+            ("a", "stuck"),
+            ("a", "behind"),
+            ("b", "first"),
+            ("b", "second"),
+        ] {
+            let about = ObjectReference {
+                namespace: Some(namespace.into()),
+                ..ObjectReference::default()
+            };
+            events
+                .try_send(EventRecord::normal(about, component, "Reason", "message"))
+                .unwrap();
+        }
+        let both = async { [seen.recv().await.unwrap(), seen.recv().await.unwrap()] };
+        tokio::select! {
+            () = record(store.clone(), Arc::new(Stuck(written)), epoch, records) => unreachable!(),
+            both = tokio::time::timeout(std::time::Duration::from_secs(30), both) => assert_eq!(both.unwrap(), ["first", "second"]),
+        }
     }
 }

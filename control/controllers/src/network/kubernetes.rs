@@ -24,7 +24,8 @@ use crate::row::{Changed, Row, Situation, on};
 
 pub const CONTROLLER: Row = Row {
     name: "kubernetes-service",
-    identity: "kubernetes-service-controller",
+    // Exempt from webhooks, whose own pods may need these endpoints to recover.
+    identity: "system:apiserver",
     workers: 1,
     wakes: &[
         on::<Namespace>(|changed| wake(changed.meta().name == NAMESPACE)),

@@ -69,13 +69,13 @@ async fn renew(world: &World) -> kube::Result<Lease> {
     let patch = serde_json::json!({"spec": {"holderIdentity": name, "leaseDurationSeconds": DURATION, "renewTime": now}});
     match world
         .api
-        .request(leases.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
+        .heartbeat(leases.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
         .await
     {
         Err(error) if code(&error) == Some(404) => {
             // Of the Node as it is now: with one that was deleted its Lease goes, too.
             let nodes = caravel_client::Api::<Node>::all(world.api.client());
-            let Some(node) = world.api.request(nodes.get_opt(name)).await? else {
+            let Some(node) = world.api.heartbeat(nodes.get_opt(name)).await? else {
                 return Ok(Lease::default());
             };
             let owner = OwnerReference {
@@ -101,7 +101,7 @@ async fn renew(world: &World) -> kube::Result<Lease> {
             };
             world
                 .api
-                .request(leases.create(&PostParams::default(), &lease))
+                .heartbeat(leases.create(&PostParams::default(), &lease))
                 .await
         }
         other => other,

@@ -11,6 +11,9 @@ use kube::api::{Patch, PatchParams};
 use parking_lot::RwLock;
 
 const DEADLINE: Duration = Duration::from_secs(10);
+/// For a while after a request took longer, which it does if a webhook hangs and is then ignored.
+const LONG_DEADLINE: Duration = Duration::from_secs(65);
+const LONG_FOR: Duration = Duration::from_secs(300);
 /// Another server is sought at most this often.
 const RECONNECT: Duration = Duration::from_secs(2);
 
@@ -21,6 +24,7 @@ struct Inner {
     config: caravel_client::Config,
     client: RwLock<Client>,
     sought: tokio::sync::Mutex<Option<Instant>>,
+    last_slow: RwLock<Option<Instant>>,
 }
 
 impl Api {
@@ -33,6 +37,7 @@ impl Api {
                         config,
                         client: RwLock::new(client),
                         sought: tokio::sync::Mutex::default(),
+                        last_slow: RwLock::default(),
                     }));
                 }
                 Err(error) => tracing::warn!(%error, "no API server yet"),
@@ -57,7 +62,33 @@ impl Api {
         &self,
         request: impl Future<Output = kube::Result<T>>,
     ) -> kube::Result<T> {
-        match tokio::time::timeout(DEADLINE, request).await {
+        let last_slow = *self.0.last_slow.read();
+        let deadline = match last_slow.is_some_and(|at| at.elapsed() < LONG_FOR) {
+            true => LONG_DEADLINE,
+            false => DEADLINE,
+        };
+        let started = Instant::now();
+        let result = self.within(deadline, request).await;
+        if started.elapsed() >= DEADLINE {
+            *self.0.last_slow.write() = Some(Instant::now());
+        }
+        result
+    }
+
+    /// As [`Self::request`], always with the short deadline: no webhook delays the Lease, and it detects a dead server.
+    pub async fn heartbeat<T>(
+        &self,
+        request: impl Future<Output = kube::Result<T>>,
+    ) -> kube::Result<T> {
+        self.within(DEADLINE, request).await
+    }
+
+    async fn within<T>(
+        &self,
+        deadline: Duration,
+        request: impl Future<Output = kube::Result<T>>,
+    ) -> kube::Result<T> {
+        match tokio::time::timeout(deadline, request).await {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => {
                 if !matches!(error, kube::Error::Api(_)) {
@@ -68,7 +99,11 @@ impl Api {
             Err(_) => {
                 self.move_on().await;
                 Err(kube::Error::Service(
-                    "the API server did not answer within 10 s".into(),
+                    format!(
+                        "the API server did not answer within {} s",
+                        deadline.as_secs()
+                    )
+                    .into(),
                 ))
             }
         }
