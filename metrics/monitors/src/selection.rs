@@ -41,6 +41,8 @@ pub struct Selection {
     /// By node.
     pub pages: HashMap<String, Vec<Monitored>>,
     pub findings: Vec<(ObjectReference, Finding)>,
+    /// Whether the cluster has a Prometheus object, for which the monitors were probably written.
+    pub has_prometheus: bool,
     /// The size of `pages`, by node and the pod's namespace.
     bytes: HashMap<(String, String), usize>,
     /// For each of `pages`: its pod's namespace, and its monitor's position.
@@ -66,6 +68,11 @@ impl Monitors {
         all.sort_by_key(|(_, entry)| entry.meta.created);
         let mut before = std::mem::take(&mut self.0);
         let mut selection = Selection::default();
+        let readers = [("v1", "prometheuses"), ("v1alpha1", "prometheusagents")];
+        selection.has_prometheus = readers
+            .into_iter()
+            .filter_map(|(version, plural)| kinds.by_resource(GROUP, version, plural))
+            .any(|row| snapshot.list(&row.prefix(None)).next().is_some());
         let mut demands = Demands::new();
         for (at, (_, entry)) in all.iter().enumerate() {
             demands

@@ -57,10 +57,17 @@ impl<'a> Monitoring<'a> {
         nodes.monitor(selection.pages);
         let before = std::mem::take(&mut self.reported);
         for (about, finding) in selection.findings {
+            if selection.has_prometheus && !finding.skipped {
+                continue;
+            }
             let key = (about.uid.clone(), finding.message.clone());
             let recent = before.get(&key).filter(|at| at.elapsed() < REPEAT);
             let at = recent.copied().or_else(|| {
-                let record = if finding.skipped {
+                let record = if selection.has_prometheus {
+                    let message =
+                        format!("by the built-in custom metrics only: {}", finding.message);
+                    EventRecord::normal(about, IDENTITY, "NotScraped", message)
+                } else if finding.skipped {
                     EventRecord::warning(about, IDENTITY, "NotScraped", finding.message)
                 } else {
                     EventRecord::normal(about, IDENTITY, "FieldIgnored", finding.message)
