@@ -8,6 +8,14 @@ plane=$work/plane plane_pids=() plane_port=26443 namespace_holder=
 
 inside() { nsenter -t "$namespace_holder" -n "$@"; }
 
+hold_namespace() {
+  unshare -n sh -c 'ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec sleep infinity' &
+  namespace_holder=$! && children+=($!)
+  # Until then, `inside` would be this machine's own namespace.
+  for _ in {1..300}; do [[ $(< "/proc/$namespace_holder/comm") == sleep ]] && return; sleep 0.1; done
+  return 1
+}
+
 peer_programs() {
   [[ -x $PEER ]] || { echo "no script at $PEER: the rows beside Kubernetes are left out (PEER)"; return 1; }
   [[ -n ${KUBE_BIN:-} ]] && return
@@ -89,8 +97,7 @@ versus() { # WHAT FILE KEY PARENT more|less AIM: how many times better Caravel i
 bench_kubernetes() {
   peer_programs && kbench_program && bench_program || return
   section "Beside $("$KUBE_BIN/kube-apiserver" --version) with etcd; here a ratio above 1 means that Caravel is better"
-  unshare -n sh -c 'ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec sleep infinity' &
-  namespace_holder=$! && children+=($!)
+  hold_namespace || return
   for _ in $(rounds); do measure_plane ours && measure_plane peer || return; done
   versus 'create 1 KB ConfigMap, 1 client, per s' create-1 per_s '' more 5
   versus '  64 clients' create-64 per_s '' more 10

@@ -16,6 +16,7 @@ mod protobuf;
 mod quorum;
 mod scale;
 mod simulated;
+mod webhook;
 
 use clap::Parser;
 
@@ -45,6 +46,8 @@ enum Command {
     Binds(binds::Args),
     /// Run many Deployments on simulated nodes until they settle
     Scale(scale::Args),
+    /// Serve an admission webhook that allows everything
+    Webhook(webhook::Args),
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -60,5 +63,6 @@ async fn main() -> anyhow::Result<()> {
         Command::Protobuf(args) => protobuf::run(args).await,
         Command::Binds(args) => binds::run(args).await,
         Command::Scale(args) => scale::run(args).await,
+        Command::Webhook(args) => webhook::run(args).await,
     }
 }
