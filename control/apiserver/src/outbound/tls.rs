@@ -1,5 +1,6 @@
 //! The TLS settings for one backend: which certificate it must present, and which one the API server presents.
 
+use super::p521;
 use crate::connection::body::BoxError;
 use caravel_auth::unverified::Anybody;
 use caravel_auth::{certificate, tls};
@@ -37,7 +38,7 @@ impl Tls {
         // A resumed session would skip the check against a new bundle.
         config.resumption = Resumption::disabled();
         let verifier: Arc<dyn ServerCertVerifier> = match &self.ca_bundle {
-            _ if self.skip_verify => Arc::new(Anybody(tls::provider())),
+            _ if self.skip_verify => Arc::new(Anybody(p521::provider())),
             Some(pem) => Bundle::of(certificate::parse_pem(&String::from_utf8_lossy(pem)))
                 .map_err(|_| "unable to load root certificates: caBundle contains no valid PEM certificate")?,
             None if self.front_proxy => return Ok(Arc::new(config)),
@@ -60,7 +61,7 @@ impl Bundle {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
         let chains =
-            WebPkiServerVerifier::builder_with_provider(roots.into(), tls::provider()).build()?;
+            WebPkiServerVerifier::builder_with_provider(roots.into(), p521::provider()).build()?;
         Ok(Arc::new(Self {
             certificates,
             chains,
