@@ -13,6 +13,7 @@ server {
   ssl_certificate conf.d/tls.crt;
   ssl_certificate_key conf.d/tls.key;
   location = /protocols { return 200 '$http_sec_websocket_protocol'; }
+  location = /host { return 200 '$http_host'; }
   location = /page { default_type text/html; return 200 '<a href="/new">'; }
   location = /old { return 302 /new; }
   location / { return 200 '$scheme $request_uri token=$http_authorization'; }
@@ -43,6 +44,7 @@ is "$(via services/https:web:tls/proxy/x/)" 'https /x/ token='
 is "$(via services/web:plain/proxy/old)" 'http /new token='
 ok "pods and Services answer through the API, and a redirect stays behind it"
 
+is "https://$(via pods/web/proxy/host)" "$(kubectl config view --minify -o jsonpath='{..server}')"
 is "$(via pods/web/proxy/page)" "<a href=\"/api/v1/namespaces/$NS/pods/web/proxy/new\">"
 has "$(kubectl get -v=6 --raw "/api/v1/namespaces/$NS/pods/web/proxy?a=b" 2>&1)" '301 Moved Permanently'
 node=$(k get pod web -o jsonpath='{.spec.nodeName}')

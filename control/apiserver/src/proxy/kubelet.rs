@@ -184,6 +184,10 @@ pub(crate) async fn forward(
     forward_over(connect(tls, node).await?, node, target, original).await
 }
 
+/// A request extension: the `Host` to send instead of the endpoint's address.
+#[derive(Clone)]
+pub(crate) struct ClientHost(pub String);
+
 /// As [`forward`], on a connection that is open.
 pub(crate) async fn forward_over(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -200,7 +204,8 @@ pub(crate) async fn forward_over(
     } else {
         format!("{}:{}", node.host, node.port)
     };
-    if let Ok(host) = HeaderValue::from_str(&host) {
+    let kept = original.extensions().get::<ClientHost>();
+    if let Ok(host) = HeaderValue::from_str(kept.map_or(&host, |kept| &kept.0)) {
         headers.insert(header::HOST, host);
     }
     let mut request = Request::builder()

@@ -19,6 +19,8 @@ const GZIP_PIECE: usize = 512;
 
 pub(super) struct Links {
     pub pod: SocketAddr,
+    /// The `Host` that the client sent, and so the pod received.
+    pub host: Option<String>,
     /// The proxy's path, without the last slash.
     pub root: String,
 }
@@ -71,8 +73,8 @@ impl Links {
             _ if url.starts_with('/') && !url.starts_with("//") => url,
             Some((_, rest)) => {
                 let (host, path) = rest.split_at(rest.find('/')?);
-                (host == self.pod.to_string() || host == self.pod.ip().to_string())
-                    .then_some(path)?
+                let is_pod = host == self.pod.to_string() || host == self.pod.ip().to_string();
+                (is_pod || self.host.as_deref() == Some(host)).then_some(path)?
             }
             None => return None,
         };
@@ -126,6 +128,7 @@ mod tests {
     fn links() -> Links {
         Links {
             pod: "10.42.0.2:80".parse().unwrap(),
+            host: Some("localhost:8001".to_owned()),
             root: "/root".to_owned(),
         }
     }
@@ -137,6 +140,7 @@ mod tests {
             ("/root/a", Some("/root/a")),
             ("http://10.42.0.2:80/a", Some("/root/a")),
             ("http://10.42.0.2/a", Some("/root/a")),
+            ("http://localhost:8001/a", Some("/root/a")),
             ("https://example.com/a", None),
             ("//example.com/a", None),
             ("a/b", None),

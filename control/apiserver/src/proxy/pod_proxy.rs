@@ -5,7 +5,7 @@
 
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
-use crate::proxy::kubelet::{self, Endpoint};
+use crate::proxy::kubelet::{self, ClientHost, Endpoint};
 use crate::proxy::links::Links;
 use crate::proxy::path::{add_slash, wanted};
 use crate::proxy::pod_network;
@@ -15,7 +15,8 @@ use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind, ObjectName};
 use caravel_auth::{tls, unverified};
 use caravel_store::Snapshot;
-use http::{HeaderValue, Request, Response};
+use http::uri::Authority;
+use http::{HeaderValue, Request, Response, header};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -50,6 +51,14 @@ pub(crate) async fn proxy(
     if let Ok(asked) = HeaderValue::from_str(request.uri().path()) {
         request.headers_mut().insert("x-forwarded-uri", asked);
     }
+    // Web applications compare it with `Origin` and build URLs from it.
+    let host = request.headers().get(header::HOST);
+    let host = (host.and_then(|host| host.to_str().ok()))
+        .or(request.uri().authority().map(Authority::as_str))
+        .map(str::to_owned);
+    if let Some(host) = &host {
+        request.extensions_mut().insert(ClientHost(host.clone()));
+    }
     let sent = Box::pin(send(api, address, &node, wanted.secure, &path, request)).await;
     let response = sent.map_err(|error| {
         ApiError::unavailable(format!("error trying to reach service: {error}"))
@@ -58,7 +67,12 @@ pub(crate) async fn proxy(
         "/api/v1/namespaces/{}/{}/{}/proxy",
         target.namespace, target.row.plural, target.name
     );
-    let mut response = Links { pod: address, root }.rewrite(response);
+    let mut response = Links {
+        pod: address,
+        host,
+        root,
+    }
+    .rewrite(response);
     response.extensions_mut().insert(Pace::PassedOn);
     Ok(response)
 }
@@ -154,7 +168,9 @@ async fn send(
     let config = rustls::ClientConfig::builder_with_provider(tls::provider())
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(unverified::Anybody(tls::provider())))
+        .with_custom_certificate_verifier(Arc::new(unverified::Anybody(
+            crate::outbound::p521::provider(),
+        )))
         .with_no_client_auth();
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let stream = timeout(HANDSHAKE, connector.connect(address.ip().into(), stream)).await??;
