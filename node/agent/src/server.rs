@@ -36,6 +36,7 @@ mod identity;
 mod log_reading;
 mod query;
 pub(crate) mod running;
+mod system_logs;
 mod tasks;
 mod tls;
 mod volumes;
@@ -151,6 +152,7 @@ pub(crate) async fn handle(
             stats::scraped::answer(&state, request).await
         }
         ["stats", "summary"] if read_only => stats::summary::answer(&state).await,
+        ["logs", rest @ ..] if read_only => system_logs::answer("/var/log".as_ref(), rest).await,
         ["containerLogs", namespace, pod, container] if read_only => {
             log_reading::answer(&state, namespace, pod, container, &query).await
         }
@@ -165,7 +167,7 @@ pub(crate) async fn handle(
         }
         ["volumes", name] => volumes::answer(&state, &method, name, &query).await,
         [
-            "healthz" | "pods" | "metrics" | "stats" | "containerLogs",
+            "healthz" | "pods" | "metrics" | "stats" | "logs" | "containerLogs",
             ..,
         ] if !read_only => text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed"),
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
