@@ -141,7 +141,7 @@ impl Collector for StoreMetrics {
         ];
         families.extend(self.replicas());
         families.extend(self.saved());
-        families.push(build());
+        families.extend([build(), kubernetes_build()]);
         families.push(self.objects());
         families
     }
@@ -216,6 +216,20 @@ fn build() -> MetricFamily {
         "Always 1; the release is the label.",
         MetricType::GAUGE,
         vec![labelled("version", env!("CARGO_PKG_VERSION"), 1.0)],
+    )
+}
+
+/// The version of `/version`, which the usual alert on version skew compares with the nodes'.
+fn kubernetes_build() -> MetricFamily {
+    let mut metric = value(1.0);
+    let labels = caravel_api::release::BUILD_LABELS;
+    let labels = labels.map(|(name, text)| labelled(name, text, 1.0).take_label());
+    metric.set_label(labels.concat());
+    family(
+        "kubernetes_build_info",
+        "The Kubernetes version. Always 1.",
+        MetricType::GAUGE,
+        vec![metric],
     )
 }
 

@@ -247,6 +247,7 @@ pub async fn run_with(
     };
     let registry = Registry::new();
     registry.register(server::running::Running(world.pods.clone()))?;
+    server::running::register_identity(&registry, &world.config.name)?;
     let state = server::State::new(
         world.config.name.clone(),
         world.pods.clone(),

@@ -21,6 +21,7 @@ pub mod meta;
 pub mod names;
 mod printer;
 pub mod quantity;
+pub mod release;
 pub mod selector;
 pub mod status;
 pub mod storage;

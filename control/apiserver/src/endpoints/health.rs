@@ -6,12 +6,9 @@ use crate::encoding::respond::text;
 use crate::request::ask::Ask;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
+use caravel_api::release::{GIT_VERSION, MAJOR, MINOR};
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::json;
-
-/// The Kubernetes version whose API is served.
-const MAJOR: &str = "1";
-const MINOR: &str = "37";
 
 /// `/version`
 pub(crate) fn version(ask: &Ask) -> Response<Body> {
@@ -33,7 +30,7 @@ fn version_json(platform: &str) -> bytes::Bytes {
     let document = json!({
         "major": MAJOR,
         "minor": MINOR,
-        "gitVersion": format!("v{MAJOR}.{MINOR}.0+caravel-{}", env!("CARGO_PKG_VERSION")),
+        "gitVersion": GIT_VERSION,
         "gitCommit": "",
         "gitTreeState": "clean",
         "buildDate": "1970-01-01T00:00:00Z",

@@ -17,7 +17,6 @@ use crate::NodeConfig;
 use crate::machine::Machine;
 use crate::machine::health::Health;
 
-pub(crate) const KUBELET: &str = concat!("v1.37.0+caravel-", env!("CARGO_PKG_VERSION"));
 const RUNTIME: &str = concat!("caravel://", env!("CARGO_PKG_VERSION"));
 /// Images told of, largest first, as upstream.
 const MAX_IMAGES: usize = 50;
@@ -91,7 +90,7 @@ pub(crate) fn status(
             kernel_version: machine.kernel.clone(),
             os_image: machine.os_image.clone(),
             container_runtime_version: RUNTIME.into(),
-            kubelet_version: KUBELET.into(),
+            kubelet_version: caravel_api::release::GIT_VERSION.into(),
             operating_system: "linux".into(),
             architecture: labels(config)
                 .remove("kubernetes.io/arch")
@@ -109,6 +108,7 @@ pub(crate) fn status(
                 .collect(),
         ),
         conditions: Some(conditions(health, known, now)),
+        declared_features: Some(caravel_pod::resize::NODE_FEATURES.map(String::from).into()),
         ..NodeStatus::default()
     }
 }

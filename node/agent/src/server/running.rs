@@ -1,5 +1,6 @@
 //! How much runs here, for `/metrics`, under the kubelet's names (`pkg/kubelet/metrics`). Counted when somebody asks.
 
+use caravel_exporter::Registry;
 use caravel_exporter::prometheus::core::{Collector, Desc};
 use caravel_exporter::prometheus::proto::MetricFamily;
 use caravel_exporter::prometheus::{IntGauge, IntGaugeVec, Opts};
@@ -7,6 +8,21 @@ use caravel_exporter::prometheus::{IntGauge, IntGaugeVec, Opts};
 use crate::Pods;
 
 pub(crate) struct Running(pub Pods);
+
+/// `kubelet_node_name` and `kubernetes_build_info`, which common dashboards and alerts join on.
+pub(crate) fn register_identity(registry: &Registry, node: &str) -> anyhow::Result<()> {
+    let name =
+        Opts::new("kubelet_node_name", "The node's name. Always 1.").const_label("node", node);
+    let build = Opts::new("kubernetes_build_info", "The Kubernetes version. Always 1.");
+    let labels = caravel_api::release::BUILD_LABELS.into_iter();
+    let build = labels.fold(build, |build, (name, value)| build.const_label(name, value));
+    for options in [name, build] {
+        let gauge = IntGauge::with_opts(options)?;
+        gauge.set(1);
+        registry.register(gauge)?;
+    }
+    Ok(())
+}
 
 impl Collector for Running {
     fn desc(&self) -> Vec<&Desc> {
@@ -62,11 +78,14 @@ mod tests {
                 ..PodView::default()
             });
         }
-        let registry = caravel_exporter::Registry::new();
+        let registry = Registry::new();
+        register_identity(&registry, "n1").unwrap();
         registry.register(Running(pods)).unwrap();
         let text = String::from_utf8(registry.text().unwrap()).unwrap();
         for line in [
             "kubelet_running_pods 1\n",
+            "kubelet_node_name{node=\"n1\"} 1\n",
+            "kubernetes_build_info{git_version=\"v1.37.0+caravel-",
             "kubelet_running_containers{container_state=\"running\"} 2\n",
         ] {
             assert!(text.contains(line), "{text}");
