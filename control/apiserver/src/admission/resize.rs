@@ -1,8 +1,8 @@
-//! Refuses a resize that can never fit on the pod's node. Upstream: plugin/pkg/admission/podresize.
+//! Refuses a resize that the pod's node cannot apply or can never fit. Upstream: plugin/pkg/admission/podresize.
 
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectName, Quantity};
-use caravel_pod::resize::RESIZABLE;
+use caravel_pod::resize::{NODE_FEATURES, RESIZABLE};
 use caravel_pod::resources::{read, requests};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::StatusCause;
@@ -23,6 +23,11 @@ pub(super) fn fits_node(
     let node = write.snapshot.get::<Node>(&ObjectName::new("", name));
     let node = (node.map_err(ApiError::internal)?)
         .ok_or_else(|| write.forbidden(format!("node {name:?} not found")))?;
+    if predates_resize(&node) {
+        return Err(write.forbidden(format!(
+            "Pod running on node without support for resize: upgrade node {name:?}"
+        )));
+    }
     let allocatable = read(node.status.as_ref().and_then(|it| it.allocatable.as_ref()));
     let wanted = requests(new);
     let short = |name: &str| {
@@ -47,4 +52,14 @@ pub(super) fn fits_node(
         ..StatusCause::default()
     }]);
     Err(error)
+}
+
+/// Such a node copies the spec into the status without changing the cgroups, which would free quota that is still in use.
+fn predates_resize(node: &Node) -> bool {
+    node.status.as_ref().is_some_and(|status| {
+        let runtime = status.node_info.as_ref();
+        let mut declared = status.declared_features.iter().flatten();
+        runtime.is_some_and(|it| it.container_runtime_version.starts_with("caravel://"))
+            && !declared.any(|feature| NODE_FEATURES.contains(&feature.as_str()))
+    })
 }

@@ -291,3 +291,30 @@ async fn defaults_cannot_be_multiplied_by_containers() {
     );
     assert_eq!(post(&api, format!("{CORE}/pods"), pod(2)).await.0, 201);
 }
+
+#[tokio::test]
+async fn a_pod_is_resized_only_on_a_node_that_can_do_it() {
+    let [api, _] = servers().await;
+    let status = json!({"nodeInfo": {"containerRuntimeVersion": "caravel://0.1.0"}, "allocatable": {"cpu": "4"}});
+    let node = json!({"metadata": {"name": "n"}});
+    with_status(&api, "/api/v1/nodes".into(), node, status).await;
+    let mut pod = pod(0);
+    pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "2"}});
+    assert_eq!(post(&api, format!("{CORE}/pods"), pod).await.0, 201);
+    let path = format!("strategic:{CORE}/pods/p0/resize");
+    let resize = r#"{"spec":{"containers":[{"name":"c","resources":{"requests":{"cpu":"1"}}}]}}"#;
+    let (code, refusal) = ask(&api, "PATCH", &path, resize).await;
+    assert!(
+        code == 403 && refusal.to_string().contains("without support for resize"),
+        "{refusal}"
+    );
+    let upgraded = json!({"status": {"declaredFeatures": caravel_pod::resize::NODE_FEATURES}});
+    ask(
+        &api,
+        "PATCH",
+        "merge:/api/v1/nodes/n/status",
+        &upgraded.to_string(),
+    )
+    .await;
+    assert_eq!(ask(&api, "PATCH", &path, resize).await.0, 200);
+}
