@@ -26,6 +26,8 @@ use request::{Identity, Objects, Request};
 use serde_json::Value;
 use std::sync::Arc;
 
+const CONFIGURATION: &str = "admissionregistration.k8s.io";
+
 /// One write's way through webhooks and policies. It outlives the write's retries, and sends no review twice.
 pub(crate) struct Review<'a> {
     request: Request<'a>,
@@ -40,7 +42,8 @@ impl<'a> Review<'a> {
         operation: &'static str,
         options: &dyn Fn() -> Value,
     ) -> Result<Option<Box<Self>>, ApiError> {
-        if target.row.group == "admissionregistration.k8s.io" {
+        // A broken policy can always be removed. Policies do apply to webhook configurations.
+        if target.row.group == CONFIGURATION && !target.row.kind.ends_with("WebhookConfiguration") {
             return Ok(None);
         }
         let snapshot = caller.api.store.snapshot();

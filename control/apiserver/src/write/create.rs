@@ -84,9 +84,12 @@ impl Writer<'_> {
         review: Option<&Review<'_>>,
         last_name: &mut Option<String>,
     ) -> Result<Written, ApiError> {
+        if review.is_some() {
+            // Defaults set labels that selectors rely on, such as a Namespace's name.
+            target.resource().apply_defaults(&mut *object);
+        }
         if let Some(review) = review.filter(|review| review.mutates(Some(&*object), None)) {
             target.name = object.meta().name.clone().unwrap_or_default();
-            target.resource().apply_defaults(&mut *object);
             // The writer does not own what a mutation adds.
             if std::mem::take(&mut tracked) {
                 self.track(&target, &mut *object, None)?;

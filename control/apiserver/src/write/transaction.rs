@@ -5,7 +5,7 @@ use crate::admission::dynamic::Review;
 use crate::admission::{Admission, Operation};
 use crate::conversion;
 use crate::request::target::Target;
-use caravel_api::{ApiError, Revision};
+use caravel_api::{ApiError, Encoded, Revision};
 use caravel_registry::Object;
 use caravel_store::{Change, Snapshot, Txn};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -42,6 +42,7 @@ impl Writer<'_> {
     ) -> Result<Commit, ApiError> {
         let (target, mut turn) = (admission.target, None);
         let mut validated: Option<Box<dyn Object>> = None;
+        let mut converted: Option<(Encoded, Encoded)> = None;
         for _ in 0..ATTEMPTS {
             admission.changes.clear();
             let own = attempt(admission)?;
@@ -62,13 +63,17 @@ impl Writer<'_> {
             if let Change::Put { object, .. } = &mut own
                 && steps.converts
             {
-                turn = None;
-                *object = Box::pin(conversion::for_storage(
-                    self.api,
-                    &target.row,
-                    object.clone(),
-                ))
-                .await?;
+                let known = converted
+                    .take()
+                    .filter(|(from, _)| from.json == object.json);
+                let stored = if let Some((_, stored)) = known {
+                    stored
+                } else {
+                    turn = None;
+                    let row = &target.row;
+                    Box::pin(conversion::for_storage(self.api, row, object.clone())).await?
+                };
+                converted = Some((std::mem::replace(object, stored.clone()), stored));
             }
             let found = match self
                 .propose(Txn::new().with(own).with_all(admission.changes.drain(..)))

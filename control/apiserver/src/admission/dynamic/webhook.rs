@@ -38,8 +38,10 @@ pub(super) async fn selected(
     hook: &Webhook,
     objects: &Arc<Objects>,
 ) -> Result<Option<Arc<Objects>>, ApiError> {
-    let row = request.matched(&hook.matcher, &Identity::of_json(request, objects))?;
-    let Some(row) = row.filter(|_| !is_heartbeat(request)) else {
+    if is_heartbeat(request) || request.target.row.group == super::CONFIGURATION {
+        return Ok(None);
+    }
+    let Some(row) = request.matched(&hook.matcher, &Identity::of_json(request, objects))? else {
         return Ok(None);
     };
     let objects = request.in_version(objects, row).await?;

@@ -202,3 +202,33 @@ async fn an_unchanged_write_moves_an_object_to_the_storage_version() {
     server.broken.store(true, Ordering::SeqCst);
     assert_eq!(get(&api, &format!("{V2}/a")).await["host"], "a");
 }
+
+#[tokio::test]
+async fn quota_conflicts_do_not_convert_again() {
+    let (api, server) = cluster().await;
+    let (quotas, count) = (
+        "/api/v1/namespaces/default/resourcequotas",
+        "count/sites.example.com",
+    );
+    create(
+        &api,
+        quotas,
+        json!({"metadata": {"name": "q"}, "spec": {"hard": {count: "100"}}}),
+    )
+    .await;
+    let status = json!({"status": {"hard": {count: "100"}, "used": {count: "1"}}});
+    ask(
+        &api,
+        "PATCH",
+        &format!("merge:{quotas}/q/status"),
+        &status.to_string(),
+    )
+    .await;
+    let creates = (0..20).map(|n| create(&api, V2, site(&format!("s{n}"), "1")));
+    futures::future::join_all(creates).await;
+    let requests = server.requests();
+    let to_storage = requests
+        .iter()
+        .filter(|it| it["desiredAPIVersion"] == "example.com/v1");
+    assert_eq!(to_storage.count(), 20);
+}

@@ -293,3 +293,37 @@ async fn subresources_are_matched_and_defaulted_before_a_policy_sees_them() {
         assert_eq!(status, code, "{path}: {answer}");
     }
 }
+
+#[tokio::test]
+async fn a_policy_guards_webhook_configurations_and_not_itself() {
+    let api = api().await;
+    configure(&api, "validating", &validation("false"), &json!({})).await;
+    let policy = format!("{CONFIGURATION}/validatingadmissionpolicies/p");
+    let everything = json!({"spec": {"matchConstraints": {"resourceRules": rules(&["*"])}}});
+    assert_eq!(
+        ask(
+            &api,
+            "PATCH",
+            &format!("merge:{policy}"),
+            &everything.to_string()
+        )
+        .await
+        .0,
+        200
+    );
+    let hooks = format!("{CONFIGURATION}/validatingwebhookconfigurations");
+    fails(
+        &post(&api, &hooks, json!({"metadata": {"name": "a"}})).await,
+        422,
+        "denied request",
+    );
+    assert_eq!(ask(&api, "DELETE", &policy, "").await.0, 200);
+}
+
+#[tokio::test]
+async fn a_computed_pattern_is_paid_for_once() {
+    let api = api().await;
+    let many = "lists.range(2000).all(n, object.metadata.name.matches('^[a-z]{1,20}$|^registry/team/' + object.data.a))";
+    configure(&api, "validating", &validation(many), &json!({})).await;
+    create(&api, MAPS, map("a")).await;
+}

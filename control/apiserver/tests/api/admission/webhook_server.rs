@@ -94,6 +94,7 @@ impl WebhookServer {
                 return Ok(Response::builder().status(500).body(full_body("down"))?);
             }
             "allow" => json!({"allowed": true}),
+            "annotate" => json!({"allowed": true, "auditAnnotations": {"seen": "yes"}}),
             "deny" => {
                 json!({"allowed": false, "warnings": ["careful"], "status": {"code": 403, "message": "no"}})
             }

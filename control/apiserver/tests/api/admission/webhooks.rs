@@ -388,3 +388,52 @@ async fn subresources_are_reviewed_with_their_own_kind() {
     .1;
     assert_eq!(scaled["spec"]["replicas"], 7, "{scaled}");
 }
+
+#[tokio::test]
+async fn calls_show_in_the_audit_log_and_the_metrics() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = caravel_apiserver::AuditLog {
+        path: dir.path().join("audit.log"),
+        max_bytes: 1 << 20,
+        backups: 1,
+    };
+    let api = prepared(server(authority(), Some(log)).await).await;
+    let hooks = [
+        ("annotate", json!({})),
+        ("garbage", json!({"failurePolicy": "Ignore"})),
+    ];
+    configure(&api, &*WebhookServer::start().await, "mutating", &hooks).await;
+    create(&api, MAPS, map("a")).await;
+    let metrics = ask(&api, "GET", "/metrics", "").await.1;
+    let series = "apiserver_admission_webhook_fail_open_total{name=\"garbage.example.com\",type=\"admit\"} 1";
+    assert!(metrics.as_str().unwrap().contains(series), "{metrics}");
+    let expected = [
+        r#""annotate.example.com/seen":"yes""#,
+        r#""failed-open.mutation.webhook.admission.k8s.io/round_0_index_1":"garbage.example.com""#,
+    ];
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
+    loop {
+        let text = std::fs::read_to_string(dir.path().join("audit.log")).unwrap();
+        if expected.iter().all(|annotation| text.contains(annotation)) {
+            break;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "{text}");
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
+async fn selectors_see_the_defaults_of_a_new_object() {
+    let (api, server) = (api().await, WebhookServer::start().await);
+    let name = |name: &str| json!({"kubernetes.io/metadata.name": name});
+    let hook = json!({"namespaceSelector": {"matchLabels": name("a")}});
+    configure(&api, &server, "mutating", &[("deny", hook)]).await;
+    for labels in [json!({}), name("kube-system")] {
+        let namespace = json!({"metadata": {"name": "a", "labels": labels}});
+        fails(
+            &post(&api, "/api/v1/namespaces", namespace).await,
+            403,
+            "denied the request",
+        );
+    }
+}
