@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 
 use caravel_api::Quantity;
 use caravel_pod::qos::class;
+use caravel_pod::resize::RESIZABLE;
 use caravel_pod::resources::{ceiling, requests};
 use caravel_pod::spec::{CRITICAL, priority};
 use caravel_runtime::{Qos, Resources};
-use k8s_openapi::api::core::v1::{Container, PodSpec};
+use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
 const MIN_SHARES: i64 = 2;
@@ -57,6 +58,35 @@ fn shares(milli: i64) -> u64 {
 
 fn quota(milli: i64) -> i64 {
     (milli.saturating_mul(PERIOD) / 1000).max(MIN_QUOTA)
+}
+
+/// A container's resources, with the pod-level CPU and memory limits where it has none: runtimes size themselves by their own cgroup.
+pub(crate) fn inherited(
+    own: Option<&ResourceRequirements>,
+    pod_level: Option<&ResourceRequirements>,
+) -> Option<ResourceRequirements> {
+    let mut resources = own.cloned();
+    let limits = pod_level.and_then(|it| it.limits.as_ref());
+    for (name, limit) in limits.into_iter().flatten() {
+        let has_own =
+            amount(own.and_then(|it| it.limits.as_ref()), name).is_some_and(|it| !it.is_zero());
+        if RESIZABLE.contains(&name.as_str()) && !has_own {
+            let limits = resources
+                .get_or_insert_default()
+                .limits
+                .get_or_insert_default();
+            limits.insert(name.clone(), limit.clone());
+        }
+    }
+    resources
+}
+
+/// A container of `spec` as it is run.
+pub(crate) fn effective(spec: &PodSpec, container: &Container) -> Container {
+    Container {
+        resources: inherited(container.resources.as_ref(), spec.resources.as_ref()),
+        ..container.clone()
+    }
 }
 
 /// What one container may use.

@@ -330,7 +330,7 @@ impl Actor {
     fn container(&self, name: &str) -> Option<Container> {
         let spec = self.pod.spec.as_ref()?;
         let own = caravel_pod::spec::containers(spec).find(|c| c.name == name);
-        own.cloned()
+        own.map(|own| crate::container::qos::effective(spec, own))
             .or_else(|| order::ephemeral(spec).find(|c| c.name == name))
     }
 

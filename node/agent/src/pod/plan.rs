@@ -182,7 +182,9 @@ fn one(
                 grace(pod),
                 format!("Container {name} definition changed, will be restarted"),
             ));
-        } else if resize::needs_restart(container, &last.id, seen) {
+        } else if (pod.spec.as_ref())
+            .is_some_and(|spec| resize::needs_restart(spec, container, &last.id, seen))
+        {
             steps.push(stop(
                 grace(pod),
                 format!("Container {name} resize requires restart"),

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod}
 
 use super::observed::{Attempt, Observed, Probes, Stage, label};
 use super::resize::cpu_and_memory;
+use crate::container::qos::inherited;
 use crate::status::termination::Termination;
 
 const SCHEME: &str = "caravel://";
@@ -57,6 +58,7 @@ pub(super) fn recover(
         let mut all = pod.spec.iter().flat_map(caravel_pod::spec::containers);
         let resources = (status.and_then(|it| it.resources.clone()))
             .or_else(|| all.find(|it| it.name == *name)?.resources.clone());
+        let resources = inherited(resources.as_ref(), seen.resize.pod_level.as_ref());
         (seen.resize.containers).insert(attempt.id.clone(), resources.unwrap_or_default());
         seen.attempts.entry(name.clone()).or_default().push(attempt);
     }

@@ -37,18 +37,42 @@ fn running<'a>(
 }
 
 /// The resources in which a running container differs from its allocation.
-fn outdated(container: &Container, id: &str, seen: &Observed) -> Vec<&'static str> {
+fn outdated(spec: &PodSpec, container: &Container, id: &str, seen: &Observed) -> Vec<&'static str> {
+    let allocated = qos::inherited(container.resources.as_ref(), spec.resources.as_ref());
     let actual = seen.resize.containers.get(id);
-    actual.map_or_else(Vec::new, |it| {
-        changed(Some(it), container.resources.as_ref())
+    actual.map_or_else(Vec::new, |it| changed(Some(it), allocated.as_ref()))
+}
+
+pub(super) fn needs_restart(
+    spec: &PodSpec,
+    container: &Container,
+    id: &str,
+    seen: &Observed,
+) -> bool {
+    container.resize_policy.iter().flatten().any(|policy| {
+        policy.restart_policy == "RestartContainer"
+            && outdated(spec, container, id, seen).contains(&policy.resource_name.as_str())
     })
 }
 
-pub(super) fn needs_restart(container: &Container, id: &str, seen: &Observed) -> bool {
-    container.resize_policy.iter().flatten().any(|policy| {
-        policy.restart_policy == "RestartContainer"
-            && outdated(container, id, seen).contains(&policy.resource_name.as_str())
-    })
+/// For a container's status: what is in force, without the limits that it only inherits from the pod.
+pub(super) fn reported(
+    container: &Container,
+    actual: Option<&ResourceRequirements>,
+) -> ResourceRequirements {
+    let own = container.resources.as_ref();
+    let mut resources = actual.or(own).cloned().unwrap_or_default();
+    let is_own = |name: &String| {
+        own.and_then(|it| it.limits.as_ref())
+            .is_some_and(|it| it.contains_key(name))
+    };
+    resources
+        .limits
+        .iter_mut()
+        .for_each(|limits| limits.retain(|name, _| is_own(name)));
+    resources.limits.take_if(|limits| limits.is_empty());
+    resources.claims = None;
+    resources
 }
 
 /// Whether any cgroup differs from the allocation.
@@ -58,7 +82,7 @@ pub(super) fn is_in_progress(spec: &PodSpec, seen: &Observed) -> bool {
     };
     *pod != qos::pod(spec)
         || !changed(seen.resize.pod_level.as_ref(), spec.resources.as_ref()).is_empty()
-        || running(spec, seen).any(|(it, last)| !outdated(it, &last.id, seen).is_empty())
+        || running(spec, seen).any(|(it, last)| !outdated(spec, it, &last.id, seen).is_empty())
 }
 
 /// Whether the cgroups are to be written now.
@@ -66,7 +90,7 @@ pub(super) fn is_due(spec: &PodSpec, seen: &Observed) -> bool {
     (seen.resize.is_uncertain || is_in_progress(spec, seen))
         && seen.sandbox.is_ready()
         && seen.starting.is_empty()
-        && !running(spec, seen).any(|(it, last)| needs_restart(it, &last.id, seen))
+        && !running(spec, seen).any(|(it, last)| needs_restart(spec, it, &last.id, seen))
 }
 
 /// A container's limits may not exceed its pod's, so it starts after the pod's cgroup is written. One that cannot shrink is no obstacle.
@@ -78,7 +102,7 @@ pub(super) fn holds_starts(spec: &PodSpec, seen: &Observed) -> bool {
 }
 
 pub(super) fn change(spec: &PodSpec, seen: &Observed) -> Change {
-    let all = running(spec, seen).map(|(it, last)| (last.id.clone(), it.clone()));
+    let all = running(spec, seen).map(|(it, last)| (last.id.clone(), qos::effective(spec, it)));
     Change {
         from: seen.resize.pod.clone().unwrap_or_default(),
         to: qos::pod(spec),

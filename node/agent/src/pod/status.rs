@@ -8,8 +8,8 @@ use caravel_pod::qos;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
     Container, ContainerState as ApiState, ContainerStateRunning, ContainerStateTerminated,
-    ContainerStateWaiting, ContainerStatus, HostIP, Pod, PodIP, PodStatus, ResourceRequirements,
-    VolumeMount, VolumeMountStatus,
+    ContainerStateWaiting, ContainerStatus, HostIP, Pod, PodIP, PodStatus, VolumeMount,
+    VolumeMountStatus,
 };
 
 use super::backoff;
@@ -273,13 +273,7 @@ fn container(
         state: Some(state),
         last_state,
         allocated_resources: spec.resources.as_ref().and_then(|r| r.requests.clone()),
-        resources: Some(ResourceRequirements {
-            claims: None,
-            ..actual
-                .or(spec.resources.as_ref())
-                .cloned()
-                .unwrap_or_default()
-        }),
+        resources: Some(resize::reported(spec, actual)),
         volume_mounts: mounts(spec),
         ..ContainerStatus::default()
     }

@@ -24,8 +24,8 @@ impl Actor {
 
     /// A container that is stopped for a resize restarts at once.
     pub(super) fn note_resize_restart(&mut self, name: &str, id: &str) {
-        let container = self.container(name);
-        if container.is_some_and(|it| resize::needs_restart(&it, id, &self.seen))
+        let container = self.pod.spec.as_ref().zip(self.container(name));
+        if container.is_some_and(|(spec, it)| resize::needs_restart(spec, &it, id, &self.seen))
             && let Some(last) = self
                 .seen
                 .attempts

@@ -54,3 +54,29 @@ fn the_status_tells_allocated_from_actual() {
     assert_eq!(conditions[5]["reason"], "Deferred");
     assert_eq!(conditions[6]["type"], "PodResizeInProgress");
 }
+
+#[test]
+fn a_container_without_a_limit_follows_the_pods() {
+    let limited = |cpu: &str| {
+        let mut pod = sized("1", "1Gi");
+        pod.spec.as_mut().unwrap().resources =
+            serde_json::from_value(json!({"limits": {"cpu": cpu}})).unwrap();
+        pod
+    };
+    let spec = limited("2").spec.unwrap();
+    let mut seen = started(running(0));
+    let change = crate::pod::resize::change(&spec, &seen);
+    let container = &change.containers[0].1;
+    assert_eq!(qos::container(container).cpu_quota, Some(200_000));
+    seen.resize
+        .containers
+        .insert("id0".into(), container.resources.clone().unwrap());
+    (seen.resize.pod, seen.resize.pod_level) = (Some(change.to), change.pod_level);
+    assert_eq!(shown(&plan(&limited("2"), &seen, at(9))), "");
+    assert_eq!(shown(&plan(&limited("3"), &seen, at(9))), "resize");
+    let status = json!(status(&limited("2"), &seen, None, at(9)));
+    assert_eq!(
+        status["containerStatuses"][0]["resources"]["limits"],
+        json!({"memory": "1Gi"})
+    );
+}
