@@ -58,9 +58,7 @@ pub fn covers(scopes: &[Scope], object: &dyn Any) -> bool {
     let pod = object
         .downcast_ref::<Pod>()
         .and_then(|pod| pod.spec.as_ref());
-    let claim = object
-        .downcast_ref::<PersistentVolumeClaim>()
-        .and_then(|claim| claim.spec.as_ref());
+    let claim = object.downcast_ref::<PersistentVolumeClaim>();
     scopes
         .iter()
         .all(|scope| match (scope.scope_name.as_str(), pod, claim) {
@@ -70,11 +68,25 @@ pub fn covers(scopes: &[Scope], object: &dyn Any) -> bool {
             ("NotBestEffort", Some(pod), _) => qos::class(pod) != "BestEffort",
             ("CrossNamespacePodAffinity", Some(pod), _) => crosses_namespaces(pod),
             ("PriorityClass", Some(pod), _) => selects(scope, pod.priority_class_name.as_ref()),
-            ("VolumeAttributesClass", _, Some(claim)) => {
-                selects(scope, claim.volume_attributes_class_name.as_ref())
-            }
+            ("VolumeAttributesClass", _, Some(claim)) => selects_claim(scope, claim),
             _ => false,
         })
+}
+
+/// While a volume is modified, its claim counts for the current class, the target and the desired one.
+fn selects_claim(scope: &Scope, claim: &PersistentVolumeClaim) -> bool {
+    let status = claim.status.as_ref();
+    let modifying = status.and_then(|it| it.modify_volume_status.as_ref());
+    let classes = [
+        claim
+            .spec
+            .as_ref()
+            .and_then(|it| it.volume_attributes_class_name.as_ref()),
+        status.and_then(|it| it.current_volume_attributes_class_name.as_ref()),
+        modifying.and_then(|it| it.target_volume_attributes_class_name.as_ref()),
+    ];
+    let mut classes = classes.into_iter().flatten().filter(|it| !it.is_empty());
+    selects(scope, classes.next()) || classes.any(|class| selects(scope, Some(class)))
 }
 
 fn selects(scope: &Scope, class: Option<&String>) -> bool {
@@ -233,4 +245,31 @@ pub fn by_quota_names(requests: ResourceList, limits: ResourceList) -> ResourceL
         }
     }
     used
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_claim_counts_for_every_attributes_class_that_it_names() {
+        let claim = json!({"spec": {"volumeAttributesClassName": "desired"}, "status": {
+            "currentVolumeAttributesClassName": "current",
+            "modifyVolumeStatus": {"status": "InProgress", "targetVolumeAttributesClassName": "target"}}});
+        let claim: PersistentVolumeClaim = serde_json::from_value(claim).unwrap();
+        for (class, expected) in [
+            ("desired", true),
+            ("current", true),
+            ("target", true),
+            ("other", false),
+        ] {
+            let scope = Scope {
+                scope_name: "VolumeAttributesClass".into(),
+                operator: "In".into(),
+                values: Some(vec![class.into()]),
+            };
+            assert_eq!(covers(&[scope], &claim), expected, "{class}");
+        }
+    }
 }
