@@ -49,6 +49,7 @@ spec:
 END
 state() { kubectl get apiservice v1.wishes.example.com; }
 eventually 30 shows 'False (ServiceNotFound)' state
+shows 'is not available: service/' "$CARAVEL" doctor
 k expose pod wishes --port=443 --target-port=8443
 eventually 90 shows True state
 shows ' ws ' kubectl api-resources --api-group=wishes.example.com

@@ -3,6 +3,7 @@
 //! Asks the cluster's own service, every server by itself, the API and this machine; changes nothing. What was found is
 //! judged in `findings`, purely. No secret is asked for, and what looks like one is taken out of a bundle.
 
+mod api_services;
 mod bundle;
 mod facts;
 mod findings;
@@ -25,6 +26,7 @@ pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     if facts.nodes.is_ok() {
         findings.extend(unsupported::findings(&kubeconfig).await);
         findings.extend(webhooks::findings(&kubeconfig, &facts).await);
+        findings.extend(api_services::findings(&kubeconfig).await);
         findings.sort_by_key(|finding| finding.severity);
     }
     match args.output {

@@ -1,6 +1,6 @@
 //! Posts a review to an admission or conversion webhook, with a deadline and a limit on the response.
 
-use super::backend::{Backend, Location};
+use super::backend::{Backend, Location, Unavailable};
 use super::tls::Tls;
 use crate::connection::body::{Body, full};
 use crate::server::ApiServer;
@@ -99,6 +99,16 @@ impl Client {
             .map_err(|why| format!("Post \"https://{}{target}\": {why}", self.authority))
     }
 
+    /// A backend's error in upstream's words for webhooks, which differ from those for APIServices.
+    pub(crate) fn explain(&self, (reason, why): Unavailable) -> String {
+        match &self.backend.location {
+            Location::Service(service, _) if reason == "MissingEndpoints" => {
+                format!("no endpoints available for service {:?}", service.name)
+            }
+            _ => why,
+        }
+    }
+
     async fn exchange(
         &self,
         server: &ApiServer,
@@ -114,7 +124,7 @@ impl Client {
             .body(full(review.clone()))
             .map_err(|error| error.to_string())?;
         let response = self.backend.send(server, request, Some(review)).await;
-        let (head, body) = response.map_err(|(_, why)| why)?.into_parts();
+        let (head, body) = response.map_err(|error| self.explain(error))?.into_parts();
         let too_large = || format!("the response is larger than {limit} bytes");
         if body.size_hint().lower() > limit as u64 {
             return Err(too_large());

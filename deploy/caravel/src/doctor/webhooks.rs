@@ -38,10 +38,27 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
         .flatten()
         .flatten()
         .flat_map(|report| report.items);
-    let found = webhooks
-        .filter_map(finding)
-        .map(|finding| (finding.subject.clone(), finding));
-    found.collect::<BTreeMap<_, _>>().into_values().collect()
+    grouped(webhooks)
+}
+
+/// One finding for the webhooks of a configuration that fail for the same reason.
+fn grouped(webhooks: impl Iterator<Item = Webhook>) -> Vec<Finding> {
+    let failing = webhooks.filter(|hook| hook.error.is_some());
+    let each = failing.map(|hook| {
+        (
+            (hook.kind.clone(), hook.name.clone(), hook.webhook.clone()),
+            hook,
+        )
+    });
+    let mut groups = BTreeMap::<_, Webhook>::new();
+    for ((kind, name, webhook), hook) in each.collect::<BTreeMap<_, _>>() {
+        let key = (kind, name, hook.failure_policy.clone(), hook.error.clone());
+        let join = |first: &mut Webhook| {
+            first.webhook = (first.webhook.take().zip(webhook)).map(|(a, b)| format!("{a}, {b}"));
+        };
+        groups.entry(key).and_modify(join).or_insert(hook);
+    }
+    groups.into_values().filter_map(finding).collect()
 }
 
 async fn report(kubeconfig: &Kubeconfig, url: &str) -> anyhow::Result<Report> {
@@ -91,4 +108,28 @@ fn finding(hook: Webhook) -> Option<Finding> {
         subject,
         remedy,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn one_cause_is_one_finding() {
+        let hook = |(webhook, error): (&str, Option<&str>)| {
+            let hook = json!({"kind": "K", "name": "n", "webhook": webhook, "failurePolicy": "Fail", "error": error});
+            serde_json::from_value(hook).unwrap()
+        };
+        let hooks = [
+            ("a", Some("down")),
+            ("b", Some("down")),
+            ("a", Some("down")),
+            ("c", Some("slow")),
+            ("d", None),
+        ];
+        let found = grouped(hooks.into_iter().map(hook));
+        let subjects: Vec<_> = found.iter().map(|it| it.subject.as_str()).collect();
+        assert_eq!(subjects, ["webhook a, b of K n", "webhook c of K n"]);
+    }
 }

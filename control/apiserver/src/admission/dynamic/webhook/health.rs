@@ -65,7 +65,7 @@ async fn probe(api: &ApiServer, config: WebhookClientConfig, mut item: Value) ->
             .connect(api)
             .await
             .map(drop)
-            .map_err(|(_, why)| why),
+            .map_err(|error| client.explain(error)),
         Err(why) => Err(why),
     };
     if let Err(why) = connected {
