@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
 
-use crate::resources::{ResourceList, limited, limits, read, requested};
+use crate::resources::{ResourceList, limited, limits, read, requested, written};
 use crate::spec::{containers, containers_mut};
 use crate::status::condition;
 
@@ -100,9 +100,16 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
             );
         }
     }
+    // The pod's allocation includes its overhead, which is added to the spec's requests again.
+    let mut allocated = read(status.allocated_resources.as_ref());
+    for (name, overhead) in read(spec.overhead.as_ref()) {
+        allocated
+            .entry(name)
+            .and_modify(|it| *it = it.sub(&overhead));
+    }
     reserve(
         &mut spec.resources,
-        &status.allocated_resources,
+        &Some(written(&allocated)),
         &status.resources,
     );
     // A pod-level limit replaces the containers' in the total, which it may do only once it is in force.

@@ -5,6 +5,7 @@
 
 use caravel_api::time;
 use caravel_pod::qos;
+use caravel_pod::resources::{requests, written};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
     Container, ContainerState as ApiState, ContainerStateRunning, ContainerStateTerminated,
@@ -155,7 +156,7 @@ pub(crate) fn status(
                 .unwrap_or_else(|| qos::class(spec).to_owned()),
         ),
         observed_generation: pod.metadata.generation,
-        allocated_resources: spec.resources.as_ref().and_then(|it| it.requests.clone()),
+        allocated_resources: Some(written(&requests(spec))).filter(|it| !it.is_empty()),
         resources: match seen.resize.pod {
             Some(_) => seen.resize.pod_level.clone(),
             None => spec.resources.clone(),

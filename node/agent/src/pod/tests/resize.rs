@@ -49,6 +49,7 @@ fn the_status_tells_allocated_from_actual() {
     let status = json!(status(&sized("2", "1Gi"), &seen, None, at(9)));
     let container = &status["containerStatuses"][0];
     assert_eq!(container["allocatedResources"]["cpu"], "2");
+    assert_eq!(status["allocatedResources"]["cpu"], "2");
     assert_eq!(container["resources"]["requests"]["cpu"], "1");
     let conditions = &status["conditions"];
     assert_eq!(conditions[5]["reason"], "Deferred");
