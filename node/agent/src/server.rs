@@ -152,6 +152,10 @@ pub(crate) async fn handle(
             stats::scraped::answer(&state, request).await
         }
         ["stats", "summary"] if read_only => stats::summary::answer(&state).await,
+        ["logs"] if query.text("query").is_some() => text(
+            StatusCode::NOT_IMPLEMENTED,
+            "log queries are not supported: read a file below /logs/, or use journalctl on the node",
+        ),
         ["logs", rest @ ..] if read_only => system_logs::answer("/var/log".as_ref(), rest).await,
         ["containerLogs", namespace, pod, container] if read_only => {
             log_reading::answer(&state, namespace, pod, container, &query).await

@@ -45,21 +45,32 @@ impl Request {
     }
 
     pub fn from_der(der: &[u8]) -> Result<Self, String> {
-        let (rest, parsed) = X509CertificationRequest::from_der(der)
-            .map_err(|error| format!("malformed certificate request: {error}"))?;
+        let (rest, parsed) = X509CertificationRequest::from_der(der).map_err(|error| {
+            match X509Error::from(error) {
+                X509Error::NomError(_) => {
+                    "malformed certificate request: it is truncated or not DER".to_owned()
+                }
+                other => format!("malformed certificate request: {other}"),
+            }
+        })?;
         if !rest.is_empty() {
             return Err("malformed certificate request: trailing data".to_owned());
         }
-        parsed.verify_signature().map_err(|error| match error {
-            X509Error::SignatureUnsupportedAlgorithm => "unsupported key or signature algorithm: use ECDSA P-256 or P-384, Ed25519, or RSA",
-            _ => "the signature does not match the public key, or an RSA key has fewer than 2048 bits",
-        })?;
         let info = &parsed.certification_request_info;
         let mut request = Self::with_subject(&info.subject);
         request.public_key = info.subject_pki.raw.to_vec();
         if let Ok(PublicKey::RSA(key)) = info.subject_pki.parsed() {
             request.rsa_bits = Some(8 * key.modulus.iter().skip_while(|byte| **byte == 0).count());
         }
+        parsed.verify_signature().map_err(|error| match error {
+            X509Error::SignatureUnsupportedAlgorithm => {
+                "unsupported key or signature algorithm: use ECDSA P-256 or P-384, Ed25519, or RSA"
+            }
+            _ if request.rsa_bits.is_some_and(|bits| bits < 2048) => {
+                "an RSA key must have at least 2048 bits"
+            }
+            _ => "the signature does not match the public key",
+        })?;
         for extension in parsed.requested_extensions().into_iter().flatten() {
             if let ParsedExtension::SubjectAlternativeName(names) = extension {
                 names
