@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use caravel_runtime::{Container, Sandbox};
 use futures::{FutureExt, StreamExt};
+use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::reflector::{ObjectRef, Store};
@@ -48,7 +49,7 @@ pub(crate) struct Bound {
     /// Of the actors' pods, those that this node has refused: they take no room.
     refused: BTreeSet<String>,
     /// The pods whose resize is pending, as the API has them.
-    resizes: BTreeMap<String, Arc<Pod>>,
+    resizes: IndexMap<String, Arc<Pod>>,
     /// What the runtime had when this daemon began, by pod UID, until an actor takes it.
     containers: BTreeMap<String, Vec<Container>>,
     sandboxes: BTreeMap<String, Sandbox>,
@@ -93,7 +94,7 @@ impl Bound {
             actors: BTreeMap::new(),
             running: JoinSet::new(),
             refused: BTreeSet::new(),
-            resizes: BTreeMap::new(),
+            resizes: IndexMap::new(),
             containers,
             sandboxes,
             statics,

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use caravel_pod::qos;
 use caravel_pod::resize::{container_status, is_resized, may_be_resized};
 use caravel_pod::spec::{containers, containers_mut, priority};
 use k8s_openapi::api::core::v1::Pod;
@@ -16,7 +17,6 @@ use crate::status::events::Kind;
 impl Bound {
     /// What the actor gets of a new version of its pod.
     pub(super) fn allocate(&mut self, uid: &str, desired: Arc<Pod>, current: &Handed) -> Handed {
-        self.resizes.remove(uid);
         let pending = (differs(&current.pod, &desired) && !self.refused.contains(uid))
             .then(|| self.obstacle(uid, &desired, &current.pod))
             .flatten();
@@ -33,7 +33,10 @@ impl Bound {
         let mut pod = desired.clone();
         if pending.is_some() {
             pod = Arc::new(with_resources_of(&desired, &current.pod));
+            // One that was waiting keeps its place.
             self.resizes.insert(uid.to_owned(), desired);
+        } else {
+            self.resizes.shift_remove(uid);
         }
         Handed {
             pod,
@@ -56,10 +59,13 @@ impl Bound {
         handed
     }
 
-    /// Room may have been freed. Pods of higher priority come first.
+    /// Room may have been freed. Pods of higher priority come first, then Guaranteed ones, then those that have waited longest.
     pub(super) fn retry_resizes(&mut self) {
         let mut waiting = Vec::from_iter(std::mem::take(&mut self.resizes));
-        waiting.sort_by_key(|(_, pod)| std::cmp::Reverse(pod.spec.as_ref().map(priority)));
+        waiting.sort_by_key(|(_, pod)| {
+            let rank = |spec| (priority(spec), qos::class(spec) == "Guaranteed");
+            std::cmp::Reverse(pod.spec.as_ref().map(rank))
+        });
         for (uid, desired) in waiting {
             let current = self.actors.get(&uid).map(|actor| actor.borrow().clone());
             let Some(current) = current.filter(|it| !it.gone) else {
