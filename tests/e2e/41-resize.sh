@@ -86,6 +86,6 @@ spec:
     - {containerPort: 80, hostPort: 8042, hostIP: 127.0.0.1}
 END
 eventually 60 shows squatter lab exec "$node" -- curl -fsS -m 2 http://127.0.0.1:8042/hostname
-k exec p -c live -- nslookup kubernetes.default.svc.cluster.local
-lab exec "$node" -- curl -fksS -m 10 "https://$api/livez"
+has "$(k exec p -c live -- nslookup kubernetes.default.svc.cluster.local)" "$api"
+is "$(lab exec "$node" -- curl -fksS -m 10 "https://$api/livez")" ok
 ok "host ports take over neither cluster DNS nor a Service"

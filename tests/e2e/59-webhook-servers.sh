@@ -14,6 +14,7 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-521 -sha512 -nodes -da
 cat > "$work/hook.conf" << 'END'
 server {
   listen 8443 ssl;
+  ssl_protocols TLSv1.3;
   ssl_certificate conf.d/tls.crt;
   ssl_certificate_key conf.d/tls.key;
   default_type application/json;

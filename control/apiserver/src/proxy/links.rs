@@ -67,14 +67,22 @@ impl Links {
         Response::from_parts(parts, StreamBody::new(pieces).boxed_unsync())
     }
 
+    /// By its address or by the client's `Host`, whose port some servers, such as nginx, replace with their own.
+    fn is_pod(&self, host: &str) -> bool {
+        let own_port = format!(":{}", self.pod.port());
+        let name = host.strip_suffix(&own_port).unwrap_or(host);
+        let is_client_host =
+            |sent: &str| sent == host || sent.rsplit_once(':').map_or(sent, |it| it.0) == name;
+        name == self.pod.ip().to_string() || self.host.as_deref().is_some_and(is_client_host)
+    }
+
     /// An absolute path, or a URL of the pod itself, as the client can follow it.
     fn behind_proxy(&self, url: &str) -> Option<String> {
         let path = match url.split_once("://") {
             _ if url.starts_with('/') && !url.starts_with("//") => url,
             Some((_, rest)) => {
                 let (host, path) = rest.split_at(rest.find('/')?);
-                let is_pod = host == self.pod.to_string() || host == self.pod.ip().to_string();
-                (is_pod || self.host.as_deref() == Some(host)).then_some(path)?
+                self.is_pod(host).then_some(path)?
             }
             None => return None,
         };
@@ -141,6 +149,8 @@ mod tests {
             ("http://10.42.0.2:80/a", Some("/root/a")),
             ("http://10.42.0.2/a", Some("/root/a")),
             ("http://localhost:8001/a", Some("/root/a")),
+            ("http://localhost/a", Some("/root/a")),
+            ("http://localhost:9000/a", None),
             ("https://example.com/a", None),
             ("//example.com/a", None),
             ("a/b", None),
