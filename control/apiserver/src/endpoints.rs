@@ -1,5 +1,6 @@
 //! The router and the handlers behind it: verbs, subresources, discovery, health and gRPC.
 
+pub(crate) mod certificate_feed;
 mod components;
 pub(crate) mod discovery;
 pub(crate) mod documents;

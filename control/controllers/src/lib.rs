@@ -74,6 +74,8 @@ pub static CONTROLLERS: &[Row] = &[
     network::mirroring::CONTROLLER,
     network::kubernetes::CONTROLLER,
     network::service_cidr::CONTROLLER,
+    network::ingress::CONTROLLER,
+    network::ingress_problems::CONTROLLER,
     node::cidr::CONTROLLER,
     node::health::CONTROLLER,
     node::taint_eviction::CONTROLLER,

@@ -2,6 +2,8 @@
 
 pub mod backends;
 pub mod endpoints;
+pub mod ingress;
+pub mod ingress_problems;
 pub mod kubernetes;
 pub mod mirroring;
 pub mod service_cidr;

@@ -31,6 +31,8 @@ pub struct Settings {
     pub event_ttl_seconds: i64,
     /// The API's own Service, and the servers behind it; not kept where none is named.
     pub api: Option<ApiService>,
+    /// Whether the built-in Ingress controller has its class (no `--disable ingress`).
+    pub ingress: bool,
     /// The group versions that are served and not stored: the metrics APIs.
     pub answered: Vec<(&'static str, &'static str)>,
     /// Where the length of queues is told.
@@ -57,6 +59,7 @@ impl Default for Settings {
             terminated_pod_threshold: 12_500,
             event_ttl_seconds: 3600,
             api: None,
+            ingress: false,
             answered: Vec::new(),
             queues: QueueMetrics::default(),
         }

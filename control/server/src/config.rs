@@ -65,6 +65,8 @@ pub struct ServerConfig {
     pub autoscaler: Tuning,
     /// Terminated pods above this number are deleted; 0 keeps all.
     pub terminated_pod_threshold: usize,
+    /// Whether the built-in Ingress controller is enabled.
+    pub ingress: bool,
     /// Profiles and extenders (`--scheduler-config`).
     pub scheduler: Arc<caravel_scheduler::Config>,
 }
@@ -134,6 +136,7 @@ impl Default for ServerConfig {
             autoscaler: Tuning::default(),
             terminated_pod_threshold: caravel_controllers::Settings::default()
                 .terminated_pod_threshold,
+            ingress: true,
             scheduler: Arc::default(),
         }
     }

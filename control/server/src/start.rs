@@ -276,6 +276,7 @@ fn settings(config: &ServerConfig, store: &Store, authority: &Arc<Authority>) ->
             .node_grace_seconds
             .unwrap_or(defaults.node_grace_seconds),
         terminated_pod_threshold: config.terminated_pod_threshold,
+        ingress: config.ingress,
         ..defaults
     }
 }

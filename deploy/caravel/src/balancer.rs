@@ -42,7 +42,7 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
 }
 
 /// Two for each connection; a shell's usual limit is 1,024.
-fn raise_files() {
+pub fn raise_files() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
     if let Err(error) = raised {

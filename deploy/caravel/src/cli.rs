@@ -60,6 +60,9 @@ pub enum Command {
     /// Serve cluster DNS on this node (started by the node daemon).
     #[command(hide = true)]
     Dns(DnsArgs),
+    /// Serve Ingresses on this node (started by the node daemon).
+    #[command(hide = true)]
+    Ingress(IngressArgs),
     /// Proxy API connections of this node and its pods to a ready server (started by the node daemon).
     #[command(hide = true)]
     Balancer(BalancerArgs),
@@ -113,6 +116,7 @@ impl Command {
                 | Self::Node(_)
                 | Self::Up(_)
                 | Self::Dns(_)
+                | Self::Ingress(_)
                 | Self::Balancer(_)
                 | Self::Lab(LabCommand::Balance { .. })
         )
@@ -290,6 +294,9 @@ pub struct ServerArgs {
         default_value_t = 12_500
     )]
     pub terminated_pod_gc_threshold: usize,
+    /// Built-in components to turn off. Give every server the same list.
+    #[arg(long, env = "CARAVEL_DISABLE", value_delimiter = ',')]
+    pub disable: Vec<Component>,
     #[command(flatten)]
     pub audit: crate::audit::AuditArgs,
     #[command(flatten)]
@@ -440,6 +447,11 @@ pub struct UpArgs {
     pub node: NodeSettings,
 }
 
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Component {
+    Ingress,
+}
+
 #[derive(Args, Debug)]
 pub struct DnsArgs {
     /// Addresses to listen on, UDP and TCP, as ADDRESS:PORT.
@@ -451,6 +463,16 @@ pub struct DnsArgs {
     /// Upstream nameservers for external names, as ADDRESS:PORT.
     #[arg(long, value_delimiter = ',')]
     pub upstream: Vec<std::net::SocketAddr>,
+    /// Kubeconfig for the API server.
+    #[arg(long)]
+    pub kubeconfig: PathBuf,
+}
+
+#[derive(Args, Debug)]
+pub struct IngressArgs {
+    /// Name of this node.
+    #[arg(long)]
+    pub node: String,
     /// Kubeconfig for the API server.
     #[arg(long)]
     pub kubeconfig: PathBuf,

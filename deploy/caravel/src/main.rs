@@ -16,6 +16,7 @@ mod eviction;
 mod explain_pending;
 mod file;
 mod image;
+mod ingress;
 mod install;
 mod joining;
 mod kubeconfig;
@@ -109,6 +110,7 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
         Command::Up(args) => Box::pin(up::run(*args)).await.map(|()| ExitCode::SUCCESS),
         Command::Lab(command) => lab::run(command).await,
         Command::Dns(args) => dns::run(args).await.map(|()| ExitCode::SUCCESS),
+        Command::Ingress(args) => ingress::run(args).await.map(|()| ExitCode::SUCCESS),
         Command::Balancer(args) => balancer::run(args).await.map(|()| ExitCode::SUCCESS),
         Command::Image(command) => image::run(command).await.map(|()| ExitCode::SUCCESS),
         Command::Member(command) => member::run(command).await.map(|()| ExitCode::SUCCESS),

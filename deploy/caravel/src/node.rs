@@ -139,8 +139,9 @@ async fn run_as(
     config.client.servers = vec![format!("https://{way}")];
     let client = config.client.clone();
     let (balancer, dns) = (balancer(&config, way, &servers), dns(&config));
-    // Both processes go on without us; only their keepers end here.
-    let (result, (), (), ()) = tokio::join!(
+    let ingress = crate::ingress::keep(&config, shutdown.clone())?;
+    // These processes go on without us; only their keepers end here.
+    let (result, (), (), (), ()) = tokio::join!(
         async {
             until_open(way).await;
             let result = Box::pin(caravel_agent::run(config, shutdown.clone())).await;
@@ -149,6 +150,7 @@ async fn run_as(
         },
         balancer.keep(shutdown.clone()),
         dns.keep(shutdown.clone()),
+        ingress,
         servers.keep(&client, shutdown.clone()),
     );
     result

@@ -1,4 +1,4 @@
-//! Keeps a process of this program running beside the node daemon, and after it: the DNS server, the way to the API servers.
+//! Keeps a process of this program running beside the node daemon, and after it: the DNS server, the Ingress proxy, the way to the API servers.
 //!
 //! A daemon that starts finds the process that an earlier one left, and keeps it if it is the same program with the same
 //! settings; otherwise it starts a new one beside it (both may listen, by SO_REUSEPORT) and then ends the old one. Which is which lies
@@ -79,9 +79,18 @@ fn plan(seen: Seen, grace: Duration) -> Transition {
 impl Resident {
     /// Until `shutdown`; the process goes on after it.
     pub async fn keep(self, shutdown: CancellationToken) {
-        let (mut children, mut asked) = (Vec::new(), None);
+        self.keep_while(|| true, shutdown).await;
+    }
+
+    /// As [`Self::keep`], but starts no process while it is not `needed`.
+    pub async fn keep_while(self, needed: impl Fn() -> bool, shutdown: CancellationToken) {
+        let (mut children, mut asked) = (Vec::<Child>::new(), None);
         loop {
-            if let Err(error) = self.step(&mut children, &mut asked) {
+            // Children of ours that ended are taken note of, or they would stay as zombies.
+            children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+            if needed()
+                && let Err(error) = self.step(&mut children, &mut asked)
+            {
                 tracing::error!("`caravel {}`: {error:#}", self.command);
             }
             tokio::select! {
@@ -92,8 +101,6 @@ impl Resident {
     }
 
     fn step(&self, children: &mut Vec<Child>, asked: &mut Option<Instant>) -> anyhow::Result<()> {
-        // Children of ours that ended are taken note of, or they would stay as zombies.
-        children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
         let predecessor = Process::load(&self.file("old"));
         let seen = Seen {
             newest: self.newest()?,

@@ -68,6 +68,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         metrics: args.metrics.into_config(),
         autoscaler: args.autoscaler.into_tuning(),
         terminated_pod_threshold: args.terminated_pod_gc_threshold,
+        ingress: !args.disable.contains(&crate::cli::Component::Ingress),
         ..ServerConfig::default()
     };
     config.check()?;

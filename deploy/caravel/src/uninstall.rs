@@ -116,7 +116,10 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     let copied = config.with_file_name(COPIED).exists();
     let installed = stop_units()?;
     end(&daemons(&["server", "node", "up"]), PATIENCE)?;
-    end(&daemons(&["dns", "balancer"]), Duration::from_secs(2))?;
+    end(
+        &daemons(&["dns", "ingress", "balancer"]),
+        Duration::from_secs(2),
+    )?;
     cgroups::kill_all(&places.pods, PATIENCE)?;
     end(&shims(), Duration::from_secs(2))?;
     // The daemon may have made more while the person was asked.

@@ -12,10 +12,10 @@ use crate::encoding::respond;
 use crate::endpoints::components;
 use crate::endpoints::discovery;
 use crate::endpoints::health;
-use crate::endpoints::policy_feed;
 use crate::endpoints::reviews;
 use crate::endpoints::subresource;
 use crate::endpoints::verbs;
+use crate::endpoints::{certificate_feed, policy_feed};
 use crate::filters::rights;
 use crate::proxy::log_socket;
 use crate::proxy::node_proxy;
@@ -88,6 +88,9 @@ async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
         "metrics" if path == "/metrics" => health::metrics(api),
         "metrics" if path == "/metrics/state" => health::state(api).await,
         "caravel" if path == caravel_pod::policy_feed::PATH => policy_feed::serve(api, ask).await,
+        "caravel" if path == caravel_ingress_rules::feed::PATH => {
+            Box::pin(certificate_feed::serve(api, ask)).await
+        }
         "debug" if path == "/debug/webhooks" => {
             let report = Box::pin(webhooks::report(api)).await?.to_string();
             Ok(respond::plain(

@@ -117,7 +117,7 @@ const ROLES: &[(&str, Labels, &[RuleRow])] = &[
     ("system:aggregated-metrics-reader", &[TO_VIEW, TO_EDIT, TO_ADMIN], &[(READ, "metrics.k8s.io", "pods nodes")]),
     // Stays when metrics-server is uninstalled and takes that one with it.
     ("caravel:metrics-reader", &[TO_VIEW], &[(READ, "metrics.k8s.io", "pods nodes")]),
-    ("caravel:node", &[], &[(READ, "core", "namespaces"), (READ, "networking.k8s.io", "networkpolicies"), ("get", "url", "/caravel/v1/network-policy")]),
+    ("caravel:node", &[], &[(READ, "core", "namespaces"), (READ, "networking.k8s.io", "networkpolicies"), ("get", "url", "/caravel/v1/network-policy"), (READ, "networking.k8s.io", "ingresses ingressclasses"), ("get", "url", "/caravel/v1/ingress-certificates")]),
 ];
 
 /// (name, labels, labels of the roles that it is made of)

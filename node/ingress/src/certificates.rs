@@ -1,0 +1,55 @@
+//! Follows the server's stream of certificates. While it is interrupted, the last ones stay.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::ObjectName;
+use caravel_ingress_rules::certificate;
+use caravel_ingress_rules::feed::{HEARTBEAT, PATH, Update};
+use futures::{AsyncBufReadExt as _, StreamExt as _};
+use rustls::sign::CertifiedKey;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+const RETRY: Duration = Duration::from_secs(1);
+
+pub(crate) type Certificates = Arc<HashMap<ObjectName, Arc<CertifiedKey>>>;
+/// `None` until all have been read once.
+type Loaded = watch::Sender<Option<Certificates>>;
+
+/// Never returns.
+pub(crate) async fn follow(client: &kube::Client, loaded: &Loaded) {
+    loop {
+        if let Err(error) = stream(client, loaded).await {
+            tracing::debug!(%error, "the stream of certificates was interrupted");
+        }
+        sleep(RETRY).await;
+    }
+}
+
+async fn stream(client: &kube::Client, loaded: &Loaded) -> anyhow::Result<()> {
+    let request = http::Request::get(PATH).body(Vec::new())?;
+    let body = timeout(HEARTBEAT * 3, client.request_stream(request)).await??;
+    let mut lines = std::pin::pin!(body.lines());
+    let (mut all, mut has_changed) = (HashMap::new(), true);
+    while let Some(line) = timeout(HEARTBEAT * 3, lines.next()).await? {
+        match serde_json::from_str(&line?)? {
+            Update::Synced if !std::mem::take(&mut has_changed) => continue,
+            Update::Synced => {
+                loaded.send_replace(Some(Arc::new(all.clone())));
+                continue;
+            }
+            Update::Removed(name) => _ = all.remove(&name),
+            Update::Secret { name, chain, key } => {
+                let new = certificate::from_pem(chain.as_bytes(), key.as_bytes());
+                // The last good certificate stays; the leader reports the broken one on the Ingress.
+                let last_good = || loaded.borrow().as_ref()?.get(&name).cloned();
+                let key = new.ok().map(|it| Arc::new(it.key)).or_else(last_good);
+                all.extend(key.map(|key| (name, key)));
+            }
+        }
+        has_changed = true;
+    }
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! A client's connection, and how its requests are doing. It counts as open while a request or a WebSocket holds it.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+
+use crate::body::Progress;
+use crate::headers::Client;
+use crate::pool::Pool;
+
+/// Beyond a request's own time-out. An HTTP/2 client that grants no window is noticed by nothing else.
+const STALL: Duration = Duration::from_secs(60);
+
+pub(crate) struct Connection {
+    pub client: Client,
+    pub pool: Arc<Pool>,
+    requests: Mutex<Requests>,
+    _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Default)]
+struct Requests {
+    /// Each with its time-out.
+    open: Vec<(Weak<Mutex<Progress>>, Duration)>,
+    last_busy: Option<Instant>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Activity {
+    /// No request has arrived yet.
+    Silent,
+    Busy,
+    /// The client does not read a response.
+    Stalled,
+    Idle(Duration),
+}
+
+impl Connection {
+    pub fn new(client: Client, pool: Arc<Pool>, permit: OwnedSemaphorePermit) -> Arc<Self> {
+        Arc::new(Self {
+            client,
+            pool,
+            requests: Mutex::default(),
+            _permit: permit,
+        })
+    }
+
+    pub fn note_request(&self) {
+        self.requests.lock().last_busy = Some(Instant::now());
+    }
+
+    /// The request is open until the last reference to the result is dropped.
+    pub fn track(&self, timeout: Duration) -> Arc<Mutex<Progress>> {
+        let progress = Arc::new(Mutex::new(Progress {
+            last_frame: Instant::now(),
+            cut: None,
+        }));
+        let open = &mut self.requests.lock().open;
+        open.retain(|(other, _)| other.strong_count() > 0);
+        open.push((Arc::downgrade(&progress), timeout));
+        progress
+    }
+
+    pub fn activity(&self, now: Instant) -> Activity {
+        let mut requests = self.requests.lock();
+        let open = requests.open.iter();
+        let deadlines =
+            open.filter_map(|(it, timeout)| Some(it.upgrade()?.lock().last_frame + *timeout));
+        match (deadlines.min(), requests.last_busy) {
+            (Some(first), _) if first + STALL < now => Activity::Stalled,
+            (Some(_), _) => {
+                requests.last_busy = Some(now);
+                Activity::Busy
+            }
+            (None, Some(last)) => Activity::Idle(now - last),
+            (None, None) => Activity::Silent,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_that_nobody_takes_is_noticed() {
+        let permit = Arc::new(tokio::sync::Semaphore::new(1))
+            .try_acquire_owned()
+            .unwrap();
+        let client = Client {
+            ip: [192, 0, 2, 1].into(),
+            is_tls: true,
+        };
+        let (connection, start) = (
+            Connection::new(client, Arc::default(), permit),
+            Instant::now(),
+        );
+        let after = |seconds| connection.activity(start + Duration::from_secs(seconds));
+        assert_eq!(after(1), Activity::Silent);
+        connection.note_request();
+        let request = connection.track(Duration::from_secs(10));
+        assert_eq!(after(70), Activity::Busy);
+        assert_eq!(after(71), Activity::Stalled);
+        drop(request);
+        assert_eq!(after(75), Activity::Idle(Duration::from_secs(5)));
+    }
+}

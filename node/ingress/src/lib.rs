@@ -1,0 +1,36 @@
+//! The built-in Ingress controller's proxy: a process of each node that serves ports 80 and 443 while an Ingress of its class exists.
+//!
+//! `source` follows the cluster into a `State`; `server` accepts connections, `proxy` routes each request and `pool` reaches the pods.
+//! Without the API it goes on with its last state. No text of an Ingress is written to a file or a header.
+
+mod body;
+mod certificates;
+mod connection;
+mod demand;
+mod headers;
+mod pool;
+mod proxy;
+mod server;
+mod source;
+mod state;
+mod tasks;
+
+pub use demand::demand;
+pub use server::{Config, LONGEST_EXIT};
+
+use std::sync::Arc;
+
+/// Serves until `shutdown`, or until no Ingress needs it, and then lets open requests finish. If `shutdown` yields true, another
+/// process is to replace this one, and the ports stay open until that listens.
+///
+/// # Errors
+/// When the fallback certificate cannot be made.
+pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow::Result<()> {
+    let current = state::Current::default();
+    let server = Arc::new(server::Server::new(current.clone())?);
+    tokio::select! {
+        () = Box::pin(source::follow(config.client.clone(), current)) => {}
+        () = Box::pin(server.serve(&config, shutdown)) => {}
+    }
+    Ok(())
+}

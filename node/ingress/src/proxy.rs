@@ -1,0 +1,193 @@
+//! One request: check it, route it, pass it to a pod and the response back.
+
+use std::sync::Arc;
+
+use caravel_ingress_rules::{Backend, Options};
+use http::uri::Authority;
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use http_body::Body as _;
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tokio::time::{Instant, timeout_at};
+
+use crate::body::{self, Body, Cut};
+use crate::connection::Connection;
+use crate::headers;
+use crate::state::{State, Upstream};
+use crate::tasks;
+
+/// Certificate authorities fetch it over HTTP, also before the host has a certificate.
+const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
+
+pub(crate) async fn handle(
+    connection: &Arc<Connection>,
+    state: &State,
+    request: Request<Incoming>,
+) -> Response<Body> {
+    let (head, body) = request.into_parts();
+    let host = match headers::check(&head) {
+        Ok(host) => host,
+        Err(why) => return closing(StatusCode::BAD_REQUEST, why),
+    };
+    if headers::is_looping(&head) {
+        return page(
+            StatusCode::LOOP_DETECTED,
+            "the request keeps returning to this proxy\n",
+        );
+    }
+    let name = headers::host_name(&host);
+    let Some(backend) = state.table.route(&name, head.uri.path()) else {
+        return page(StatusCode::NOT_FOUND, "404 page not found\n");
+    };
+    let logged = (backend.options.access_log)
+        .then(|| (head.method.clone(), head.uri.clone(), Instant::now()));
+    let redirects = !connection.client.is_tls
+        && backend.options.ssl_redirect
+        && state.table.secret(&name).is_some()
+        && !head.uri.path().starts_with(ACME_CHALLENGE);
+    let response = if redirects {
+        redirect(&name, &head.uri)
+    } else {
+        let upstream = &state.upstreams[backend.index];
+        pass(
+            connection,
+            backend,
+            upstream,
+            &host,
+            Request::from_parts(head, body),
+        )
+        .await
+    };
+    if let Some((method, uri, started)) = logged {
+        let (ingress, status) = (&backend.ingress, response.status().as_u16());
+        let (client, millis) = (connection.client.ip, started.elapsed().as_millis());
+        tracing::info!(%ingress, %client, %method, host = name, path = uri.path(), status, millis, "request");
+    }
+    response
+}
+
+async fn pass(
+    connection: &Arc<Connection>,
+    backend: &Backend,
+    upstream: &Upstream,
+    host: &Authority,
+    request: Request<Incoming>,
+) -> Response<Body> {
+    let Options {
+        max_body, timeout, ..
+    } = backend.options;
+    let (mut head, body) = request.into_parts();
+    if body.size_hint().lower() > max_body {
+        return refusal(Cut::TooLarge);
+    }
+    if upstream.addresses.is_empty() {
+        return page(StatusCode::SERVICE_UNAVAILABLE, "no endpoints available\n");
+    }
+    let upgrade = (head.extensions.remove::<OnUpgrade>()).filter(|_| headers::is_websocket(&head));
+    let http2 = upgrade.is_none() && (upstream.h2c || headers::is_grpc(&head));
+    if headers::forward(&mut head, host, connection.client, http2).is_err() {
+        return closing(StatusCode::BAD_REQUEST, "the request cannot be forwarded\n");
+    }
+    let progress = connection.track(timeout);
+    let body = body::limited(body, max_body, timeout, progress.clone());
+    let mut sent = std::pin::pin!(
+        connection
+            .pool
+            .send(&upstream.addresses, Request::from_parts(head, body))
+    );
+    // An upload that goes on is no silence of the backend.
+    let deadline = || progress.lock().last_frame + timeout;
+    let result = loop {
+        match timeout_at(deadline(), &mut sent).await {
+            Ok(result) => break result,
+            Err(_) if Instant::now() < deadline() => {}
+            Err(_) => {
+                return page(
+                    StatusCode::GATEWAY_TIMEOUT,
+                    "the backend did not respond in time\n",
+                );
+            }
+        }
+    };
+    let cut = progress.lock().cut;
+    let mut response = match (result, cut) {
+        (Ok(response), _) => response,
+        (Err(_), Some(cut)) => return refusal(cut),
+        (Err(error), None) => {
+            tracing::debug!(ingress = %backend.ingress, service = backend.service, %error, "a backend failed");
+            return page(StatusCode::BAD_GATEWAY, "the backend cannot be reached\n");
+        }
+    };
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let Some(upgrade) = upgrade else {
+            return page(
+                StatusCode::BAD_GATEWAY,
+                "the backend switched protocols unasked\n",
+            );
+        };
+        tunnel(
+            connection.clone(),
+            upgrade,
+            hyper::upgrade::on(&mut response),
+        );
+        return response.map(|_| body::text(""));
+    }
+    if response.headers().contains_key(header::TRANSFER_ENCODING) {
+        response.headers_mut().remove(header::CONTENT_LENGTH);
+    }
+    headers::remove_hop_by_hop(response.headers_mut());
+    // An HTTP/1.0 backend must not end the client's keep-alive.
+    *response.version_mut() = http::Version::HTTP_11;
+    response.map(|body| body::limited(body, u64::MAX, timeout, progress.clone()))
+}
+
+fn tunnel(connection: Arc<Connection>, client: OnUpgrade, pod: OnUpgrade) {
+    tasks::connection(async move {
+        if let Ok((client, pod)) = tokio::try_join!(client, pod) {
+            _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(pod))
+                .await;
+        }
+        drop(connection);
+    });
+}
+
+fn redirect(host: &str, uri: &http::Uri) -> Response<Body> {
+    let target = uri.path_and_query().map_or("/", |it| it.as_str());
+    let mut response = page(StatusCode::PERMANENT_REDIRECT, "");
+    let location = HeaderValue::try_from(format!("https://{host}{target}"));
+    response
+        .headers_mut()
+        .extend(location.map(|it| (header::LOCATION, it)));
+    response
+}
+
+fn refusal(cut: Cut) -> Response<Body> {
+    match cut {
+        Cut::TooLarge => closing(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "the request body is too large\n",
+        ),
+        Cut::Stalled => closing(
+            StatusCode::REQUEST_TIMEOUT,
+            "the request body did not arrive in time\n",
+        ),
+    }
+}
+
+/// What follows on the connection may be the rest of this request.
+fn closing(status: StatusCode, text: &'static str) -> Response<Body> {
+    let mut response = page(status, text);
+    response
+        .headers_mut()
+        .insert(header::CONNECTION, HeaderValue::from_static("close"));
+    response
+}
+
+fn page(status: StatusCode, text: &'static str) -> Response<Body> {
+    let mut response = Response::new(body::text(text));
+    *response.status_mut() = status;
+    let kind = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response
+}

@@ -1,0 +1,214 @@
+//! Client connections: TLS by SNI, HTTP/1.1 or HTTP/2, and the limits on clients that are slow or many.
+
+mod ports;
+mod requests;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::server::conn::auto;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+use crate::connection::Connection;
+use crate::headers::Client;
+use crate::pool::Pool;
+use crate::state::Current;
+use crate::tasks;
+
+/// More wait in the kernel's queue.
+const MAX_CONNECTIONS: u32 = 16_384;
+const MAX_STREAMS: u32 = 128;
+const MAX_HEAD: u32 = 64 << 10;
+const HANDSHAKE: Duration = Duration::from_secs(10);
+const POOL_LIFETIME: Duration = Duration::from_secs(30);
+/// For open requests, once the ports are closed.
+const DRAIN: Duration = Duration::from_secs(30);
+/// For a successor to open a port.
+const HANDOVER: Duration = Duration::from_secs(30);
+/// From `shutdown` until the process exits.
+pub const LONGEST_EXIT: Duration = HANDOVER.saturating_add(DRAIN);
+
+/// Whom the proxy runs as.
+pub struct Config {
+    /// For events about this node.
+    pub node: String,
+    pub client: kube::Client,
+    /// For the lock files by which two proxies know of each other.
+    pub run_dir: std::path::PathBuf,
+}
+
+pub(crate) struct Server {
+    current: Current,
+    pool: Arc<Pool>,
+    permits: Arc<Semaphore>,
+    /// Cancelled once the ports are closed for good.
+    draining: CancellationToken,
+    tls: TlsAcceptor,
+    http: auto::Builder<TokioExecutor>,
+}
+
+struct Resolver {
+    current: Current,
+    /// Self-signed, for hosts without a usable certificate.
+    fallback: Arc<CertifiedKey>,
+}
+
+impl std::fmt::Debug for Resolver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Resolver")
+    }
+}
+
+impl ResolvesServerCert for Resolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let state = self.current.borrow().clone()?;
+        let own = state.certificate(hello.server_name().unwrap_or_default());
+        Some(own.unwrap_or_else(|| self.fallback.clone()))
+    }
+}
+
+impl Server {
+    pub fn new(current: Current) -> anyhow::Result<Self> {
+        let made = rcgen::generate_simple_self_signed(["ingress.invalid".to_owned()])?;
+        let (chain, key) = (made.cert.pem(), made.signing_key.serialize_pem());
+        let fallback =
+            caravel_ingress_rules::certificate::from_pem(chain.as_bytes(), key.as_bytes());
+        let resolver = Resolver {
+            current: current.clone(),
+            fallback: fallback.map_err(anyhow::Error::msg)?.key.into(),
+        };
+        let mut tls = rustls::ServerConfig::builder()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(resolver));
+        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        let mut http = auto::Builder::new(TokioExecutor::new());
+        http.http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(requests::KEEP_ALIVE)
+            .max_buf_size(MAX_HEAD as usize);
+        (http
+            .http2()
+            .timer(TokioTimer::new())
+            .keep_alive_interval(requests::KEEP_ALIVE))
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_header_list_size(MAX_HEAD);
+        Ok(Self {
+            current,
+            pool: Arc::default(),
+            permits: Arc::new(Semaphore::new(MAX_CONNECTIONS as usize)),
+            draining: CancellationToken::new(),
+            tls: Arc::new(tls).into(),
+            http,
+        })
+    }
+
+    /// Keeps the ports open while they are needed. Returns after `shutdown`, or once they are not needed and no connection is left.
+    pub async fn serve(self: &Arc<Self>, config: &Config, shutdown: impl Future<Output = bool>) {
+        let (stop, has_successor) = (CancellationToken::new(), AtomicBool::new(false));
+        let end = async {
+            tokio::select! {
+                replaced = shutdown => has_successor.store(replaced, Ordering::Relaxed),
+                () = self.unused() => tracing::info!("no Ingress of this class is left"),
+            }
+            stop.cancel();
+        };
+        let port = async |number, is_tls| {
+            while !stop.is_cancelled() {
+                let open = async {
+                    self.until_needed(true).await;
+                    tokio::select! {
+                        port = ports::open(number, config) => Some(port),
+                        () = self.until_needed(false) => None,
+                    }
+                };
+                let Some(port) = stop.run_until_cancelled(open).await.flatten() else {
+                    continue;
+                };
+                let close = async {
+                    stop.run_until_cancelled(self.until_needed(false)).await;
+                    if has_successor.load(Ordering::Relaxed) {
+                        _ = timeout(HANDOVER, port.handed_over()).await;
+                    }
+                };
+                self.accept(&port.listener, is_tls, close).await;
+            }
+        };
+        let expire = stop.run_until_cancelled(async {
+            loop {
+                sleep(POOL_LIFETIME).await;
+                self.pool.clear();
+            }
+        });
+        tokio::join!(end, port(80, false), port(443, true), expire);
+        self.draining.cancel();
+        _ = timeout(DRAIN, self.permits.acquire_many(MAX_CONNECTIONS)).await;
+    }
+
+    async fn until_needed(&self, needed: bool) {
+        let mut states = self.current.subscribe();
+        _ = states
+            .wait_for(|state| state.as_ref().is_some_and(|it| it.is_needed == needed))
+            .await;
+    }
+
+    /// An Ingress that is created while connections remain opens the ports again.
+    async fn unused(&self) {
+        loop {
+            self.until_needed(false).await;
+            tokio::select! {
+                _ = self.permits.acquire_many(MAX_CONNECTIONS) => return,
+                () = self.until_needed(true) => {}
+            }
+        }
+    }
+
+    async fn accept(
+        self: &Arc<Self>,
+        listener: &TcpListener,
+        is_tls: bool,
+        close: impl Future<Output = ()>,
+    ) {
+        let mut close = std::pin::pin!(close);
+        loop {
+            let accepted = tokio::select! {
+                () = &mut close => return,
+                accepted = listener.accept() => accepted,
+            };
+            let Ok((stream, peer)) = accepted else {
+                // Out of file descriptors, for example.
+                sleep(Duration::from_millis(50)).await;
+                continue;
+            };
+            let permit = tokio::select! {
+                biased;
+                permit = self.permits.clone().acquire_owned() => permit,
+                () = &mut close => return,
+            };
+            let client = Client {
+                ip: peer.ip(),
+                is_tls,
+            };
+            if let Ok(permit) = permit {
+                let connection = Connection::new(client, self.pool.clone(), permit);
+                tasks::connection(self.clone().connection(stream, connection));
+            }
+        }
+    }
+
+    async fn connection(self: Arc<Self>, stream: TcpStream, connection: Arc<Connection>) {
+        let (http, current, draining) = (&self.http, &self.current, &self.draining);
+        if !connection.client.is_tls {
+            Box::pin(requests::serve(http, stream, connection, current, draining)).await;
+        } else if let Ok(Ok(stream)) = timeout(HANDSHAKE, self.tls.accept(stream)).await {
+            Box::pin(requests::serve(http, stream, connection, current, draining)).await;
+        }
+    }
+}

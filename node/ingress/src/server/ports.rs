@@ -1,0 +1,122 @@
+//! Opens a port of the node, or reports that another program has it and waits.
+
+use std::fs::File;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use caravel_client::Api;
+use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::jiff::Timestamp;
+use socket2::{Domain, Socket, TcpKeepalive, Type};
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+
+use super::Config;
+
+const BACKLOG: i32 = 4096;
+const RETRY: Duration = Duration::from_secs(2);
+/// Attempts between two events, which expire after an hour.
+const REPORT_EVERY: u64 = 900;
+/// The kernel closes the connection of a client that has vanished, or that reads nothing, after this time.
+const UNRESPONSIVE: Duration = Duration::from_secs(120);
+
+pub(super) struct Port {
+    pub listener: TcpListener,
+    /// Every proxy that has the port holds a shared lock on this file.
+    lock: File,
+}
+
+impl Port {
+    /// Waits until another proxy has the port too.
+    pub async fn handed_over(&self) {
+        // Connections that wait for this listener then move to the other one (Linux 5.14).
+        _ = std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1");
+        while self.lock.try_lock().is_ok() {
+            _ = self.lock.lock_shared();
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+fn take(port: u16, run_dir: &Path) -> io::Result<Port> {
+    let lock = File::create(run_dir.join(format!("ingress.{port}.lock")))?;
+    if lock.try_lock().is_ok() {
+        // No predecessor has it. With SO_REUSEPORT, the bind would succeed beside another program that sets it too.
+        std::net::TcpListener::bind(("0.0.0.0", port))?;
+    }
+    let listener = listen(port)?;
+    lock.lock_shared()?;
+    Ok(Port { listener, lock })
+}
+
+pub(super) async fn open(port: u16, config: &Config) -> Port {
+    let mut failures = 0;
+    loop {
+        match take(port, &config.run_dir) {
+            Ok(port) => return port,
+            Err(error) if failures % REPORT_EVERY == 0 => {
+                let message =
+                    format!("Ingresses are not served on port {port} of this node: {error}");
+                tracing::warn!("{message}");
+                let events = Api::namespaced(config.client.clone(), "default");
+                _ = timeout(
+                    RETRY,
+                    events.create(&Default::default(), &event(&config.node, message)),
+                )
+                .await;
+            }
+            Err(_) => {}
+        }
+        failures += 1;
+        sleep(RETRY).await;
+    }
+}
+
+/// Accepted connections inherit these options. A successor binds beside this process, so that an upgrade leaves no gap.
+fn listen(port: u16) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.set_reuse_port(true)?;
+    socket.set_nonblocking(true)?;
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_keepalive(
+        &TcpKeepalive::new()
+            .with_time(UNRESPONSIVE / 2)
+            .with_interval(UNRESPONSIVE / 8),
+    )?;
+    socket.set_tcp_user_timeout(Some(UNRESPONSIVE))?;
+    socket.bind(&SocketAddr::from(([0, 0, 0, 0], port)).into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+fn event(node: &str, message: String) -> Event {
+    let now = Some(Time(Timestamp::now()));
+    Event {
+        metadata: ObjectMeta {
+            generate_name: Some(format!("{node}-")),
+            ..ObjectMeta::default()
+        },
+        // kubectl finds a node's events by its name as the UID.
+        involved_object: ObjectReference {
+            kind: Some("Node".into()),
+            name: Some(node.into()),
+            uid: Some(node.into()),
+            ..ObjectReference::default()
+        },
+        type_: Some("Warning".into()),
+        reason: Some("IngressPortUnavailable".into()),
+        message: Some(message),
+        source: Some(EventSource {
+            component: Some("ingress-proxy".into()),
+            host: Some(node.into()),
+        }),
+        count: Some(1),
+        first_timestamp: now.clone(),
+        last_timestamp: now,
+        ..Event::default()
+    }
+}

@@ -1,0 +1,81 @@
+//! Loads the certificate and key of a TLS Secret.
+
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::jiff::Timestamp;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+
+/// A real chain is a few KiB.
+const MAX_PEM: usize = 32 << 10;
+
+pub struct Certificate {
+    pub key: CertifiedKey,
+    pub expires: Timestamp,
+}
+
+/// The chain and the key.
+///
+/// # Errors
+/// Why the Secret cannot be used, for an event. It never quotes the Secret.
+pub fn pem(secret: &Secret) -> Result<[&[u8]; 2], String> {
+    let field = |name: &str| match secret.data.as_ref().and_then(|data| data.get(name)) {
+        Some(pem) if pem.0.len() <= MAX_PEM => Ok(&pem.0[..]),
+        Some(_) => Err(format!("{name} is larger than {MAX_PEM} bytes")),
+        None => Err(format!("{name} is missing")),
+    };
+    Ok([field("tls.crt")?, field("tls.key")?])
+}
+
+/// # Errors
+/// As [`pem`].
+pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, String> {
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
+    let chain = chain.unwrap_or_default();
+    let leaf = chain
+        .first()
+        .and_then(|leaf| x509_parser::parse_x509_certificate(leaf).ok());
+    let (_, leaf) = leaf.ok_or("tls.crt is not a PEM certificate")?;
+    let expires = Timestamp::from_second(leaf.validity().not_after.timestamp());
+    let key = PrivateKeyDer::from_pem_slice(key)
+        .map_err(|_| "tls.key is not an unencrypted PEM private key")?;
+    let provider = rustls::crypto::ring::default_provider();
+    let key = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => "tls.key does not match tls.crt",
+        rustls::Error::InvalidCertificate(_) => "tls.crt is not an X.509 version 3 certificate",
+        _ => "tls.key must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519",
+    })?;
+    Ok(Certificate {
+        key,
+        expires: expires.unwrap_or(Timestamp::MAX),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_needs_its_own_key() {
+        let [(crt, key), (_, other)] = [(); 2].map(|()| {
+            let made = rcgen::generate_simple_self_signed(["a".to_owned()]).unwrap();
+            (made.cert.pem(), made.signing_key.serialize_pem())
+        });
+        for (crt, key, expected) in [
+            (&crt, &key, None),
+            (&crt, &other, Some("tls.key does not match tls.crt")),
+            (&key, &key, Some("tls.crt is not a PEM certificate")),
+            (
+                &crt,
+                &crt,
+                Some("tls.key is not an unencrypted PEM private key"),
+            ),
+        ] {
+            assert_eq!(
+                from_pem(crt.as_bytes(), key.as_bytes()).err().as_deref(),
+                expected
+            );
+        }
+        assert_eq!(pem(&Secret::default()).unwrap_err(), "tls.crt is missing");
+    }
+}

@@ -1,0 +1,167 @@
+//! Requests and the Services that they reach.
+
+use super::*;
+use serde_json::{Value, json};
+
+fn backend(service: &str) -> Value {
+    json!({"service": {"name": service, "port": {"number": 80}}})
+}
+
+/// Each rule is a host, a path type, a path and a Service.
+fn ingress(namespace: &str, day: u8, rules: &[[&str; 4]], mut spec: Value) -> Ingress {
+    let rule = |[host, kind, path, service]: &[&str; 4]| json!({"host": host, "http": {"paths": [{"pathType": kind, "path": path, "backend": backend(service)}]}});
+    spec["rules"] = rules.iter().map(rule).collect();
+    spec["ingressClassName"] = crate::CLASS.into();
+    let created = format!("2026-01-{day:02}T00:00:00Z");
+    let metadata =
+        json!({"namespace": namespace, "name": format!("i{day}"), "creationTimestamp": created});
+    serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+}
+
+fn service<'a>(table: &'a Table, url: &str) -> &'a str {
+    let (host, path) = url.split_at(url.find('/').unwrap());
+    table.route(host, path).map_or("404", |it| &it.service)
+}
+
+#[test]
+fn hosts_and_paths() {
+    let rules = [
+        ["a.test", "Prefix", "/", "root"],
+        ["a.test", "Prefix", "/aaa/bbb/", "deep"],
+        ["a.test", "Exact", "/aaa/bbb", "exact"],
+        ["a.test", "ImplementationSpecific", "/é", "specific"],
+        ["b.test", "Exact", "/only", "only"],
+        ["*.test", "Prefix", "/", "wildcard"],
+        ["", "Prefix", "/any", "any"],
+    ];
+    let table = Table::build([&ingress("a", 1, &rules, json!({}))]);
+    for (url, expected) in [
+        ("a.test/", "root"),
+        ("a.test/aaa/bbb", "exact"),
+        ("a.test/aaa/bbb/", "deep"),
+        ("a.test/aaa/bbb/ccc/ddd", "deep"),
+        ("a.test/aaa/bbbccc", "root"),
+        ("a.test/AAA/bbb", "root"),
+        ("a.test/é/éééééé", "specific"),
+        ("b.test/only/", "404"),
+        ("c.test/", "wildcard"),
+        ("d.c.test/", "404"),
+        ("test/", "404"),
+        ("d.c.test/any/thing", "any"),
+    ] {
+        assert_eq!(service(&table, url), expected, "{url}");
+    }
+    assert!(table.problems.is_empty());
+}
+
+#[test]
+fn the_older_namespace_owns_a_host_and_may_add_paths() {
+    let tls = |secret: &str| json!({"tls": [{"hosts": ["a.test"], "secretName": secret}]});
+    let solver = [
+        ["a.test", "Exact", "/challenge", "solver"],
+        ["a.test", "Prefix", "/", "late"],
+    ];
+    let table = Table::build([
+        &ingress("a", 4, &solver, tls("own")),
+        &ingress(
+            "b",
+            2,
+            &[
+                ["a.test", "Prefix", "/x", "thief"],
+                ["b.test", "Prefix", "/", "b"],
+            ],
+            tls("thief"),
+        ),
+        &ingress("c", 3, &[["", "Prefix", "/", "any"]], tls("thief")),
+        &ingress("a", 1, &[["a.test", "Prefix", "/", "site"]], json!({})),
+    ]);
+    for (url, expected) in [
+        ("a.test/x", "site"),
+        ("a.test/challenge", "solver"),
+        ("b.test/", "b"),
+    ] {
+        assert_eq!(service(&table, url), expected, "{url}");
+    }
+    assert_eq!(table.secret("a.test"), Some(&ObjectName::new("a", "own")));
+    let problems = Vec::from_iter(
+        table
+            .problems
+            .iter()
+            .map(|it| (it.ingress.name.as_str(), it.reason)),
+    );
+    assert_eq!(
+        problems,
+        [
+            ("i2", "HostConflict"),
+            ("i3", "HostConflict"),
+            ("i4", "PathConflict")
+        ]
+    );
+}
+
+#[test]
+fn default_backends_and_certificates() {
+    let spec = |name: &str, hosts: Value| json!({"defaultBackend": backend(name), "tls": [{"hosts": hosts, "secretName": name}]});
+    let mut foreign = ingress("a", 1, &[], spec("foreign", json!([])));
+    foreign.spec.as_mut().unwrap().ingress_class_name = Some("nginx".into());
+    let table = Table::build([
+        &foreign,
+        &ingress(
+            "a",
+            2,
+            &[["a.test", "Exact", "/a", "a"]],
+            spec("own", json!(["*.test"])),
+        ),
+        &ingress("b", 3, &[], spec("global", json!(["named.test"]))),
+        &ingress("c", 4, &[["c.test", "Exact", "/c", "c"]], json!({})),
+    ]);
+    for (host, backend, secret) in [
+        ("a.test", "own", Some("own")),
+        ("named.test", "global", Some("global")),
+        ("c.test", "404", None),
+        ("other", "global", None),
+    ] {
+        assert_eq!(service(&table, &format!("{host}/other")), backend, "{host}");
+        assert_eq!(
+            table.secret(host).map(|it| it.name.as_str()),
+            secret,
+            "{host}"
+        );
+    }
+    assert_eq!(table.default_secret(), None);
+}
+
+#[test]
+fn a_wildcard_certificate_stays_in_its_namespace() {
+    let tls = json!({"tls": [{"hosts": ["*.test"], "secretName": "wildcard"}]});
+    let table = Table::build([
+        &ingress("a", 1, &[["plain.test", "Prefix", "/", "a"]], json!({})),
+        &ingress("b", 2, &[["*.test", "Prefix", "/", "b"]], tls),
+        &ingress("b", 3, &[["own.test", "Prefix", "/", "b"]], json!({})),
+    ]);
+    for (host, has_secret) in [
+        ("plain.test", false),
+        ("own.test", true),
+        ("any.test", true),
+    ] {
+        assert_eq!(table.secret(host).is_some(), has_secret, "{host}");
+    }
+}
+
+#[test]
+fn paths_and_secrets_are_limited() {
+    let tls = (0..=MAX_SECRETS_OF_NAMESPACE)
+        .map(|n| json!({"hosts": [format!("{n}.test")], "secretName": n.to_string()}));
+    let long = "/a".repeat(MAX_PATH);
+    let table = Table::build([&ingress(
+        "a",
+        1,
+        &[["", "Prefix", &long, "a"]],
+        json!({"tls": Vec::from_iter(tls)}),
+    )]);
+    assert_eq!(table.secrets().count(), MAX_SECRETS_OF_NAMESPACE);
+    assert_eq!(
+        Vec::from_iter(table.problems.iter().map(|it| it.reason)),
+        ["InvalidPath", "InvalidCertificate"]
+    );
+}
