@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use caravel_runtime::{Container as Found, ContainerExit, ContainerState};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -43,6 +43,8 @@ use crate::world::World;
 /// A status goes out at most this often, after a short burst.
 const WRITE_EVERY: Duration = Duration::from_millis(250);
 const BURST: u32 = 6;
+/// The kubelet replaces a container whose image was changed within one sync, so its pod does not turn unready in between.
+const REPLACEMENT: SignedDuration = SignedDuration::from_secs(2);
 /// Before volumes that could not be brought up to date are tried again.
 const REFRESH: Duration = Duration::from_secs(60);
 /// The actor looks at everything this often even if nothing happens: a lost hint must not last.
@@ -104,6 +106,8 @@ pub(crate) struct Actor {
     writing: bool,
     /// The API does not show what was written: the node controller calls pods unready while their node is out of reach.
     misrepresented: bool,
+    /// Until then, a status that is not Ready is held back.
+    replaced_by: Option<Timestamp>,
     tokens: u32,
     token_at: Instant,
     jobs: JoinSet<Done>,
@@ -120,6 +124,16 @@ pub(crate) struct Actor {
     /// After a refresh that failed: when the next one is due.
     refresh_at: Option<Instant>,
     refreshing: bool,
+}
+
+fn is_ready(status: Option<&PodStatus>) -> bool {
+    let mut all = status.iter().flat_map(|s| s.conditions.iter().flatten());
+    all.any(|c| c.type_ == "Ready" && c.status == "True")
+}
+
+fn has_new_image(old: &PodSpec, new: &PodSpec) -> bool {
+    let mut pairs = old.containers.iter().zip(&new.containers);
+    pairs.any(|(old, new)| old.image != new.image)
 }
 
 impl Actor {
@@ -160,6 +174,7 @@ impl Actor {
             last: None,
             writing: false,
             misrepresented: false,
+            replaced_by: None,
             tokens: BURST,
             token_at: now,
             jobs: JoinSet::new(),
@@ -353,7 +368,9 @@ impl Actor {
             .written
             .as_ref()
             .is_some_and(|written| outcomes::same(written, &new));
-        if !self.seen.written && !self.writing && !self.seen.gone && self.tokens > 0 {
+        let held = (self.replaced_by).filter(|until| now < *until && !is_ready(Some(&new)));
+        let is_due = !self.seen.written && !self.seen.gone && held.is_none();
+        if is_due && !self.writing && self.tokens > 0 {
             self.tokens -= 1;
             self.writing = true;
             let (world, pod, status) =
@@ -369,7 +386,7 @@ impl Actor {
         }
         self.last = Some(new);
         // A failed pull changes its name after a while.
-        let mut next = None;
+        let mut next = held;
         for (container, state) in &self.seen.images {
             let ImageState::Failed {
                 again,
@@ -430,11 +447,11 @@ impl Actor {
         if downward || resized {
             self.relabelled = true;
         }
-        let ready = |status: &Option<PodStatus>| {
-            let mut all = status.iter().flat_map(|s| s.conditions.iter().flatten());
-            all.any(|c| c.type_ == "Ready" && c.status == "True")
-        };
-        self.misrepresented = ready(&self.last) && !ready(&new.pod.status);
+        let was_ready = is_ready(self.last.as_ref());
+        if was_ready && specs.is_some_and(|(old, new)| has_new_image(old, new)) {
+            self.replaced_by = caravel_api::time::now_micro().checked_add(REPLACEMENT).ok();
+        }
+        self.misrepresented = was_ready && !is_ready(new.pod.status.as_ref());
         if is_static(self.uid()) {
             // Its mirror is gone or new, and knows nothing.
             self.misrepresented |= new
