@@ -31,6 +31,7 @@ traces() {
 kubectl run stays --image=busybox:1.36 --command -- sleep 3600 > /dev/null
 kubectl wait --for=condition=Ready pod/stays --timeout=90s > /dev/null
 [[ -n $(traces) ]] || die 'a node that runs has no traces: the test looks at the wrong places'
+on_node test -d /var/lib/kubelet/plugins_registry
 has "$(on_node "$CARAVEL" uninstall --dry-run)" 'nothing was done'
 kubectl exec stays -- true
 volume=pvc-5d0c2c3e-7a55-4b3a-9a0e-1c2d3e4f5a6b_default_data

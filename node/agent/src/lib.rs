@@ -21,7 +21,7 @@ mod world;
 
 pub use admission::Sysctls;
 pub use config::{Manifests, NodeConfig};
-pub use machine::closed::close_directories;
+pub use machine::closed::{PLUGIN_DIRECTORIES, close_directories};
 pub use machine::drain::Drain;
 pub use machine::rotation;
 pub use pressure::eviction::policy::{Amount, EvictionPolicy, Signal};

@@ -10,6 +10,9 @@ use anyhow::Context;
 
 use crate::NodeConfig;
 
+/// The kubelet creates these below its directory, and drivers mount them as a `hostPath` that must exist.
+pub const PLUGIN_DIRECTORIES: [&str; 4] = ["pods", "plugins", "plugins_registry", "device-plugins"];
+
 /// To be called before anything is written there.
 ///
 /// # Errors
@@ -23,6 +26,10 @@ pub fn close_directories(config: &NodeConfig) -> anyhow::Result<()> {
     ] {
         close(directory, most)
             .with_context(|| format!("close {} to other users", directory.display()))?;
+    }
+    for directory in PLUGIN_DIRECTORIES.map(|name| config.kubelet_dir.join(name)) {
+        fs::create_dir_all(&directory)
+            .with_context(|| format!("create {}", directory.display()))?;
     }
     Ok(())
 }
