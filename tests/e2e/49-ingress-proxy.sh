@@ -99,7 +99,7 @@ eventually 30 shows 'ONE TWO' outside "${probes[@]}" grpc "$node" odd.shop.test 
 is "$(raw "GET / ${head}Connection: upgrade\r\nUpgrade: websocket\r\n\r\n" 'hello\n')" 'HTTP/1.1 101 Switching Protocols HELLO'
 is "$(for path in hang drop none loop; do code "http://odd.shop.test/$path" && echo; done | xargs)" '504 502 503 508'
 has "$(raw "POST / ${head}Content-Length: 2000\r\n\r\n")" 413
-has "$(raw "POST / ${head}Transfer-Encoding: chunked\r\n\r\n7d0\r\n$(printf %2000s)\r\n")" 413
+has "$(raw "POST / ${head}Transfer-Encoding: chunked\r\n\r\n7d0\r\n$(printf %2000s '')\r\n")" 413
 has "$(raw "POST / ${head}Content-Length: 1\r\nContent-Length: 2\r\n\r\nab")" 400
 has "$(raw "POST / ${head}Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n")" 400
 has "$(raw "GET /a/../hang $head\r\n")" 400
