@@ -30,7 +30,11 @@ impl ApiServer {
     /// # Errors
     /// See [`ConfigError`].
     pub fn new(config: Config) -> Result<Arc<Self>, ConfigError> {
-        let services = ServiceRange::parse(&config.service_cidr)
+        let services = (config.service_cidr.parse::<caravel_net::Cidrs>())
+            .and_then(|all| {
+                all.iter()
+                    .try_fold(all, |all, it| ServiceRange::new(it).map(|_| all))
+            })
             .map_err(|why| ConfigError::ServiceCidr(config.service_cidr.clone(), why))?;
         let audit = match &config.audit {
             None => None,

@@ -11,7 +11,6 @@ use crate::endpoints::pages::Pages;
 use crate::filters::audit;
 use crate::filters::flow::Flow;
 use crate::outbound::pool::Pool;
-use crate::write::service_range::ServiceRange;
 use caravel_auth::{Authenticator, Authority, Authorizer};
 use caravel_exporter::{Registry, RequestMetrics};
 use caravel_schema::Schema;
@@ -27,7 +26,7 @@ pub struct ApiServer {
     pub(crate) authenticator: Authenticator,
     pub(crate) authorizer: Authorizer,
     pub(crate) schema: &'static Schema,
-    pub(crate) services: ServiceRange,
+    pub(crate) services: caravel_net::Cidrs,
     pub(crate) node_ports: RangeInclusive<u16>,
     pub(crate) kubelet_tls: Arc<rustls::ClientConfig>,
     pub(crate) grpc: Option<tonic::service::Routes>,

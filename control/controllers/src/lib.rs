@@ -74,6 +74,7 @@ pub static CONTROLLERS: &[Row] = &[
     network::mirroring::CONTROLLER,
     network::kubernetes::CONTROLLER,
     network::service_cidr::CONTROLLER,
+    network::load_balancer::CONTROLLER,
     network::ingress::CONTROLLER,
     network::ingress_problems::CONTROLLER,
     node::cidr::CONTROLLER,

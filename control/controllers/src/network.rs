@@ -5,6 +5,7 @@ pub mod endpoints;
 pub mod ingress;
 pub mod ingress_problems;
 pub mod kubernetes;
+pub mod load_balancer;
 pub mod mirroring;
 pub mod service_cidr;
 pub mod slices;

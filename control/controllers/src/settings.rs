@@ -1,5 +1,7 @@
 //! What controllers are told about the cluster when they start. Defaults are upstream's.
 
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +9,8 @@ use crate::certificates::Issuer;
 use crate::identity::account_token::Signer;
 use crate::network::kubernetes::ApiService;
 use caravel_exporter::QueueMetrics;
-use ipnet::Ipv4Net;
+use caravel_net::{Cidrs, Pool, Port};
+use ipnet::{IpNet, Ipv4Net};
 
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -18,8 +21,8 @@ pub struct Settings {
     /// Without it, CertificateSigningRequests are neither approved nor signed.
     pub issuer: Option<Arc<dyn Issuer>>,
     /// What nodes' pod CIDRs are cut from.
-    pub cluster_cidr: Ipv4Net,
-    /// Prefix length of one node's pod CIDR.
+    pub cluster_cidr: Cidrs,
+    /// Prefix length of one node's IPv4 pod CIDR. Its IPv6 one is a /64.
     pub node_mask: u8,
     /// A node whose Lease is older is not heard of any more (`--node-monitor-grace-period`).
     pub node_grace_seconds: i64,
@@ -33,10 +36,24 @@ pub struct Settings {
     pub api: Option<ApiService>,
     /// Whether the built-in Ingress controller has its class (no `--disable ingress`).
     pub ingress: bool,
+    /// `None` with `--disable load-balancer`.
+    pub load_balancer: Option<LoadBalancer>,
     /// The group versions that are served and not stored: the metrics APIs.
     pub answered: Vec<(&'static str, &'static str)>,
     /// Where the length of queues is told.
     pub queues: QueueMetrics,
+}
+
+/// What the built-in load balancer may give out.
+#[derive(Clone, Debug)]
+pub struct LoadBalancer {
+    /// Without a pool of a Service's family, it gets the nodes' addresses.
+    pub pools: Vec<Pool>,
+    /// Never taken from a pool, like the addresses of nodes and servers.
+    pub api_address: Option<IpAddr>,
+    /// Never taken on the nodes' addresses, with what uses each.
+    pub reserved_ports: Vec<(Port, &'static str)>,
+    pub node_ports: RangeInclusive<u16>,
 }
 
 impl Settings {
@@ -52,7 +69,7 @@ impl Default for Settings {
             root_ca: String::new(),
             signer: None,
             issuer: None,
-            cluster_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 42, 0, 0), 16),
+            cluster_cidr: IpNet::V4(Ipv4Net::new_assert([10, 42, 0, 0].into(), 16)).into(),
             node_mask: 24,
             node_grace_seconds: 50,
             node_period_seconds: 5,
@@ -60,6 +77,7 @@ impl Default for Settings {
             event_ttl_seconds: 3600,
             api: None,
             ingress: false,
+            load_balancer: None,
             answered: Vec::new(),
             queues: QueueMetrics::default(),
         }

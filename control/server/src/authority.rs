@@ -78,8 +78,9 @@ pub(crate) fn serving(
         IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(Ipv6Addr::LOCALHOST),
         config.advertise,
-        IpAddr::V4(config.kubernetes_ip()),
+        config.kubernetes_ip(),
     ];
+    ips.extend(config.api_address);
     if !config.listen.ip().is_unspecified() {
         ips.push(config.listen.ip());
     }

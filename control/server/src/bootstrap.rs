@@ -10,6 +10,7 @@ use caravel_api::{ApiError, Kind, ObjectName, Row};
 use caravel_apiserver::{ApiServer, Internal};
 use caravel_auth::{Authority, UserInfo, policy};
 use caravel_store::{NoQuorum, Store};
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::api::rbac::v1::{
     ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, Subject,
 };
@@ -35,12 +36,7 @@ pub(crate) async fn bootstrap(
         ensure(&verbs, "", "namespaces", "", object).await?;
     }
     default_policy(&verbs, api.store()).await?;
-    let cidr = json!({
-        "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
-        "metadata": { "name": "kubernetes" },
-        "spec": { "cidrs": [config.service_cidr.to_string()] },
-    });
-    ensure(&verbs, "networking.k8s.io", "servicecidrs", "", cidr).await?;
+    service_cidr(&verbs, api.store(), config).await?;
     let (api_service, dns_service) = services(config);
     ensure(&verbs, "", "services", "default", api_service).await?;
     ensure(&verbs, "", "services", "kube-system", dns_service).await?;
@@ -70,6 +66,35 @@ pub(crate) async fn bootstrap(
     .await?;
     let class = local_path(api.store())?;
     ensure(&verbs, "storage.k8s.io", "storageclasses", "", class).await
+}
+
+/// The default ServiceCIDR. A second IP family may be added to a cluster; its first one stays.
+async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) -> Result<()> {
+    let wanted = Vec::from_iter(config.service_cidr.iter().map(|it| it.to_string()));
+    let stored = (store.snapshot()).get::<ServiceCIDR>(&ObjectName::cluster("kubernetes"))?;
+    let has = stored
+        .as_ref()
+        .and_then(|it| it.spec.as_ref()?.cidrs.clone());
+    let families = |all: &[String]| Vec::from_iter(all.iter().map(|it| it.contains(':')));
+    if let Some(has) = has.filter(|has| !wanted.starts_with(has)) {
+        anyhow::ensure!(
+            families(&has[..1]) == families(&wanted[..1]),
+            "this cluster's service-cidr is {}, and its primary IP family cannot change: give every server the same cluster-cidr and service-cidr",
+            has.join(",")
+        );
+        tracing::warn!(cluster = has.join(","), own = %config.service_cidr, "this server's service-cidr is not the cluster's");
+    }
+    let object = json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": wanted}});
+    let object: ServiceCIDR = serde_json::from_value(object)?;
+    restore(verbs, &object, stored.as_deref(), |found| {
+        let cidrs = found
+            .spec
+            .get_or_insert_default()
+            .cidrs
+            .get_or_insert_default();
+        wanted.starts_with(cidrs) && std::mem::replace(cidrs, wanted.clone()) != wanted
+    })
+    .await
 }
 
 /// The class of directories on nodes: the default one, unless the cluster has another by now.

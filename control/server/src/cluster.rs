@@ -46,6 +46,8 @@ pub(crate) struct ClusterService {
     name: String,
     /// Where the server's data lies.
     data_dir: PathBuf,
+    shared_flags: Vec<String>,
+    shared_url: Option<String>,
     flushes: Arc<Recent>,
     watches: Arc<Semaphore>,
     /// Watches end with the server.
@@ -55,14 +57,15 @@ pub(crate) struct ClusterService {
 impl ClusterService {
     pub(crate) fn new(
         membership: Membership,
-        name: String,
-        data_dir: PathBuf,
+        config: &crate::config::ServerConfig,
         stop: CancellationToken,
     ) -> Self {
         Self {
             membership,
-            name,
-            data_dir,
+            name: config.name.clone(),
+            data_dir: config.data_dir.clone(),
+            shared_flags: config.shared_flags(),
+            shared_url: config.shared_url(),
             flushes: Arc::default(),
             watches: Arc::new(Semaphore::new(WATCHES)),
             stop,
@@ -234,6 +237,8 @@ impl Cluster for ClusterService {
             term: view.term,
             members: view.members,
             level: self.store().level().0,
+            shared_flags: self.shared_flags.clone(),
+            shared_url: self.shared_url.clone().unwrap_or_default(),
         }))
     }
 

@@ -4,12 +4,15 @@ use caravel_adapter::PrometheusConfig;
 use caravel_apiserver::AdmissionSettings;
 use caravel_apiserver::AuditLog;
 use caravel_controllers::autoscaling::Tuning;
+use caravel_net::{Cidrs, Pool, nth};
 use caravel_store::Timing;
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// A server's configuration.
 #[derive(Clone, Debug)]
@@ -40,9 +43,9 @@ pub struct ServerConfig {
     /// Further names and addresses of the serving certificate.
     pub tls_sans: Vec<String>,
     /// Pods' addresses.
-    pub cluster_cidr: Ipv4Net,
+    pub cluster_cidr: Cidrs,
     /// Services' addresses.
-    pub service_cidr: Ipv4Net,
+    pub service_cidr: Cidrs,
     /// The cluster's DNS domain.
     pub domain: String,
     /// Node ports.
@@ -67,6 +70,12 @@ pub struct ServerConfig {
     pub terminated_pod_threshold: usize,
     /// Whether the built-in Ingress controller is enabled.
     pub ingress: bool,
+    /// The pools of the built-in load balancer; `None` if it is disabled.
+    pub load_balancer: Option<Vec<Pool>>,
+    /// The address that one of the servers holds (`--api-address`).
+    pub api_address: Option<IpAddr>,
+    /// With `api_address`, the server reports here when a quorum last confirmed it.
+    pub quorum_contact: watch::Sender<Option<Instant>>,
     /// Profiles and extenders (`--scheduler-config`).
     pub scheduler: Arc<caravel_scheduler::Config>,
 }
@@ -86,13 +95,21 @@ pub enum ServerConfigError {
     #[error(
         "cluster-cidr {cluster} and service-cidr {service} overlap: choose networks that share no address"
     )]
-    Overlap { cluster: Ipv4Net, service: Ipv4Net },
+    Overlap { cluster: IpNet, service: IpNet },
     /// A network is too small or too large.
-    #[error("service-cidr {0} must have between 8 and 28 bits")]
-    ServiceSize(Ipv4Net),
-    /// A network is too small for a /24 per node.
-    #[error("cluster-cidr {0} must have at most 23 bits: every node gets a /24 of it")]
-    ClusterSize(Ipv4Net),
+    #[error("service-cidr {0} must have between {1} and {2} bits")]
+    ServiceSize(IpNet, u8, u8),
+    /// A network is too small for a range per node.
+    #[error("cluster-cidr {0} must have fewer than {1} bits: every node gets a /{1} of it")]
+    ClusterSize(IpNet, u8),
+    #[error(
+        "cluster-cidr {0} and service-cidr {1} must have the same IP families, in the same order"
+    )]
+    Families(String, String),
+    #[error("load-balancer-pool {0} overlaps {1}, which belongs to pods or Services")]
+    Pool(Pool, IpNet),
+    #[error("api-address {0} {1}")]
+    ApiAddress(IpAddr, &'static str),
     /// A leader would be taken for dead while it lives.
     #[error(
         "election-timeout {election} ms must be at least five times heartbeat-interval {heartbeat} ms, and that at least 10"
@@ -122,8 +139,8 @@ impl Default for ServerConfig {
             advertise: IpAddr::V4(Ipv4Addr::LOCALHOST),
             name: "server".to_owned(),
             tls_sans: Vec::new(),
-            cluster_cidr: Ipv4Net::new_assert(Ipv4Addr::new(10, 42, 0, 0), 16),
-            service_cidr: Ipv4Net::new_assert(Ipv4Addr::new(10, 43, 0, 0), 16),
+            cluster_cidr: IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, 42, 0, 0), 16)).into(),
+            service_cidr: IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, 43, 0, 0), 16)).into(),
             domain: "cluster.local".to_owned(),
             node_ports: 30000..=32767,
             token: None,
@@ -137,6 +154,9 @@ impl Default for ServerConfig {
             terminated_pod_threshold: caravel_controllers::Settings::default()
                 .terminated_pod_threshold,
             ingress: true,
+            load_balancer: Some(Vec::new()),
+            api_address: None,
+            quorum_contact: watch::Sender::default(),
             scheduler: Arc::default(),
         }
     }
@@ -148,16 +168,8 @@ impl ServerConfig {
     /// # Errors
     /// See [`ServerConfigError`].
     pub fn check(&self) -> Result<(), ServerConfigError> {
-        let (cluster, service) = (self.cluster_cidr, self.service_cidr);
-        if cluster.contains(&service) || service.contains(&cluster) {
-            return Err(ServerConfigError::Overlap { cluster, service });
-        }
-        if !(8..=28).contains(&service.prefix_len()) {
-            return Err(ServerConfigError::ServiceSize(service));
-        }
-        if cluster.prefix_len() > 23 {
-            return Err(ServerConfigError::ClusterSize(cluster));
-        }
+        self.check_ranges()?;
+        self.check_api_address()?;
         if self.heartbeat_ms < 10 || self.election_ms < self.heartbeat_ms * 5 {
             return Err(ServerConfigError::Timing {
                 heartbeat: self.heartbeat_ms,
@@ -170,19 +182,101 @@ impl ServerConfig {
         Ok(())
     }
 
-    fn service_ip(&self, offset: u32) -> Ipv4Addr {
-        Ipv4Addr::from(u32::from(self.service_cidr.network()) + offset)
+    fn check_ranges(&self) -> Result<(), ServerConfigError> {
+        let (pods, services) = (self.cluster_cidr, self.service_cidr);
+        if !pods.families().eq(services.families()) {
+            return Err(ServerConfigError::Families(
+                pods.to_string(),
+                services.to_string(),
+            ));
+        }
+        for (cluster, service) in pods.iter().zip(services.iter()) {
+            let (node_bits, least, most) = match cluster {
+                IpNet::V4(_) => (24, 8, 28),
+                IpNet::V6(_) => (64, 48, 124),
+            };
+            if cluster.contains(&service) || service.contains(&cluster) {
+                return Err(ServerConfigError::Overlap { cluster, service });
+            }
+            if !(least..=most).contains(&service.prefix_len()) {
+                return Err(ServerConfigError::ServiceSize(service, least, most));
+            }
+            if cluster.prefix_len() >= node_bits {
+                return Err(ServerConfigError::ClusterSize(cluster, node_bits));
+            }
+            for pool in self.load_balancer.iter().flatten() {
+                if let Some(range) = [cluster, service].into_iter().find(|it| pool.overlaps(*it)) {
+                    return Err(ServerConfigError::Pool(*pool, range));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_api_address(&self) -> Result<(), ServerConfigError> {
+        let Some(address) = self.api_address else {
+            return Ok(());
+        };
+        let why = if address == self.advertise {
+            "is this server's own address: choose an unused one on the servers' network"
+        } else if address.is_unspecified() || address.is_loopback() || address.is_multicast() {
+            "cannot be announced on a network"
+        } else if self.cluster_cidr.contains(address) || self.service_cidr.contains(address) {
+            "belongs to pods or Services: choose an unused one on the servers' network"
+        } else if !self.listen.ip().is_unspecified() {
+            "needs the API to listen on all addresses: remove bind-address"
+        } else {
+            return Ok(());
+        };
+        Err(ServerConfigError::ApiAddress(address, why))
+    }
+
+    /// The network flags that every server needs, where they are not the defaults.
+    #[must_use]
+    pub fn shared_flags(&self) -> Vec<String> {
+        let flags = |of: &Self| {
+            let pools = of.load_balancer.iter().flatten().map(Pool::to_string);
+            let disabled = [
+                ("ingress", !of.ingress),
+                ("load-balancer", of.load_balancer.is_none()),
+            ];
+            let disabled = disabled.into_iter().filter(|it| it.1).map(|it| it.0);
+            let api_address = of.api_address.map(|it| it.to_string());
+            [
+                format!("--cluster-cidr={}", of.cluster_cidr),
+                format!("--service-cidr={}", of.service_cidr),
+                format!("--api-address={}", api_address.unwrap_or_default()),
+                format!("--load-balancer-pool={}", Vec::from_iter(pools).join(",")),
+                format!("--disable={}", Vec::from_iter(disabled).join(",")),
+            ]
+        };
+        let defaults = flags(&Self::default());
+        flags(self)
+            .into_iter()
+            .filter(|it| !defaults.contains(it))
+            .collect()
+    }
+
+    /// The URL of `api_address`.
+    #[must_use]
+    pub fn shared_url(&self) -> Option<String> {
+        let address = SocketAddr::new(self.api_address?, self.listen.port());
+        Some(format!("https://{address}"))
+    }
+
+    fn service_ip(&self, offset: u128) -> IpAddr {
+        nth(self.service_cidr.primary(), offset)
     }
 
     /// Cluster IP of the Service `default/kubernetes`.
     #[must_use]
-    pub fn kubernetes_ip(&self) -> Ipv4Addr {
+    pub fn kubernetes_ip(&self) -> IpAddr {
         self.service_ip(1)
     }
 
     /// Cluster IP of the Service `kube-system/kube-dns`.
     #[must_use]
-    pub fn dns_ip(&self) -> Ipv4Addr {
+    pub fn dns_ip(&self) -> IpAddr {
         self.service_ip(10)
     }
 
@@ -200,9 +294,9 @@ impl ServerConfig {
         self.etc_dir.join("node-token")
     }
 
-    /// The server's URL in the administrator's kubeconfig.
+    /// The URL of this very server, for clients on its machine.
     #[must_use]
-    pub fn kubeconfig_url(&self) -> String {
+    pub fn local_url(&self) -> String {
         self.kubeconfig_server.clone().unwrap_or_else(|| {
             let host = if self.listen.ip().is_unspecified() {
                 IpAddr::V4(Ipv4Addr::LOCALHOST)
@@ -258,6 +352,29 @@ mod tests {
         assert!(with("10.42.0.0/16", "10.43.0.0/16").check().is_ok());
         assert!(with("10.0.0.0/8", "10.43.0.0/16").check().is_err());
         assert!(with("10.42.0.0/24", "10.43.0.0/16").check().is_err());
+        let dual = with("fd00:42::/56,10.42.0.0/16", "fd00:43::/112,10.43.0.0/16");
+        assert!(dual.check().is_ok());
+        assert_eq!(dual.dns_ip().to_string(), "fd00:43::a");
+        assert_eq!(dual.shared_flags().len(), 2);
+        assert!(
+            with("10.42.0.0/16,fd00:42::/56", "10.43.0.0/16")
+                .check()
+                .is_err()
+        );
+        assert!(with("fd00:42::/64", "fd00:43::/112").check().is_err());
+        for (pool, address, is_valid) in [
+            ("192.0.2.64/26", "192.0.2.9", true),
+            ("10.41.0.0-10.42.0.0", "192.0.2.9", false),
+            ("192.0.2.64/26", "192.0.2.1", false),
+            ("192.0.2.64/26", "10.43.0.9", false),
+        ] {
+            let config = ServerConfig {
+                load_balancer: Some(vec![pool.parse().unwrap()]),
+                api_address: address.parse().ok(),
+                ..with("10.42.0.0/16", "10.43.0.0/16")
+            };
+            assert_eq!(config.check().is_ok(), is_valid, "{pool} {address}");
+        }
         assert_eq!(
             ServerConfig::default().dns_ip(),
             Ipv4Addr::new(10, 43, 0, 10)

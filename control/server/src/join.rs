@@ -17,7 +17,6 @@ use caravel_rpc::cluster::v1::{
 };
 use caravel_store::Store;
 use claims::{Claim, Others, Refusal};
-use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::{Node, Secret};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -78,7 +77,8 @@ impl JoinService {
             servers,
             networks: networks
                 .iter()
-                .filter_map(|n| n.parse::<Ipv4Net>().ok())
+                .flat_map(|list| list.split(','))
+                .filter_map(|n| n.parse().ok())
                 .collect(),
             domain: self.cluster.domain.clone(),
             nodes: snapshot

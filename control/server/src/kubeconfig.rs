@@ -19,6 +19,8 @@ const LOOK: Duration = Duration::from_secs(5);
 pub(crate) struct Written {
     path: PathBuf,
     kubeconfig: Kubeconfig,
+    /// This server's own URL, where the file names the servers' shared address instead.
+    own: Option<String>,
 }
 
 /// Writes the administrator's kubeconfig (0600), with a certificate of its own.
@@ -28,13 +30,14 @@ pub(crate) fn write(
     store: &Store,
 ) -> Result<Written> {
     let issued = authority.issue_admin()?;
+    let own = config.api_address.map(|_| config.local_url());
     let written = Written {
         path: config.kubeconfig_path(),
         kubeconfig: Kubeconfig {
             cluster: "caravel".to_owned(),
             user: "kubernetes-admin".to_owned(),
-            server: config.kubeconfig_url(),
-            others: others(store),
+            server: config.shared_url().unwrap_or_else(|| config.local_url()),
+            others: others(own.as_ref(), store),
             ca: authority.ca_pem().to_owned(),
             credential: Credential::Certificate {
                 cert: issued.cert_pem,
@@ -42,19 +45,23 @@ pub(crate) fn write(
             },
             namespace: None,
         },
+        own,
     };
-    let Written { path, kubeconfig } = &written;
+    let Written {
+        path, kubeconfig, ..
+    } = &written;
     private(path, &kubeconfig.to_yaml()?)
         .with_context(|| format!("write the kubeconfig {}", path.display()))?;
     Ok(written)
 }
 
 /// Where the cluster's other servers are; nowhere, if the roster cannot be read.
-fn others(store: &Store) -> Vec<String> {
+fn others(own: Option<&String>, store: &Store) -> Vec<String> {
     let members = roster::living(&store.snapshot()).unwrap_or_default();
     let me = store.identity().node;
     let others = members.into_iter().filter(|member| member.id != me);
-    others.map(|member| member.api_url).collect()
+    let others = others.map(|member| member.api_url);
+    own.cloned().into_iter().chain(others).collect()
 }
 
 /// Keeps the servers in it true, for ever, so that its user finds another when this one is gone. A file that
@@ -62,7 +69,7 @@ fn others(store: &Store) -> Vec<String> {
 pub(crate) async fn follow(mut written: Written, store: Store) {
     loop {
         tokio::time::sleep(LOOK).await;
-        let others = others(&store);
+        let others = others(written.own.as_ref(), &store);
         if written.kubeconfig.others == others {
             continue;
         }
@@ -134,6 +141,7 @@ mod tests {
                 credential: Credential::Anonymous,
                 namespace: None,
             },
+            own: None,
         };
         let path = written.path.clone();
         let read = || fs::read_to_string(&path).unwrap();

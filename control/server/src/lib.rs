@@ -7,6 +7,7 @@ pub mod backups;
 mod bootstrap;
 mod cluster;
 mod config;
+mod contact;
 mod gathering;
 mod hand;
 mod join;

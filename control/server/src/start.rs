@@ -18,8 +18,10 @@ use crate::tasks::Running;
 use anyhow::{Context, Result};
 use caravel_apiserver::{ApiServer, Config, Leader, Leads};
 use caravel_auth::{Authority, TokenSpec};
+use caravel_controllers::settings::LoadBalancer;
 use caravel_controllers::{ApiService, Settings, Signer};
 use caravel_exporter::Registry;
+use caravel_net::Port;
 use caravel_rpc::cluster::v1::ClusterConfig;
 use caravel_store::Store;
 use futures::FutureExt as _;
@@ -108,6 +110,7 @@ async fn serve(
     running.backups(store.clone(), config);
     running.kubeconfig(kubeconfig, store.clone());
     running.gathering(gathering, hand, nodes);
+    running.contact(store.clone(), config);
     running.quorum(store, quorum.transport());
     running.rotation(quorum.membership.clone());
     running.level(quorum.membership.clone());
@@ -169,6 +172,9 @@ fn bind(address: SocketAddr) -> Result<TcpSocket> {
     let bound = socket.and_then(|socket| {
         // Connections of a server that ended a moment ago do not keep the port.
         socket.set_reuseaddr(true)?;
+        if address.is_ipv6() {
+            nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::Ipv6V6Only, &false)?;
+        }
         socket.bind(address)?;
         Ok(socket)
     });
@@ -198,7 +204,9 @@ fn join(config: &ServerConfig, quorum: &Quorum) -> JoinService {
             // Told anew with each answer.
             servers: Vec::new(),
         },
-        names: config.tls_sans.clone(),
+        names: (config.tls_sans.iter().cloned())
+            .chain(config.api_address.map(|it| it.to_string()))
+            .collect(),
     }
 }
 
@@ -210,12 +218,7 @@ fn make_api(
     stop: &CancellationToken,
 ) -> Result<Arc<ApiServer>> {
     let (store, authority) = (&quorum.store, &quorum.authority);
-    let cluster = ClusterService::new(
-        quorum.membership.clone(),
-        config.name.clone(),
-        config.data_dir.clone(),
-        stop.clone(),
-    );
+    let cluster = ClusterService::new(quorum.membership.clone(), config, stop.clone());
     let routes = join(config, quorum)
         .routes()
         .add_service(cluster.into_server());
@@ -277,6 +280,19 @@ fn settings(config: &ServerConfig, store: &Store, authority: &Arc<Authority>) ->
             .unwrap_or(defaults.node_grace_seconds),
         terminated_pod_threshold: config.terminated_pod_threshold,
         ingress: config.ingress,
+        load_balancer: config.load_balancer.clone().map(|pools| LoadBalancer {
+            pools,
+            api_address: config.api_address,
+            // Also while they are closed: a program that restarts must find its port free.
+            reserved_ports: vec![
+                (Port::tcp(22), "SSH"),
+                (Port::tcp(config.listen.port()), "the API server"),
+                (Port::tcp(config.peer_port), "Raft"),
+                (Port::tcp(10250), "the kubelet API"),
+                (Port::udp(8472), "VXLAN"),
+            ],
+            node_ports: config.node_ports.clone(),
+        }),
         ..defaults
     }
 }

@@ -100,6 +100,20 @@ impl Running {
         });
     }
 
+    /// Reports contact with the quorum to whatever holds the API's shared address.
+    pub(crate) fn contact(&mut self, store: Store, config: &ServerConfig) {
+        if config.api_address.is_none() {
+            return;
+        }
+        let (stop, contact) = (self.stop.clone(), config.quorum_contact.clone());
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(crate::contact::follow(&store, &contact))
+                .await;
+            contact.send_replace(None);
+            Ok("contact with the quorum")
+        });
+    }
+
     /// Follows what the servers agree on about their keys.
     pub(crate) fn rotation(&mut self, membership: Membership) {
         let stop = self.stop.clone();

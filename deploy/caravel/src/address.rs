@@ -17,8 +17,13 @@ const FIRST_ADDRESS: &str = "CARAVEL_FIRST_ADDRESS";
 
 /// The address from which this machine reaches `towards` (or the world beyond its default route). Sends nothing.
 pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
-    // An address of a network that is kept for documentation: only the route to it matters.
-    let towards = towards.unwrap_or_else(|| SocketAddr::from(([198, 51, 100, 1], 9)));
+    let Some(towards) = towards else {
+        // Addresses of networks that are kept for documentation: only the route to them matters.
+        let four = own_address(Some(([198, 51, 100, 1], 9).into()));
+        return four.or_else(|error| {
+            own_address(Some(([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1], 9).into())).map_err(|_| error)
+        });
+    };
     let any = if towards.is_ipv4() {
         "0.0.0.0:0"
     } else {
@@ -36,6 +41,19 @@ pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
         .ip())
 }
 
+/// An address that lasts, on the link that has `address`: of the same family, which may be `address` itself, or of the other. The
+/// kernel prefers a privacy address as a source, and a server that holds the API's address reaches that from the address itself.
+pub async fn lasting(address: IpAddr, same_family: bool) -> Option<IpAddr> {
+    let links = Links::open().ok()?.interfaces().await.ok()?;
+    let all = links
+        .into_iter()
+        .find(|it| it.has(address))?
+        .addresses
+        .into_iter();
+    let of_family = all.filter(|it| (it.is_ipv4() == address.is_ipv4()) == same_family);
+    of_family.min_by_key(|it| (*it != address, it.is_ipv6().then_some(*it)))
+}
+
 /// Waits until `current` is gone and another address leads `towards` the cluster. A new default route alone changes nothing, except
 /// that a machine that fell back to a second interface returns to the `first` address that it had.
 pub async fn moved(
@@ -48,6 +66,7 @@ pub async fn moved(
         let gone = is_gone(current).await;
         if (gone || current != first)
             && let Ok(new) = own_address(towards())
+            && let new = lasting(new, true).await.unwrap_or(new)
             && new != current
             && (gone || new == first)
         {

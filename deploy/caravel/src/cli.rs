@@ -5,16 +5,18 @@ mod doctor;
 mod install;
 mod lab;
 mod quorum;
+mod resident;
 
 pub use certificate::CertificateCommand;
 pub use doctor::DoctorArgs;
 pub use install::{InstallArgs, Part, UninstallArgs};
-pub use lab::{LabCommand, LabDir, LabImageCommand};
+pub use lab::{IpFamily, LabCommand, LabDir, LabImageCommand};
 pub use quorum::{MemberCommand, SnapshotCommand, TokenCommand, TokenRole};
+pub use resident::{BalancerArgs, DnsArgs, IngressArgs};
 
 use caravel_store::Timing;
-use clap::{Args, Parser, Subcommand, ValueEnum};
-use ipnet::Ipv4Net;
+use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
+use ipnet::IpNet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -143,12 +145,12 @@ pub struct ExplainPendingArgs {
 /// What all machines of a cluster must agree on; nodes learn it when they join.
 #[derive(Args, Debug, Clone)]
 pub struct ClusterArgs {
-    /// CIDR of pod IPs. Each node gets a /24 of it.
-    #[arg(long, env = "CARAVEL_CLUSTER_CIDR", default_value = "10.42.0.0/16")]
-    pub cluster_cidr: Ipv4Net,
-    /// CIDR of Service cluster IPs.
-    #[arg(long, env = "CARAVEL_SERVICE_CIDR", default_value = "10.43.0.0/16")]
-    pub service_cidr: Ipv4Net,
+    /// CIDR of pod IPs. Each node gets a /24 of it, or a /64. For dual stack, one CIDR of each IP family, the primary one first.
+    #[arg(long, env = "CARAVEL_CLUSTER_CIDR", default_value = "10.42.0.0/16", value_delimiter = ',', action = ArgAction::Set)]
+    pub cluster_cidr: Vec<IpNet>,
+    /// CIDR of Service cluster IPs, in the same IP families as --cluster-cidr.
+    #[arg(long, env = "CARAVEL_SERVICE_CIDR", default_value = "10.43.0.0/16", value_delimiter = ',', action = ArgAction::Set)]
+    pub service_cidr: Vec<IpNet>,
     /// DNS domain of the cluster.
     #[arg(long, env = "CARAVEL_CLUSTER_DOMAIN", default_value = "cluster.local")]
     pub cluster_domain: String,
@@ -206,6 +208,18 @@ pub struct ServerArgs {
     /// IP address at which other machines reach this server. Default: that of the interface with the default route.
     #[arg(long, env = "CARAVEL_ADVERTISE_ADDRESS")]
     pub advertise_address: Option<IpAddr>,
+    /// Unused IP address on the servers' network that one server with quorum holds, for kubeconfigs and joining. Give it to every server.
+    #[arg(long, env = "CARAVEL_API_ADDRESS", value_name = "IP")]
+    pub api_address: Option<IpAddr>,
+    /// Unused addresses on the nodes' network for LoadBalancer Services, as CIDRs or FIRST-LAST. Give every server the same list.
+    /// Default: Services get the addresses of the nodes.
+    #[arg(
+        long,
+        env = "CARAVEL_LOAD_BALANCER_POOL",
+        value_delimiter = ',',
+        value_name = "RANGE"
+    )]
+    pub load_balancer_pool: Vec<caravel_net::Pool>,
     /// Additional hostnames and IP addresses (subject alternative names) for the API server's certificate.
     #[arg(long, env = "CARAVEL_TLS_SAN", value_delimiter = ',')]
     pub tls_san: Vec<String>,
@@ -336,9 +350,10 @@ pub struct NodeSettings {
     /// Name of this node. Default: the hostname.
     #[arg(long, env = "CARAVEL_NODE_NAME", value_parser = |name: &str| anyhow::Ok(name.to_ascii_lowercase()))]
     pub node_name: Option<String>,
-    /// IP address at which other machines reach this node. Default: that of the interface with the default route.
-    #[arg(long, env = "CARAVEL_NODE_IP")]
-    pub node_ip: Option<IpAddr>,
+    /// IP address at which other machines reach this node, or one of each IP family. Default: that of the interface with the default
+    /// route.
+    #[arg(long, env = "CARAVEL_NODE_IP", value_delimiter = ',', action = ArgAction::Set)]
+    pub node_ip: Vec<IpAddr>,
     /// Labels of the node, as KEY=VALUE.
     #[arg(
         long,
@@ -389,9 +404,15 @@ pub struct NodeSettings {
     /// Name of the bridge that pods attach to, at most 15 bytes.
     #[arg(long, env = "CARAVEL_BRIDGE", default_value = "caravel0")]
     pub bridge: String,
-    /// MTU of the pod network, in bytes.
+    /// Largest MTU of the pod network, in bytes. Pods get less where the node's interface or VXLAN needs it.
     #[arg(long, env = "CARAVEL_MTU", default_value_t = 1500)]
     pub mtu: u32,
+    /// When pod traffic between nodes uses VXLAN.
+    #[arg(long, env = "CARAVEL_OVERLAY", value_enum, default_value_t = Overlay::Auto)]
+    pub overlay: Overlay,
+    /// UDP port of VXLAN. Use the same on all nodes.
+    #[arg(long, env = "CARAVEL_VXLAN_PORT", default_value_t = 8472, value_parser = clap::value_parser!(u16).range(1..))]
+    pub vxlan_port: u16,
     /// Resolver file for pods with dnsPolicy Default. Cluster DNS forwards external names to its nameservers.
     #[arg(long, env = "CARAVEL_RESOLV_CONF", default_value = "/etc/resolv.conf")]
     pub resolv_conf: PathBuf,
@@ -450,45 +471,16 @@ pub struct UpArgs {
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Component {
     Ingress,
+    #[value(alias = "servicelb")]
+    LoadBalancer,
 }
 
-#[derive(Args, Debug)]
-pub struct DnsArgs {
-    /// Addresses to listen on, UDP and TCP, as ADDRESS:PORT.
-    #[arg(long, required = true, value_delimiter = ',')]
-    pub listen: Vec<std::net::SocketAddr>,
-    /// DNS domain of the cluster.
-    #[arg(long, default_value = "cluster.local")]
-    pub domain: String,
-    /// Upstream nameservers for external names, as ADDRESS:PORT.
-    #[arg(long, value_delimiter = ',')]
-    pub upstream: Vec<std::net::SocketAddr>,
-    /// Kubeconfig for the API server.
-    #[arg(long)]
-    pub kubeconfig: PathBuf,
-}
-
-#[derive(Args, Debug)]
-pub struct IngressArgs {
-    /// Name of this node.
-    #[arg(long)]
-    pub node: String,
-    /// Kubeconfig for the API server.
-    #[arg(long)]
-    pub kubeconfig: PathBuf,
-}
-
-#[derive(Args, Debug)]
-pub struct BalancerArgs {
-    /// Addresses to listen on, as ADDRESS:PORT.
-    #[arg(long, required = true, value_delimiter = ',')]
-    pub listen: Vec<std::net::SocketAddr>,
-    /// File with a JSON list of server URLs. It is reloaded when it changes.
-    #[arg(long)]
-    pub servers: PathBuf,
-    /// Kubeconfig that contains the cluster's CA certificate.
-    #[arg(long)]
-    pub kubeconfig: PathBuf,
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overlay {
+    /// Only between nodes on different network segments.
+    Auto,
+    /// Also between neighbours, for networks that drop packets with pod IPs.
+    Always,
 }
 
 #[derive(Args, Debug, Clone)]

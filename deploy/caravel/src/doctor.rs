@@ -1,12 +1,13 @@
 //! `caravel doctor`: what is wrong with a cluster and what to do about it, and a bundle of facts for who is to help.
 //!
-//! Asks the cluster's own service, every server by itself, the API and this machine; changes nothing. What was found is
+//! Asks the cluster's own service, every server by itself, the API and this machine; changes nothing unless `--network` is given. What was found is
 //! judged in `findings`, purely. No secret is asked for, and what looks like one is taken out of a bundle.
 
 mod api_services;
 mod bundle;
 mod facts;
 mod findings;
+mod network;
 mod node_remedies;
 mod redact;
 mod unsupported;
@@ -27,6 +28,9 @@ pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
         findings.extend(unsupported::findings(&kubeconfig).await);
         findings.extend(webhooks::findings(&kubeconfig, &facts).await);
         findings.extend(api_services::findings(&kubeconfig).await);
+        if args.network {
+            findings.extend(Box::pin(network::findings(&kubeconfig, &args.image)).await);
+        }
         findings.sort_by_key(|finding| finding.severity);
     }
     match args.output {

@@ -152,6 +152,12 @@ pub fn merge(
                     );
                 }
             }
+            Value::Array(items) if arg.get_value_delimiter().is_some() => {
+                let items: Option<Vec<_>> = items.iter().map(scalar).collect();
+                let items =
+                    items.ok_or_else(|| wrong("a nested list or mapping", "a list of strings"))?;
+                extra.push(format!("{flag}={}", items.join(",")).into());
+            }
             Value::Array(_) => return Err(wrong("a list", "a single value")),
             Value::Null => {}
             other => extra.push(

@@ -19,6 +19,7 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
     let run_dir = args.kubeconfig.with_file_name("");
     let config = caravel_ingress::Config {
         node: args.node,
+        listen: args.listen,
         run_dir: run_dir.clone(),
         client: connect::client(&config, &config.servers[0])?,
     };
@@ -37,7 +38,10 @@ pub fn keep(
     shutdown: CancellationToken,
 ) -> anyhow::Result<impl Future<Output = ()> + use<>> {
     let client = connect::client(&config.client, &config.client.servers[0])?;
-    let arguments = vec![format!("--node={}", config.name)];
+    let arguments = vec![
+        format!("--node={}", config.name),
+        format!("--listen={}", config.listen.ip()),
+    ];
     let resident = Resident {
         command: "ingress",
         arguments: Box::new(move || arguments.clone()),

@@ -279,7 +279,12 @@ async fn wait(daemon: &Command, part: Part) -> anyhow::Result<()> {
 
 async fn answers(args: crate::cli::ServerArgs) -> bool {
     match server::config(args) {
-        Ok(config) => up::ready(&config.kubeconfig_path()).await.is_ok(),
+        Ok(config) => up::ready(
+            &config.kubeconfig_path(),
+            &config.shared_url().unwrap_or_else(|| config.local_url()),
+        )
+        .await
+        .is_ok(),
         Err(_) => false,
     }
 }
@@ -321,7 +326,7 @@ fn next(daemon: &Command) -> anyhow::Result<()> {
 fn others(config: &caravel_server::ServerConfig, token: &str) {
     println!(
         "\nOn a machine that shall run pods:\n\n    caravel install node --server={} --token={token}\n\nFor another server, first here: caravel member add",
-        config.node_url()
+        config.shared_url().unwrap_or_else(|| config.node_url())
     );
 }
 

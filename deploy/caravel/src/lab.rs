@@ -1,8 +1,9 @@
 //! `caravel lab`: the commands' shell around the lab crate.
 
-use crate::cli::{LabCommand, LabDir, LabImageCommand, Output};
+use crate::cli::{IpFamily, LabCommand, LabDir, LabImageCommand, Output};
 use crate::progress::Progress;
 use anyhow::Context as _;
+use caravel_lab::features::{Families, Features};
 use caravel_lab::{Layout, Record, UpOptions, cut, daemon, down, enter, environment, status, up};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
@@ -16,12 +17,27 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             dir,
             servers,
             nodes,
+            segments,
+            ip_family,
+            load_balancer_pool,
+            api_address,
             images,
             isolated,
             server_config,
             node_config,
         } => {
+            let families = match ip_family {
+                IpFamily::Ipv4 => Families::Ipv4,
+                IpFamily::Dual => Families::Dual,
+                IpFamily::Ipv6 => Families::Ipv6,
+            };
             let options = UpOptions {
+                segments,
+                features: Features {
+                    families,
+                    load_balancer_pool,
+                    api_address,
+                },
                 servers,
                 nodes,
                 masquerade: !isolated,

@@ -4,6 +4,7 @@
 
 mod address;
 mod admission;
+mod api_address;
 mod audit;
 mod autoscaler;
 mod balancer;

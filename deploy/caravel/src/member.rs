@@ -30,10 +30,16 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
             let members = members(&mut client).await?;
             let urls: Vec<&str> = voters(&members).map(|one| one.api_url.as_str()).collect();
             let urls = match urls.is_empty() {
+                _ if !members.shared_url.is_empty() => members.shared_url.clone(),
                 true => kubeconfig.server.clone(),
                 false => urls.join(","),
             };
-            let flags = format!("--join {urls} --token {token}");
+            let shared: String = members
+                .shared_flags
+                .iter()
+                .map(|it| format!(" {}", crate::plain::plain(it)))
+                .collect();
+            let flags = format!("--join {urls} --token {token}{shared}");
             eprintln!(
                 "Run this on the new machine. The token expires in {ttl_hours} h.\n\n    caravel install server {flags}\n\nOr, in the foreground and without a systemd unit:\n"
             );

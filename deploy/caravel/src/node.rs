@@ -1,6 +1,6 @@
 //! `caravel node`: joins, and hands the node daemon its configuration.
 
-use crate::address::own_address;
+use crate::address::{lasting, own_address};
 use crate::balancer::DRAIN;
 use crate::cli::{NodeArgs, NodeSettings};
 use crate::joining::{Identity, Joining, identity};
@@ -13,9 +13,10 @@ use anyhow::Context as _;
 use caravel_agent::{Drain, ImageThresholds, NodeConfig, Sysctls};
 use caravel_auth::join::JoinToken;
 use caravel_client::{Config, Credential};
+use caravel_net::Family;
 use k8s_openapi::api::core::v1::Taint;
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr, SocketAddrV4, ToSocketAddrs as _};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -58,9 +59,17 @@ pub async fn join_and_run(
 ) -> anyhow::Result<()> {
     let name = settings.node_name.clone().map_or_else(host_name, Ok)?;
     let towards = || servers.first().and_then(|s| socket_of(s));
-    let mut address = match settings.node_ip {
-        Some(address) => address,
-        None => own_address(towards()).context("--node-ip is not given, and")?,
+    anyhow::ensure!(
+        settings.node_ip.len() < 2
+            || matches!(settings.node_ip[..], [a, b] if a.is_ipv4() != b.is_ipv4()),
+        "--node-ip: expected one address, or one IPv4 and one IPv6 address"
+    );
+    let mut address = match settings.node_ip.first() {
+        Some(address) => *address,
+        None => {
+            let source = own_address(towards()).context("--node-ip is not given, and")?;
+            lasting(source, true).await.unwrap_or(source)
+        }
     };
     let first = address;
     let joining = Joining {
@@ -99,7 +108,7 @@ pub async fn join_and_run(
         let next = async {
             let next = tokio::select! {
                 new = renewal.when_due(&identity) => (new, address),
-                new = crate::address::moved(address, first, towards), if settings.node_ip.is_none() => (identity.clone(), new),
+                new = crate::address::moved(address, first, towards), if settings.node_ip.is_empty() => (identity.clone(), new),
             };
             // A daemon that is stopping its pods is not interrupted.
             match drain.is_requested() {
@@ -133,7 +142,16 @@ async fn run_as(
     let tls = settings.node_data_dir.join("tls");
     let way = SocketAddr::from(([127, 0, 0, 1], settings.balancer_port));
     let (settings, name, identity) = (settings.clone(), name.to_owned(), identity.clone());
+    let given = settings.node_ip.get(1).copied();
     let mut config = config(settings, name, address, identity, servers, drain.clone())?;
+    let is_needed = config
+        .cluster_cidr
+        .of(Family::of(address).other())
+        .is_some();
+    config.second_ip = given.or(lasting(address, false).await.filter(|_| is_needed));
+    if config.node_ips().any(|it| it.is_ipv6()) {
+        config.listen.set_ip(Family::V6.unspecified());
+    }
     caravel_agent::close_directories(&config)?;
     let servers = Servers::open(&tls, &config.client.servers);
     config.client.servers = vec![format!("https://{way}")];
@@ -179,7 +197,7 @@ fn dns(config: &NodeConfig) -> Resident {
     let own = config.clone();
     let arguments = move || {
         let mut arguments = vec![
-            format!("--listen={}:53", own.cluster_dns),
+            format!("--listen={}", SocketAddr::new(own.cluster_dns, 53)),
             format!("--domain={}", own.cluster_domain),
         ];
         let upstreams = upstreams(&own).into_iter();
@@ -211,7 +229,7 @@ async fn until_open(way: SocketAddr) {
 /// Whom the cluster's DNS asks about other names: this machine's resolvers.
 fn upstreams(config: &NodeConfig) -> Vec<SocketAddr> {
     let text = std::fs::read_to_string(&config.resolv_conf).unwrap_or_default();
-    caravel_dns::upstreams_from(&text, &[IpAddr::V4(config.cluster_dns)])
+    caravel_dns::upstreams_from(&text, &[config.cluster_dns])
 }
 
 fn socket_of(url: &str) -> Option<SocketAddr> {
@@ -241,6 +259,7 @@ fn config(
     );
     let network = |what: &str, text: &str| {
         text.parse()
+            .map_err(|why: String| anyhow::anyhow!(why))
             .with_context(|| format!("the cluster's {what} {text:?}"))
     };
     let cluster_dns = identity
@@ -250,6 +269,7 @@ fn config(
     Ok(NodeConfig {
         name,
         node_ip: address,
+        second_ip: None,
         client: Config {
             servers: all,
             ca: identity.ca.clone(),
@@ -280,9 +300,11 @@ fn config(
         cluster_domain: identity.domain,
         cluster_cidr: network("cluster-cidr", &identity.cluster_cidr)?,
         cluster_dns,
-        api_for_pods: SocketAddrV4::new(cluster_dns, settings.balancer_port),
+        api_for_pods: SocketAddr::new(cluster_dns, settings.balancer_port),
         bridge: settings.bridge,
         mtu: settings.mtu,
+        vxlan_port: settings.vxlan_port,
+        always_tunnels: settings.overlay == crate::cli::Overlay::Always,
         resolv_conf: settings.resolv_conf,
         listen: SocketAddr::from(([0, 0, 0, 0], settings.kubelet_port)),
         serving_cert: identity.server_cert,

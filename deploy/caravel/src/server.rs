@@ -4,6 +4,7 @@ use crate::address::own_address;
 use crate::cli::ServerArgs;
 use crate::tasks;
 use anyhow::Context as _;
+use caravel_net::Cidrs;
 use caravel_server::ServerConfig;
 use std::net::SocketAddr;
 use tokio_util::sync::CancellationToken;
@@ -17,7 +18,7 @@ pub async fn run(
     let detected = detects.then_some(config.advertise);
     let shutdown = CancellationToken::new();
     tasks::cancel_after(end, shutdown.clone());
-    let server = caravel_server::run(config, shutdown.clone());
+    let server = crate::api_address::run_server(config, shutdown.clone());
     crate::address::restart_on_move(detected, shutdown, server).await
 }
 
@@ -40,10 +41,19 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         }
         _ => args.join_token,
     };
+    let ranges = |flag: &str, given: &[ipnet::IpNet]| {
+        Cidrs::new(given).map_err(|why| anyhow::anyhow!("{flag}: {why}"))
+    };
+    let needs_ipv6 = advertise.is_ipv6() || args.api_address.is_some_and(|it| it.is_ipv6());
+    let bind = match args.bind_address {
+        any if any.is_unspecified() && needs_ipv6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
+        given => given,
+    };
+    let has_balancer = !args.disable.contains(&crate::cli::Component::LoadBalancer);
     let config = ServerConfig {
         data_dir: args.server_data_dir,
         etc_dir: args.etc_dir,
-        listen: SocketAddr::new(args.bind_address, args.https_listen_port),
+        listen: SocketAddr::new(bind, args.https_listen_port),
         advertise,
         peer_port: args.peer_port,
         join: (!args.join.is_empty()).then_some(args.join),
@@ -55,8 +65,10 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         election_ms: args.election_timeout,
         name: args.name.map_or_else(host_name, Ok)?,
         tls_sans: args.tls_san,
-        cluster_cidr: args.cluster.cluster_cidr,
-        service_cidr: args.cluster.service_cidr,
+        cluster_cidr: ranges("cluster-cidr", &args.cluster.cluster_cidr)?,
+        service_cidr: ranges("service-cidr", &args.cluster.service_cidr)?,
+        api_address: args.api_address,
+        load_balancer: has_balancer.then_some(args.load_balancer_pool),
         domain: args.cluster.cluster_domain,
         node_ports: args.cluster.service_node_port_range.first
             ..=args.cluster.service_node_port_range.last,

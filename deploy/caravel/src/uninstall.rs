@@ -13,7 +13,7 @@ use owned::Owned;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -274,7 +274,7 @@ fn end(processes: &[Process], patience: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn dns_address(node: &Path) -> Option<Ipv4Addr> {
+fn dns_address(node: &Path) -> Option<IpAddr> {
     let identity = fs::read(joining::identity_file(node)).ok()?;
     let identity: serde_json::Value = serde_json::from_slice(&identity).ok()?;
     identity["dns_ip"].as_str()?.parse().ok()

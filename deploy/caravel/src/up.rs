@@ -22,13 +22,14 @@ pub async fn run(args: UpArgs) -> anyhow::Result<()> {
         config.node_url(),
         config.node_token_path(),
     );
+    let own = config.local_url();
     let shutdown = CancellationToken::new();
     // The server stays up while the node stops its pods.
     let drain = Drain::new(args.node.shutdown_grace_period);
     tasks::cancel_after(crate::shutdown::requested(drain.clone()), shutdown.clone());
     let node = async {
         let token = tokio::select! {
-            token = server_and_token(&kubeconfig, &token_file) => token?,
+            token = server_and_token(&kubeconfig, &own, &token_file) => token?,
             () = shutdown.cancelled() => return Ok(()),
         };
         tracing::info!("kubectl --kubeconfig {} get nodes", kubeconfig.display());
@@ -45,7 +46,8 @@ pub async fn run(args: UpArgs) -> anyhow::Result<()> {
     let both = async {
         let (server, node) = tokio::join!(
             async {
-                let result = caravel_server::run(config, shutdown.clone()).await;
+                let result =
+                    Box::pin(crate::api_address::run_server(config, shutdown.clone())).await;
                 shutdown.cancel();
                 result
             },
@@ -62,9 +64,9 @@ pub async fn run(args: UpArgs) -> anyhow::Result<()> {
 }
 
 /// Waits for the server, and reads the join token that it keeps for its machine.
-async fn server_and_token(kubeconfig: &Path, token: &Path) -> anyhow::Result<JoinToken> {
+async fn server_and_token(kubeconfig: &Path, own: &str, token: &Path) -> anyhow::Result<JoinToken> {
     let wait = async {
-        while ready(kubeconfig).await.is_err() {
+        while ready(kubeconfig, own).await.is_err() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -76,11 +78,10 @@ async fn server_and_token(kubeconfig: &Path, token: &Path) -> anyhow::Result<Joi
     text.parse().with_context(|| format!("{}", token.display()))
 }
 
-pub async fn ready(path: &Path) -> anyhow::Result<()> {
+/// `own` is the URL of this machine's server: no other's answer counts.
+pub async fn ready(path: &Path, own: &str) -> anyhow::Result<()> {
     let kubeconfig = Kubeconfig::parse(&std::fs::read_to_string(path)?)?;
-    // This machine's, and no other's.
-    let own = kubeconfig.server.clone();
-    connect::connect(&kubeconfig.at(&own).config())
+    connect::connect(&kubeconfig.at(own).config())
         .await?
         .apiserver_version()
         .await?;

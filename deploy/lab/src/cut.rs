@@ -6,7 +6,7 @@
 //! itself is dropped: pods' packets that pass through are not.
 
 use crate::layout::Layout;
-use crate::record::{Host, Record};
+use crate::record::{Host, Record, ipv6};
 use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::Value;
@@ -41,15 +41,16 @@ pub fn heal(layout: &Layout, from: &Host, to: &Host) -> anyhow::Result<()> {
     let address = from.address;
     // Added first, because what is not there cannot be deleted.
     let rules = format!(
-        "{}delete element ip {TABLE} {SET} {{ {address} }}\n",
-        silencing(address)
+        "{}delete element inet {TABLE} {SET} {{ {address} }}\ndelete element inet {TABLE} {SET}6 {{ {} }}\n",
+        silencing(address),
+        ipv6(address)
     );
     change(layout, to, &rules)
 }
 
 /// `host` hears everybody again.
 pub fn heal_all(layout: &Layout, host: &Host) -> anyhow::Result<()> {
-    let rules = format!("add table ip {TABLE}\ndelete table ip {TABLE}\n");
+    let rules = format!("add table inet {TABLE}\ndelete table inet {TABLE}\n");
     change(layout, host, &rules)
 }
 
@@ -60,7 +61,7 @@ pub fn cuts(layout: &Layout, record: &Record) -> anyhow::Result<Vec<Cut>> {
         if !layout.pin(&to.name, "net").exists() {
             continue;
         }
-        let listed = nft(layout, &to.name, &["-j", "list", "ruleset", "ip"], "")?;
+        let listed = nft(layout, &to.name, &["-j", "list", "ruleset", "inet"], "")?;
         let listed: Value =
             serde_json::from_slice(&listed).context("read the packet rules of a host")?;
         let silenced = silenced(&listed);
@@ -83,12 +84,16 @@ fn change(layout: &Layout, host: &Host, rules: &str) -> anyhow::Result<()> {
 
 fn silencing(from: Ipv4Addr) -> String {
     format!(
-        "add table ip {TABLE}\n\
-         add set ip {TABLE} {SET} {{ type ipv4_addr; counter; }}\n\
-         add chain ip {TABLE} input {{ type filter hook input priority -300; }}\n\
-         flush chain ip {TABLE} input\n\
-         add rule ip {TABLE} input ip saddr @{SET} drop\n\
-         add element ip {TABLE} {SET} {{ {from} }}\n"
+        "add table inet {TABLE}\n\
+         add set inet {TABLE} {SET} {{ type ipv4_addr; counter; }}\n\
+         add chain inet {TABLE} input {{ type filter hook input priority -300; }}\n\
+         flush chain inet {TABLE} input\n\
+         add rule inet {TABLE} input ip saddr @{SET} drop\n\
+         add element inet {TABLE} {SET} {{ {from} }}\n\
+         add set inet {TABLE} {SET}6 {{ type ipv6_addr; }}\n\
+         add rule inet {TABLE} input ip6 saddr @{SET}6 drop\n\
+         add element inet {TABLE} {SET}6 {{ {} }}\n",
+        ipv6(from)
     )
 }
 

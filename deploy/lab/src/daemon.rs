@@ -33,16 +33,19 @@ pub fn configure(
     layout: &Layout,
     record: &Record,
     host: &Host,
+    features: crate::features::Features,
     extra: &[String],
 ) -> anyhow::Result<()> {
     let mut lines = match host.role {
+        Role::Router => return Ok(()),
         Role::Server => {
             let mut lines = vec![
                 format!("name: {}", host.name),
-                format!("advertise-address: {}", host.address),
+                format!("advertise-address: {}", features.address(host)),
                 "tls-san:".to_owned(),
                 "- 127.0.0.1".to_owned(),
                 format!("- {}", record.gateway()),
+                format!("- {}", host.address),
                 format!("- {}", host.name),
             ];
             let others: Vec<&Host> = record
@@ -68,7 +71,7 @@ pub fn configure(
         Role::Node => {
             let mut lines = vec![
                 format!("node-name: {}", host.name),
-                format!("node-ip: {}", host.address),
+                format!("node-ip: {}", features.address(host)),
                 format!("token-file: {TOKEN_FILE}"),
                 format!("cgroup-parent: {}", layout.host_cgroup(&host.name)),
                 "server:".to_owned(),
@@ -77,6 +80,7 @@ pub fn configure(
             lines
         }
     };
+    lines.extend(features.lines(record, host.role));
     lines.extend(extra.iter().cloned());
     let path = layout
         .host_file(&host.name, "/etc/caravel/config.yaml")
@@ -97,7 +101,7 @@ pub fn give_token(layout: &Layout, host: &str, token: &str) -> anyhow::Result<()
 
 /// Starts the host's daemon, if it does not run.
 pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
-    if running(layout, host).is_some() {
+    if running(layout, host).is_some() || host.role == Role::Router {
         return Ok(());
     }
     let mut command = enter::command(layout, &host.name, program()?.as_os_str())?;

@@ -96,6 +96,14 @@ impl Layout {
         format!("cvl{}", self.id)
     }
 
+    /// The bridge of a segment, counted from 0.
+    pub fn segment(&self, index: usize) -> String {
+        match index {
+            0 => self.bridge(),
+            _ => format!("cvl{}-s{index}", self.id),
+        }
+    }
+
     pub fn veth(&self, index: usize) -> String {
         format!("cvl{}-{index}", self.id)
     }

@@ -13,6 +13,7 @@ pub mod daemon;
 pub mod down;
 pub mod enter;
 pub mod environment;
+pub mod features;
 pub mod host;
 pub mod images;
 pub mod layout;

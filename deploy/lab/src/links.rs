@@ -1,9 +1,9 @@
-//! The lab's wires: a bridge on this machine, a veth pair per host, and the rules between the lab and the world.
+//! The lab's wires: a bridge on this machine for each segment, a veth pair per host, and the rules between the lab and the world.
 //!
 //! By `ip -batch` and `nft -f`, one process per step: they are there wherever a lab runs, and their errors are readable.
 
 use crate::layout::Layout;
-use crate::record::{Host, Record};
+use crate::record::{Host, Record, Role, ipv6, nth};
 use anyhow::Context as _;
 use serde_json::Value;
 use std::io::Write as _;
@@ -30,71 +30,146 @@ pub fn in_use() -> anyhow::Result<(Value, Value)> {
     ))
 }
 
-/// The bridge with the gateway's address, and the packet rules.
+/// The commands that give a link an address of the lab.
+fn addresses(record: &Record, address: std::net::Ipv4Addr, link: &str) -> String {
+    let mut commands = format!("address add {address}/24 dev {link}\n");
+    if record.has_ipv6 {
+        commands += &format!("address add {}/64 dev {link} nodad\n", ipv6(address));
+    }
+    commands + &format!("link set {link} up\n")
+}
+
+/// The bridges with this machine's addresses, and the packet rules.
 pub fn create_bridge(layout: &Layout, record: &Record) -> anyhow::Result<()> {
-    let (bridge, gateway, bits) = (
-        layout.bridge(),
-        record.gateway(),
-        record.subnet.prefix_len(),
-    );
-    // Without an address of its own, a bridge takes that of a port and changes it when the port is removed.
-    let mac = mac_address(gateway);
-    ip(
-        &format!(
-            "link add {bridge} address {mac} type bridge\naddress add {gateway}/{bits} dev {bridge}\nlink set {bridge} up\n"
-        ),
-        Command::new("ip"),
-    )?;
+    for (index, subnet) in record.subnets().enumerate() {
+        let (bridge, gateway) = (layout.segment(index), nth(subnet, 1));
+        // Without an address of its own, a bridge takes that of a port and changes it when the port is removed.
+        let create = format!(
+            "link add {bridge} address {} type bridge\n",
+            mac_address(gateway)
+        );
+        ip(
+            &(create + &addresses(record, gateway, &bridge)),
+            Command::new("ip"),
+        )?;
+    }
     nft(&rules(layout, record))
 }
 
-/// Traffic that leaves the lab is masqueraded, or, in an isolated lab, refused at once rather than lost.
+/// IPv4 that leaves the lab is masqueraded, or, in an isolated lab, refused at once rather than lost. IPv6 never leaves it.
 fn rules(layout: &Layout, record: &Record) -> String {
-    let (table, bridge, subnet) = (layout.table(), layout.bridge(), record.subnet);
-    let body = if record.masquerade {
-        format!(
-            "chain postrouting {{ type nat hook postrouting priority srcnat; ip saddr {subnet} oifname != \"{bridge}\" masquerade; }}"
-        )
-    } else {
-        format!(
-            "chain forward {{ type filter hook forward priority filter; iifname \"{bridge}\" oifname != \"{bridge}\" reject; }}"
-        )
+    let (table, bridges) = (layout.table(), format!("\"{}*\"", layout.bridge()));
+    let refuse = format!(
+        "chain forward {{ type filter hook forward priority filter; iifname {bridges} oifname != {bridges} reject; }}"
+    );
+    let subnets = Vec::from_iter(record.subnets().map(|it| it.to_string())).join(", ");
+    let masquerade = format!(
+        "chain postrouting {{ type nat hook postrouting priority srcnat; ip saddr {{ {subnets} }} oifname != {bridges} masquerade; }}"
+    );
+    let mut rules = format!(
+        "table ip {table} {{\n{}\n}}\n",
+        if record.masquerade {
+            &masquerade
+        } else {
+            &refuse
+        }
+    );
+    if record.has_ipv6 {
+        rules += &format!("table ip6 {table} {{\n{refuse}\n}}\n");
+    }
+    rules
+}
+
+/// A host's links: the name on this machine, the segment, and the host's address there. The router has one on each segment.
+fn links_of(
+    layout: &Layout,
+    record: &Record,
+    host: &Host,
+) -> Vec<(String, usize, std::net::Ipv4Addr)> {
+    let link = |(index, subnet): (usize, ipnet::Ipv4Net)| match host.role {
+        Role::Router => Some((
+            format!("{}-r{index}", layout.bridge()),
+            index,
+            nth(subnet, 2),
+        )),
+        _ => (subnet.contains(&host.address))
+            .then(|| (layout.veth(record.index(&host.name)), index, host.address)),
     };
-    format!("table ip {table} {{\n{body}\n}}\n")
+    record.subnets().enumerate().filter_map(link).collect()
 }
 
 /// A pair between the bridge and the host's namespace, where it is `eth0` with the host's address.
 pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
-    let (veth, bridge, bits) = (
-        layout.veth(record.index(&host.name)),
-        layout.bridge(),
-        record.subnet.prefix_len(),
-    );
     let pin = layout.pin(&host.name, "net");
-    // Neighbours cache the hardware address, so it stays the same across a reboot.
-    let mac = mac_address(host.address);
-    // The peer is made inside the host's namespace: nothing is ever half moved.
-    ip(
-        &format!(
-            "link add {veth} type veth peer name eth0 address {mac} netns {}\nlink set {veth} master {bridge} up\n",
+    let enter = |program: &str| {
+        let mut nsenter = Command::new("nsenter");
+        nsenter.arg(format!("--net={}", pin.display())).arg(program);
+        nsenter
+    };
+    // Link-local addresses are usable at once, and only the router forwards without being asked to.
+    let mut settings = Vec::from_iter(record.has_ipv6.then_some("ipv6/conf/default/accept_dad 0"));
+    if host.role == Role::Router {
+        settings.push("ipv4/ip_forward 1");
+        settings.extend(record.has_ipv6.then_some("ipv6/conf/all/forwarding 1"));
+    }
+    for (name, value) in settings.iter().filter_map(|it| it.split_once(' ')) {
+        feed(enter("tee").arg(format!("/proc/sys/net/{name}")), value)?;
+    }
+    let mut inside = "link set lo up\n".to_owned();
+    for (number, (veth, segment, address)) in links_of(layout, record, host).into_iter().enumerate()
+    {
+        // Neighbours cache the hardware address, so it stays the same across a reboot.
+        let (mac, bridge, link) = (
+            mac_address(address),
+            layout.segment(segment),
+            format!("eth{number}"),
+        );
+        // The peer is made inside the host's namespace: nothing is ever half moved.
+        let pair = format!(
+            "link add {veth} type veth peer name {link} address {mac} netns {}\n",
             pin.display()
-        ),
-        Command::new("ip"),
-    )?;
-    let inside = format!(
-        "link set lo up\naddress add {}/{bits} dev eth0\nlink set eth0 up\nroute add default via {}\n",
-        host.address,
-        record.gateway()
-    );
-    let mut nsenter = Command::new("nsenter");
-    nsenter.arg(format!("--net={}", pin.display())).arg("ip");
-    ip(&inside, nsenter)
+        );
+        ip(
+            &format!("{pair}link set {veth} master {bridge} up\n"),
+            Command::new("ip"),
+        )?;
+        inside += &addresses(record, address, &link);
+    }
+    ip(&(inside + &routes(record, host)), enter("ip"))
 }
 
-/// Removes the host's link; one that does not exist is no error.
+/// Other segments are behind the router, and everything else is behind this machine.
+fn routes(record: &Record, host: &Host) -> String {
+    let own = record.subnets().find(|it| it.contains(&host.address));
+    let Some(own) = own.filter(|_| host.role != Role::Router) else {
+        return String::new();
+    };
+    let (machine, router) = (nth(own, 1), nth(own, 2));
+    let mut routes = format!("route add default via {machine}\n");
+    if record.has_ipv6 {
+        routes += &format!("route add ::/0 via {}\n", ipv6(machine));
+    }
+    for other in record.subnets().filter(|it| *it != own) {
+        routes += &format!(
+            "route add {other} via {router}\nroute add {} via {machine}\n",
+            nth(other, 1)
+        );
+        if record.has_ipv6 {
+            routes += &format!(
+                "route add {}/64 via {}\n",
+                ipv6(other.network()),
+                ipv6(router)
+            );
+        }
+    }
+    routes
+}
+
+/// Removes the host's links; one that does not exist is no error.
 pub fn disconnect(layout: &Layout, record: &Record, host: &Host) {
-    let veth = layout.veth(record.index(&host.name));
-    let _ = ip(&format!("link delete {veth}\n"), Command::new("ip"));
+    for (veth, ..) in links_of(layout, record, host) {
+        let _ = ip(&format!("link delete {veth}\n"), Command::new("ip"));
+    }
 }
 
 /// Removes bridge, veths and table; what is not there is no error.
@@ -115,6 +190,8 @@ pub fn remove(layout: &Layout) -> anyhow::Result<()> {
         let _ = ip(&format!("link delete {name}\n"), Command::new("ip"));
     }
     let table = layout.table();
+    // A kernel without IPv6 has no such table.
+    let _ = nft(&format!("table ip6 {table}\ndelete table ip6 {table}\n"));
     nft(&format!("table ip {table}\ndelete table ip {table}\n"))
 }
 

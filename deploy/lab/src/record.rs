@@ -4,13 +4,15 @@ use crate::layout::Layout;
 use anyhow::Context as _;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     Server,
     Node,
+    /// Between the segments. It has no daemon.
+    Router,
 }
 
 impl Role {
@@ -19,6 +21,7 @@ impl Role {
         match self {
             Role::Server => "server",
             Role::Node => "node",
+            Role::Router => "router",
         }
     }
 }
@@ -30,10 +33,16 @@ pub struct Host {
     pub address: Ipv4Addr,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub id: String,
+    /// The first segment, with all servers.
     pub subnet: Ipv4Net,
+    #[serde(default)]
+    pub further_subnets: Vec<Ipv4Net>,
+    /// Hosts have IPv6 addresses too.
+    #[serde(default)]
+    pub has_ipv6: bool,
     /// Loopback port of the API, balanced over the living servers.
     pub port: u16,
     /// Hosts reach the world beyond this machine.
@@ -47,6 +56,10 @@ impl Record {
     /// The bridge's address: how hosts reach this machine.
     pub fn gateway(&self) -> Ipv4Addr {
         nth(self.subnet, 1)
+    }
+
+    pub fn subnets(&self) -> impl Iterator<Item = Ipv4Net> + '_ {
+        std::iter::once(self.subnet).chain(self.further_subnets.iter().copied())
     }
 
     pub fn host(&self, name: &str) -> anyhow::Result<&Host> {
@@ -108,20 +121,35 @@ impl Record {
     }
 }
 
-/// `server-1..S`, then `node-1..N`, at .11 and up, and .101 and up.
-pub fn hosts(subnet: Ipv4Net, servers: usize, nodes: usize) -> Vec<Host> {
-    let host = |role: Role, i: usize, base: u32| Host {
+/// `server-1..S`, then `node-1..N`, at .11 and up, and .101 and up. The nodes take the segments in turn, and `router` is at .2 of each.
+pub fn hosts(subnets: &[Ipv4Net], servers: usize, nodes: usize) -> Vec<Host> {
+    let router = (subnets.len() > 1).then(|| Host {
+        name: "router".into(),
+        role: Role::Router,
+        address: nth(subnets[0], 2),
+    });
+    let host = |role: Role, i: usize, base: u32, subnet| Host {
         name: format!("{}-{i}", role.command()),
         role,
         address: nth(subnet, base + i as u32),
     };
     (1..=servers)
-        .map(|i| host(Role::Server, i, 10))
-        .chain((1..=nodes).map(|i| host(Role::Node, i, 100)))
+        .map(|i| host(Role::Server, i, 10, subnets[0]))
+        .chain((1..=nodes).map(|i| host(Role::Node, i, 100, subnets[(i - 1) % subnets.len()])))
+        .chain(router)
         .collect()
 }
 
-fn nth(subnet: Ipv4Net, n: u32) -> Ipv4Addr {
+/// The IPv6 address that goes with a host's IPv4 one, in a /64 for each segment: 10.200.5.101 has fdca:0:200:5::101.
+pub fn ipv6(address: Ipv4Addr) -> Ipv6Addr {
+    let [_, b, c, d] = address
+        .octets()
+        .map(u16::from)
+        .map(|n| ((n / 100) << 8) | ((n / 10 % 10) << 4) | (n % 10));
+    Ipv6Addr::new(0xfdca, 0, b, c, 0, 0, 0, d)
+}
+
+pub fn nth(subnet: Ipv4Net, n: u32) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(subnet.network()) + n)
 }
 
@@ -131,7 +159,7 @@ mod tests {
 
     #[test]
     fn hosts_have_names_and_addresses() {
-        let hosts = hosts("10.9.8.0/24".parse().unwrap(), 1, 2);
+        let hosts = hosts(&["10.9.8.0/24".parse().unwrap()], 1, 2);
         let seen: Vec<String> = hosts
             .iter()
             .map(|h| format!("{} {}", h.name, h.address))

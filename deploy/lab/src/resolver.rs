@@ -197,7 +197,8 @@ mod tests {
             port: 1,
             masquerade: false,
             forwarding_was_off: false,
-            hosts: crate::record::hosts(subnet, 1, 0),
+            hosts: crate::record::hosts(&[subnet], 1, 0),
+            ..Record::default()
         };
         for (name, expected) in [
             ("server-1.caravel.test", Some("10.9.8.11")),

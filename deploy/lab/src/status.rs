@@ -40,7 +40,7 @@ pub async fn status(layout: &Layout) -> anyhow::Result<Status> {
     let leader = leader(layout, &record).await;
     let hosts = record.hosts.iter().map(|host| {
         let process = daemon::running(layout, host);
-        let running = process.is_some();
+        let running = process.is_some() || host.role == Role::Router;
         HostStatus {
             name: host.name.clone(),
             role: host.role,

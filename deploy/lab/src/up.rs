@@ -1,5 +1,6 @@
 //! Building a lab and waiting until it is a cluster. The steps are one list; each says what it does, on standard error.
 
+use crate::features::{Families, Features};
 use crate::layout::Layout;
 use crate::record::{self, Host, Record};
 use crate::{cgroups, daemon, down, host, images, links, subnet};
@@ -30,6 +31,8 @@ const TOKEN_SECONDS: u64 = 3600;
 pub struct UpOptions {
     pub servers: usize,
     pub nodes: usize,
+    pub segments: usize,
+    pub features: Features,
     /// Hosts reach the world beyond this machine, masqueraded.
     pub masquerade: bool,
     /// Archives, or directories of archives, that every node has from the start.
@@ -45,7 +48,9 @@ fn has_lines(layout: &Layout, record: &Record, options: &UpOptions) -> anyhow::R
         let wanted = match host.role {
             record::Role::Server => &options.server_config,
             record::Role::Node => &options.node_config,
+            record::Role::Router => continue,
         };
+        let wanted = [&options.features.lines(record, host.role)[..], wanted].concat();
         let path = layout.host_file(&host.name, "/etc/caravel/config.yaml");
         let text = path
             .and_then(|path| std::fs::read_to_string(path).ok())
@@ -71,16 +76,18 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
         if pinned
             && record.servers().count() == options.servers
             && record.nodes().count() == options.nodes
+            && record.subnets().count() == options.segments
         {
             has_lines(layout, &record, options)?;
             return resume(layout, &record).await;
         }
         anyhow::ensure!(
             !pinned,
-            "there is another lab in {} already, with --servers {} --nodes {}; remove it with `caravel lab down --dir {}`",
+            "there is another lab in {} already, with --servers {} --nodes {} --segments {}; remove it with `caravel lab down --dir {}`",
             layout.dir().display(),
             record.servers().count(),
             record.nodes().count(),
+            record.subnets().count(),
             layout.dir().display()
         );
         // What is left of a lab after a reboot, or of an `up` that did not come far: it is made anew.
@@ -119,6 +126,10 @@ fn check(options: &UpOptions) -> anyhow::Result<()> {
         options.servers
     );
     anyhow::ensure!((1..=50).contains(&options.nodes), "--nodes must be 1 to 50");
+    anyhow::ensure!(
+        (1..=4).contains(&options.segments),
+        "--segments must be 1 to 4"
+    );
     for path in &options.images {
         anyhow::ensure!(path.exists(), "--images: {} does not exist", path.display());
     }
@@ -149,7 +160,7 @@ async fn build(
         } else {
             &options.node_config
         };
-        daemon::configure(layout, &record, member, extra)?;
+        daemon::configure(layout, &record, member, options.features, extra)?;
     }
     daemon::start_balancer(layout)?;
     images::stock(layout, &record, &options.images)?;
@@ -204,8 +215,15 @@ fn allocate(layout: &Layout, options: &UpOptions) -> anyhow::Result<Record> {
         .context("wait for another `lab up`")?;
     let (routes, addresses) = links::in_use()?;
     let seed = u32::from_str_radix(layout.id(), 16).unwrap_or_default();
-    let subnet = subnet::choose(&subnet::taken(&routes, &addresses), seed)
-        .context("no /24 of 10.200.0.0/13 is free on this machine")?;
+    let (mut taken, mut subnets) = (subnet::taken(&routes, &addresses), Vec::new());
+    for _ in 0..options.segments {
+        subnets.push(
+            subnet::choose(&taken, seed)
+                .context("no /24 of 10.200.0.0/13 is free on this machine")?,
+        );
+        taken.extend(subnets.last());
+    }
+    let names_ipv6 = options.server_config.iter().any(|line| line.contains("::"));
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
         .and_then(|l| l.local_addr())
         .context("find a free port")?
@@ -214,11 +232,13 @@ fn allocate(layout: &Layout, options: &UpOptions) -> anyhow::Result<Record> {
         options.masquerade && fs::read_to_string(FORWARDING).is_ok_and(|v| v.trim() == "0");
     let record = Record {
         id: layout.id().to_owned(),
-        subnet,
+        subnet: subnets[0],
+        further_subnets: subnets[1..].to_vec(),
+        has_ipv6: names_ipv6 || options.features.families != Families::Ipv4,
         port,
         masquerade: options.masquerade,
         forwarding_was_off,
-        hosts: record::hosts(subnet, options.servers, options.nodes),
+        hosts: record::hosts(&subnets, options.servers, options.nodes),
     };
     record.save(layout)?;
     cgroups::create(&layout.cgroup())?;

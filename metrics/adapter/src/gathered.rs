@@ -87,7 +87,7 @@ impl Gathered {
         now: u64,
     ) -> Question {
         let node = self.nodes.entry(name.to_owned()).or_default();
-        node.pods.refresh(cluster.pods_on(name), now);
+        node.pods.refresh(cluster, name, now);
         self.wants.expire(now);
         let (wants, omitted) = self
             .wants
@@ -158,7 +158,7 @@ impl Gathered {
         now: u64,
     ) {
         let mut node = self.remove(name);
-        node.pods.refresh(cluster.pods_on(name), now);
+        node.pods.refresh(cluster, name, now);
         (node.serial, node.heard) = (Some(question.serial), now);
         let own = answer
             .omitted

@@ -87,7 +87,7 @@ pub(crate) fn page(
     } else {
         &monitor.name
     };
-    let address = format!("{}:{}", text(&status.pod_ip), port.number);
+    let address = caravel_net::host_port(&text(&status.pod_ip), port.number);
     let mut labels = Labels::new();
     if !endpoint.relabelings.is_empty() {
         discover(&mut labels, &port, service, pod);

@@ -24,3 +24,6 @@ pub use windows::{MISSING, Recorded, Windows, is_missing};
 pub const TARGET_LABELS: [&str; 3] = ["namespace", "node", "pod"];
 /// The label that Prometheus keeps a series' own name in.
 pub const NAME: &str = "__name__";
+
+/// The series that a node's Ingress proxy reports. They belong to a namespace, and to no pod.
+pub const INGRESS_PREFIX: &str = "caravel_ingress_";

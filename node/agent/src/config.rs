@@ -1,11 +1,11 @@
 //! What a node daemon is told at its start. Plain data: whoever reads flags and files fills it in.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ipnet::Ipv4Net;
+use caravel_net::Cidrs;
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
 #[derive(Clone, Debug)]
@@ -14,6 +14,8 @@ pub struct NodeConfig {
     pub name: String,
     /// The address under which the other machines reach this one.
     pub node_ip: IpAddr,
+    /// Its address in the other IP family, if the cluster uses that.
+    pub second_ip: Option<IpAddr>,
     /// The API servers, and who this node is (`system:node:<name>`).
     pub client: caravel_client::Config,
     /// Labels and taints of a node that registers for the first time; labels are also kept on a known one.
@@ -40,14 +42,18 @@ pub struct NodeConfig {
     pub cgroup_parent: String,
 
     pub cluster_domain: String,
-    pub cluster_cidr: Ipv4Net,
+    pub cluster_cidr: Cidrs,
     /// Address of the Service `kube-system/kube-dns`.
-    pub cluster_dns: Ipv4Addr,
+    pub cluster_dns: IpAddr,
     /// Where pods reach whichever API server is ready: an address of this machine alone.
-    pub api_for_pods: SocketAddrV4,
+    pub api_for_pods: SocketAddr,
     /// Name of the bridge that pods hang on, at most 15 bytes.
     pub bridge: String,
+    /// The most; the node's link and its tunnel may need less.
     pub mtu: u32,
+    pub vxlan_port: u16,
+    /// VXLAN towards neighbours too.
+    pub always_tunnels: bool,
     /// The machine's resolver file, for `dnsPolicy: Default`.
     pub resolv_conf: PathBuf,
 
@@ -75,6 +81,10 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    pub fn node_ips(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        std::iter::once(self.node_ip).chain(self.second_ip)
+    }
+
     /// Holds a pod's volumes and files.
     pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
         self.kubelet_dir.join("pods").join(uid)

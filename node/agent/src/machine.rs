@@ -2,9 +2,11 @@
 //!
 //! CPUs, memory and disks can be resized while the daemon runs, so whoever reports them reads them again. An unreadable fact is empty, as the kubelet reports it.
 
+pub(crate) mod annotations;
 pub(crate) mod closed;
 pub(crate) mod drain;
 pub(crate) mod health;
+pub(crate) mod heartbeat;
 pub(crate) mod lease;
 pub(crate) mod network;
 pub(crate) mod node;

@@ -6,6 +6,7 @@ use anyhow::Context;
 use caravel_exporter::Registry;
 use caravel_images::{ImageStore, Registries};
 use caravel_runtime::{Runtime, Shims, ShimsConfig};
+use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio::sync::{Notify, watch};
@@ -126,6 +127,8 @@ pub async fn run_with(
         demands: watch::Sender::default(),
         health: watch::Sender::new(Health::starting()),
         reported_health: watch::Sender::default(),
+        annotations: watch::Sender::default(),
+        heartbeat: Default::default(),
         shutdown: shutdown.clone(),
         config,
     });
@@ -139,6 +142,7 @@ pub async fn run_with(
     }
 
     // 3. Node first: whatever follows is allowed to a node that is known.
+    let uplink = network::uplink::Uplink::observe(&world, None).await;
     let Some(registered) = node::register(&world).await else {
         return Ok(());
     };
@@ -194,7 +198,22 @@ pub async fn run_with(
         following.shutdown.run_until_cancelled(follow).await;
     });
     tasks.start(network::policies::keep(world.clone(), slices.clone()));
+    let announced = watch::Sender::default();
+    tasks.start(network::announcements::keep(
+        world.clone(),
+        announced.clone(),
+        nodes.clone(),
+        slices.clone(),
+    ));
+    let annotating = crate::machine::annotations::keep(world.clone(), nodes.clone());
+    tasks.start(
+        shutdown
+            .clone()
+            .run_until_cancelled_owned(annotating)
+            .map(drop),
+    );
     let cluster = Cluster {
+        announced,
         services,
         slices,
         ranges,
@@ -207,6 +226,7 @@ pub async fn run_with(
         nodes.clone(),
         nodes_changed,
         opened,
+        uplink,
     ));
     tasks.start(node::report(
         world.clone(),
@@ -215,7 +235,7 @@ pub async fn run_with(
     ));
     let collector = Arc::new(image_collection::Collector::default());
     tasks.start(image_collection::keep(world.clone(), collector.clone()));
-    let scraped = Arc::new(Scraped::new(&world.config.name));
+    let scraped = Arc::new(Scraped::new(&world.config.name, &world.config.run_dir));
     tasks.start(scraping::keep(world.clone(), scraped.clone()));
 
     // 5. Pods last.

@@ -4,6 +4,7 @@
 //! the others nothing. Only while a server asks: where a Prometheus is the source of the cluster's metrics, nobody does.
 //! What goes wrong is told as an event of the pod. `caravel_scrape` says which pods are asked, and keeps what they tell.
 
+mod ingress;
 mod page;
 mod schedule;
 
@@ -38,6 +39,7 @@ const MOST_SERIES: usize = 10_000;
 
 /// What the pods told, and when a server last wanted to know.
 pub(crate) struct Scraped {
+    pub ingress: ingress::Proxy,
     began: Instant,
     windows: Mutex<Windows>,
     asked: Mutex<Option<Instant>>,
@@ -46,8 +48,9 @@ pub(crate) struct Scraped {
 }
 
 impl Scraped {
-    pub fn new(node: &str) -> Self {
+    pub fn new(node: &str, run_dir: &std::path::Path) -> Self {
         Self {
+            ingress: ingress::Proxy::new(run_dir),
             began: Instant::now(),
             windows: Mutex::new(Windows::new(node)),
             asked: Mutex::new(None),
@@ -81,6 +84,7 @@ struct Read {
 pub(crate) async fn keep(world: Arc<World>, scraped: Arc<Scraped>) {
     let mut schedule = Schedule::default();
     let mut reading: JoinSet<Read> = JoinSet::new();
+    let (mut proxied, mut proxy_due) = (Vec::new(), Instant::now());
     loop {
         tokio::select! {
             () = world.shutdown.cancelled() => return,
@@ -97,15 +101,28 @@ pub(crate) async fn keep(world: Arc<World>, scraped: Arc<Scraped>) {
             }
             () = tokio::time::sleep(LOOK) => {}
         }
+        if proxy_due <= Instant::now() && scraped.is_wanted() {
+            proxy_due = Instant::now() + ingress::PERIOD;
+            proxied.clear();
+            for (of, samples) in scraped.ingress.samples().await {
+                proxied.push(of.key.clone());
+                if let Err(why) = scraped.windows.lock().record(of, scraped.now(), samples) {
+                    tracing::warn!(why, "the metrics of a namespace's Ingresses are not kept");
+                }
+            }
+        }
         let targets = if scraped.is_wanted() {
             targets(world.pods.list(), &scraped.monitored.lock())
         } else {
             BTreeMap::new()
         };
-        scraped
-            .windows
-            .lock()
-            .retain(|key| targets.contains_key(key), scraped.now());
+        scraped.windows.lock().retain(
+            |key| {
+                targets.contains_key(key)
+                    || proxied.binary_search_by(|it| it.as_str().cmp(key)).is_ok()
+            },
+            scraped.now(),
+        );
         let room = AT_ONCE - reading.len();
         let pages = targets.iter().map(|(key, asked)| {
             (

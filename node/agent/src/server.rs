@@ -113,11 +113,27 @@ pub(crate) async fn serve(
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     let acceptor = tls::acceptor(&certificates)?;
-    let listener = tokio::net::TcpListener::bind(listen)
-        .await
-        .with_context(|| format!("listen on {listen} for the node's API"))?;
+    let listener =
+        listener(listen).with_context(|| format!("listen on {listen} for the node's API"))?;
     tasks::accept(listener, acceptor, Arc::new(state), shutdown).await;
     Ok(())
+}
+
+/// `[::]` takes IPv4 too, whatever the machine's default is.
+pub(crate) fn listener(address: SocketAddr) -> std::io::Result<tokio::net::TcpListener> {
+    use socket2::{Domain, Socket, Type};
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM.nonblocking(),
+        None,
+    )?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(1024)?;
+    tokio::net::TcpListener::from_std(socket.into())
 }
 
 /// One request: who, may they, then the handler by the first part of the path.
@@ -234,7 +250,12 @@ async fn metrics(state: &State) -> Response<Body> {
             answer(
                 StatusCode::OK,
                 caravel_exporter::TEXT,
-                [&own[..], volumes.as_bytes()].concat(),
+                [
+                    &own[..],
+                    volumes.as_bytes(),
+                    state.scraped.ingress.page().await.as_bytes(),
+                ]
+                .concat(),
             )
         }
         Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),

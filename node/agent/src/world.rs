@@ -52,21 +52,28 @@ pub(crate) struct World {
     pub health: watch::Sender<Health>,
     /// The health that was last written to the Node.
     pub reported_health: watch::Sender<Health>,
+    /// What the Node's annotations are to be. `None` removes one.
+    pub annotations: watch::Sender<BTreeMap<&'static str, Option<String>>>,
+    pub heartbeat: parking_lot::Mutex<crate::machine::heartbeat::Heartbeat>,
     pub shutdown: CancellationToken,
 }
 
 impl World {
+    pub fn annotate(&self, key: &'static str, value: Option<String>) {
+        (self.annotations).send_if_modified(|all| all.insert(key, value.clone()) != Some(value));
+    }
+
     pub fn demand(&self, uid: &str, demand: Demand) {
         self.demands
             .send_modify(|all| drop(all.insert(uid.to_owned(), demand)));
     }
 
-    pub fn facts(&self, ip: Option<IpAddr>) -> Facts {
+    pub fn facts(&self, ips: &[IpAddr]) -> Facts {
         let machine = Machine::read(&self.config.kubelet_dir);
         Facts {
             node: self.config.name.clone(),
-            host_ips: vec![self.config.node_ip.to_string()],
-            pod_ips: ip.into_iter().map(|ip| ip.to_string()).collect(),
+            host_ips: self.config.node_ips().map(|ip| ip.to_string()).collect(),
+            pod_ips: ips.iter().map(|ip| ip.to_string()).collect(),
             allocatable_cpu_milli: machine.cpu_milli - self.config.reserved_cpu_milli,
             allocatable_memory: machine.memory - self.config.reserved_memory,
             allocatable_storage: machine.allocatable_storage(),
@@ -92,7 +99,7 @@ impl World {
     pub fn surroundings<'a>(&'a self, files: &'a MachineFiles) -> Surroundings<'a> {
         Surroundings {
             cluster_domain: &self.config.cluster_domain,
-            cluster_dns: IpAddr::V4(self.config.cluster_dns),
+            cluster_dns: self.config.cluster_dns,
             host_resolv: &files.resolv,
             host_hosts: &files.hosts,
             host_name: files.hostname.trim(),

@@ -14,6 +14,7 @@ mod server;
 mod source;
 mod state;
 mod tasks;
+mod traffic;
 
 pub use demand::demand;
 pub use server::{Config, LONGEST_EXIT};
@@ -28,7 +29,16 @@ use std::sync::Arc;
 pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow::Result<()> {
     let current = state::Current::default();
     let server = Arc::new(server::Server::new(current.clone())?);
+    let states = current.subscribe();
+    let read = || {
+        states
+            .borrow()
+            .as_ref()
+            .map(|it| it.counters.read())
+            .unwrap_or_default()
+    };
     tokio::select! {
+        () = traffic::serve(&config.run_dir, read) => {}
         () = Box::pin(source::follow(config.client.clone(), current)) => {}
         () = Box::pin(server.serve(&config, shutdown)) => {}
     }

@@ -40,8 +40,8 @@ pub(crate) async fn handle(
     let Some(backend) = state.table.route(&name, head.uri.path()) else {
         return page(StatusCode::NOT_FOUND, "404 page not found\n");
     };
-    let logged = (backend.options.access_log)
-        .then(|| (head.method.clone(), head.uri.clone(), Instant::now()));
+    let started = Instant::now();
+    let logged = (backend.options.access_log).then(|| (head.method.clone(), head.uri.clone()));
     let redirects = !connection.client.is_tls
         && backend.options.ssl_redirect
         && state.table.secret(&name).is_some()
@@ -59,7 +59,10 @@ pub(crate) async fn handle(
         )
         .await
     };
-    if let Some((method, uri, started)) = logged {
+    if !redirects {
+        state.counters.of_backends[backend.index].count(response.status(), started.elapsed());
+    }
+    if let Some((method, uri)) = logged {
         let (ingress, status) = (&backend.ingress, response.status().as_u16());
         let (client, millis) = (connection.client.ip, started.elapsed().as_millis());
         tracing::info!(%ingress, %client, %method, host = name, path = uri.path(), status, millis, "request");

@@ -41,6 +41,8 @@ pub struct Config {
     /// For events about this node.
     pub node: String,
     pub client: kube::Client,
+    /// `0.0.0.0`, or `::` for both families.
+    pub listen: std::net::IpAddr,
     /// For the lock files by which two proxies know of each other.
     pub run_dir: std::path::PathBuf,
 }
@@ -193,7 +195,7 @@ impl Server {
                 () = &mut close => return,
             };
             let client = Client {
-                ip: peer.ip(),
+                ip: peer.ip().to_canonical(),
                 is_tls,
             };
             if let Ok(permit) = permit {

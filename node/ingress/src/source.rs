@@ -68,6 +68,7 @@ pub(crate) async fn follow(client: kube::Client, current: Current) {
     let (loaded, mut certificates) = tokio::sync::watch::channel(None);
     let mut feed = Box::pin(certificates::follow(&client, &loaded));
     let (mut listed, mut table, mut due) = ([false; 4], None::<Arc<Table>>, None);
+    let mut counters = Arc::<crate::traffic::Counters>::default();
     loop {
         tokio::select! {
             Some((source, is_listed)) = changes.next() => {
@@ -80,13 +81,18 @@ pub(crate) async fn follow(client: kube::Client, current: Current) {
                 due = None;
                 let all = ingresses.state();
                 let is_needed = classes.state().iter().any(|it| is_built_in(it)) && all.iter().any(|it| is_ours(it));
-                let table = table.get_or_insert_with(|| Table::build(all.iter().map(AsRef::as_ref)).into());
+                let table = table.get_or_insert_with(|| {
+                    let table = Table::build(all.iter().map(AsRef::as_ref));
+                    counters = counters.carried_to(&table).into();
+                    table.into()
+                });
                 let certificates = certificates.borrow().clone();
                 // A process that replaces another must not take its connections before it has the certificates.
                 if certificates.is_some() || !is_needed {
                     current.send_replace(Some(Arc::new(State {
                         upstreams: state::upstreams(table, &services.state(), &slices.state()),
                         table: table.clone(),
+                        counters: counters.clone(),
                         certificates: certificates.unwrap_or_default(),
                         is_needed,
                     })));

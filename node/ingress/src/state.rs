@@ -19,6 +19,7 @@ pub(crate) struct State {
     pub table: Arc<Table>,
     /// For each of the table's backends.
     pub upstreams: Vec<Arc<Upstream>>,
+    pub counters: Arc<crate::traffic::Counters>,
     pub certificates: Certificates,
     /// Whether the class and an Ingress of it exist.
     pub is_needed: bool,
@@ -85,7 +86,9 @@ fn upstream(backend: &Backend, service: &Service, slices: &[&EndpointSlice]) -> 
     })?;
     let name = port.name.as_deref().unwrap_or_default();
     let (mut ready, mut serving) = (Vec::new(), Vec::new());
-    for slice in slices {
+    // A dual-stack Service has each pod twice.
+    let family = caravel_net::balancer::families(service)[0];
+    for slice in slices.iter().filter(|it| it.address_type == family.name()) {
         let mut ports = slice.ports.iter().flatten();
         let number = ports.find(|it| it.name.as_deref().unwrap_or_default() == name);
         let Some(number) = number.and_then(|it| u16::try_from(it.port?).ok()) else {
@@ -116,7 +119,11 @@ fn upstream(backend: &Backend, service: &Service, slices: &[&EndpointSlice]) -> 
 
 /// The proxy runs in the node's network, whose loopback and link-local services must stay private.
 fn is_reachable(ip: &IpAddr) -> bool {
-    matches!(ip, IpAddr::V4(ip) if !ip.is_loopback() && !ip.is_link_local() && !ip.is_unspecified())
+    let is_link_local = match ip.to_canonical() {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    !is_link_local && !ip.to_canonical().is_loopback() && !ip.to_canonical().is_unspecified()
 }
 
 #[cfg(test)]

@@ -6,28 +6,29 @@
 use std::io;
 use std::process::Command;
 
-use ipnet::Ipv4Net;
+use caravel_net::Family;
+use ipnet::IpNet;
 
 const OURS: &str = "-m comment --comment caravel-pods -j ACCEPT";
 
 /// Adds the rules that are missing. A machine without iptables needs none.
-pub fn allow(pods: Ipv4Net) -> io::Result<()> {
-    missing(&iptables("-S FORWARD").unwrap_or_default(), pods)
+pub fn allow(pods: IpNet) -> io::Result<()> {
+    let family = Family::of(pods.addr());
+    missing(&iptables(family, "-S FORWARD").unwrap_or_default(), pods)
         .iter()
-        .try_for_each(|rule| iptables(rule).map(drop))
+        .try_for_each(|rule| iptables(family, rule).map(drop))
 }
 
 pub(crate) fn remove() {
-    for rule in iptables("-S FORWARD")
-        .unwrap_or_default()
-        .lines()
-        .filter(|rule| rule.ends_with(OURS))
-    {
-        let _ = iptables(&rule.replacen("-A", "-D", 1));
+    for family in Family::BOTH {
+        let chain = iptables(family, "-S FORWARD").unwrap_or_default();
+        for rule in chain.lines().filter(|rule| rule.ends_with(OURS)) {
+            let _ = iptables(family, &rule.replacen("-A", "-D", 1));
+        }
     }
 }
 
-fn missing(chain: &str, pods: Ipv4Net) -> Vec<String> {
+fn missing(chain: &str, pods: IpNet) -> Vec<String> {
     let wanted = ["-s", "-d"].map(|side| format!("-A FORWARD {side} {} {OURS}", pods.trunc()));
     wanted
         .into_iter()
@@ -35,8 +36,12 @@ fn missing(chain: &str, pods: Ipv4Net) -> Vec<String> {
         .collect()
 }
 
-fn iptables(arguments: &str) -> io::Result<String> {
-    let output = Command::new("iptables")
+fn iptables(family: Family, arguments: &str) -> io::Result<String> {
+    let program = match family {
+        Family::V4 => "iptables",
+        Family::V6 => "ip6tables",
+    };
+    let output = Command::new(program)
         .args(["-w", "5"])
         .args(arguments.split(' '))
         .output()?;

@@ -3,20 +3,21 @@
 //! One file per pod under the state directory (`<uid>` holds the address) is the whole truth, so a
 //! restarted daemon knows every address in use. Addresses are handed out in turn, so that one just
 //! freed is not given to a stranger at once. The network, the gateway (first) and the broadcast
-//! address are never given out.
+//! address are never given out. The address of a second IP family has the same offset in its range, and is not stored.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use ipnet::Ipv4Net;
+use caravel_net::{Cidrs, nth, number};
+use ipnet::IpNet;
 
 /// Why an address could not be had or remembered.
 #[derive(Debug, thiserror::Error)]
 pub enum IpamError {
     /// Every address of the range is in use.
     #[error("no free address left in {0}: delete pods or give the node a larger range")]
-    Exhausted(Ipv4Net),
+    Exhausted(IpNet),
     /// The state directory could not be read or written.
     #[error("address book {path}: {source}")]
     Io {
@@ -30,15 +31,16 @@ pub enum IpamError {
 /// The address book of one node.
 #[derive(Debug)]
 pub struct Ipam {
-    range: Ipv4Net,
+    ranges: Cidrs,
     dir: PathBuf,
-    taken: BTreeMap<String, Ipv4Addr>,
-    last: Ipv4Addr,
+    taken: BTreeMap<String, IpAddr>,
+    last: IpAddr,
 }
 
 impl Ipam {
-    /// Opens the book in `dir`, forgetting entries that lie outside `range`.
-    pub fn open(dir: &Path, range: Ipv4Net) -> Result<Self, IpamError> {
+    /// Opens the book in `dir`, forgetting entries that lie outside the primary range.
+    pub fn open(dir: &Path, ranges: Cidrs) -> Result<Self, IpamError> {
+        let range = ranges.primary();
         let io = |source| IpamError::Io {
             path: dir.to_owned(),
             source,
@@ -50,8 +52,7 @@ impl Ipam {
             let Ok(text) = std::fs::read_to_string(entry.path()) else {
                 continue;
             };
-            if let (Ok(ip), Some(uid)) =
-                (text.trim().parse::<Ipv4Addr>(), entry.file_name().to_str())
+            if let (Ok(ip), Some(uid)) = (text.trim().parse::<IpAddr>(), entry.file_name().to_str())
                 && range.contains(&ip)
             {
                 taken.insert(uid.to_owned(), ip);
@@ -63,7 +64,7 @@ impl Ipam {
             .copied()
             .unwrap_or_else(|| gateway(range));
         Ok(Self {
-            range,
+            ranges,
             dir: dir.to_owned(),
             taken,
             last,
@@ -71,14 +72,14 @@ impl Ipam {
     }
 
     /// The address of this pod: the one it has, or the next free one.
-    pub fn allocate(&mut self, uid: &str) -> Result<Ipv4Addr, IpamError> {
+    pub fn allocate(&mut self, uid: &str) -> Result<IpAddr, IpamError> {
         if let Some(ip) = self.taken.get(uid) {
             return Ok(*ip);
         }
-        let ip = next_free(self.range, self.last, |ip| {
+        let ip = next_free(self.ranges, self.last, |ip| {
             self.taken.values().any(|t| *t == ip)
         })
-        .ok_or(IpamError::Exhausted(self.range))?;
+        .ok_or(IpamError::Exhausted(self.ranges.primary()))?;
         let path = self.dir.join(uid);
         std::fs::write(&path, ip.to_string()).map_err(|source| IpamError::Io { path, source })?;
         self.taken.insert(uid.to_owned(), ip);
@@ -100,12 +101,12 @@ impl Ipam {
     }
 
     /// Every pod with an address, for finding leftovers.
-    pub fn pods(&self) -> impl Iterator<Item = (&str, Ipv4Addr)> {
+    pub fn pods(&self) -> impl Iterator<Item = (&str, IpAddr)> {
         self.taken.iter().map(|(uid, ip)| (uid.as_str(), *ip))
     }
 
     /// The address of this pod, if it has one.
-    pub fn get(&self, uid: &str) -> Option<Ipv4Addr> {
+    pub fn get(&self, uid: &str) -> Option<IpAddr> {
         self.taken.get(uid).copied()
     }
 }
@@ -114,7 +115,7 @@ impl Ipam {
 pub fn holders(dir: &Path) -> std::collections::BTreeSet<String> {
     let holder = |entry: std::fs::DirEntry| {
         let text = std::fs::read_to_string(entry.path()).ok()?;
-        text.trim().parse::<Ipv4Addr>().ok()?;
+        text.trim().parse::<IpAddr>().ok()?;
         entry.file_name().into_string().ok()
     };
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
@@ -122,17 +123,25 @@ pub fn holders(dir: &Path) -> std::collections::BTreeSet<String> {
 }
 
 /// The bridge's own address: the first of the range.
-pub fn gateway(range: Ipv4Net) -> Ipv4Addr {
-    Ipv4Addr::from(u32::from(range.network()) + 1)
+pub fn gateway(range: IpNet) -> IpAddr {
+    nth(range, 1)
 }
 
-fn next_free(range: Ipv4Net, last: Ipv4Addr, taken: impl Fn(Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
-    let first = u32::from(range.network()) + 2;
-    let end = u32::from(range.broadcast());
-    let count = end.checked_sub(first).filter(|n| *n > 0)?;
-    let start = u32::from(last).max(first - 1) + 1 - first;
+/// The address in the secondary range that goes with `ip` of the primary one.
+pub fn second_ip(ranges: Cidrs, ip: IpAddr) -> Option<IpAddr> {
+    let (primary, secondary) = (ranges.primary(), ranges.iter().nth(1)?);
+    let offset = number(ip).checked_sub(number(primary.network()))?;
+    Some(nth(secondary, offset)).filter(|it| primary.contains(&ip) && secondary.contains(it))
+}
+
+fn next_free(ranges: Cidrs, last: IpAddr, taken: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+    let span = |range: IpNet| number(range.broadcast()) - number(range.network());
+    // Short IPv6 addresses are easier to read, and no node runs more pods.
+    let end = ranges.iter().map(span).min()?.min(0xffff);
+    let count = end.checked_sub(2).filter(|n| *n > 0)?;
+    let start = (number(last) - number(ranges.primary().network())).saturating_sub(1);
     (0..count)
-        .map(|i| Ipv4Addr::from(first + (start + i) % count))
+        .map(|i| nth(ranges.primary(), 2 + (start + i) % count))
         .find(|ip| !taken(*ip))
 }
 
@@ -143,7 +152,7 @@ mod tests {
     #[test]
     fn hands_out_in_turn_and_remembers() {
         let dir = tempfile::tempdir().unwrap();
-        let range: Ipv4Net = "10.42.1.0/29".parse().unwrap();
+        let range: Cidrs = "10.42.1.0/29".parse().unwrap();
         let mut book = Ipam::open(dir.path(), range).unwrap();
         let ips: Vec<_> = ["a", "b", "c"]
             .map(|u| book.allocate(u).unwrap().to_string())
@@ -172,5 +181,16 @@ mod tests {
         );
         assert!(matches!(book.allocate("g"), Err(IpamError::Exhausted(_))));
         book.release("nobody").unwrap();
+    }
+
+    #[test]
+    fn the_smaller_range_limits_both_families() {
+        let dir = tempfile::tempdir().unwrap();
+        let ranges: Cidrs = "fd00::/64,10.42.1.0/30".parse().unwrap();
+        let mut book = Ipam::open(dir.path(), ranges).unwrap();
+        let ip = book.allocate("a").unwrap();
+        assert_eq!(ip.to_string(), "fd00::2");
+        assert_eq!(second_ip(ranges, ip), "10.42.1.2".parse().ok());
+        assert!(book.allocate("b").is_err());
     }
 }

@@ -1,17 +1,17 @@
 //! Taking this machine's part of the pods' network away. What is not ours stays: links are known by their names, routes by
 //! their protocol number, rules by their table.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::process::{Command, Stdio};
 
 use crate::links::Links;
 use crate::pods::{NetworkError, VETH};
 
-/// Removes pods' links, the bridge, routes to other nodes' pods, the DNS address and the packet rules. Doing it again is no error.
+/// Removes pods' links, the bridge, the tunnel, routes to other nodes' pods, the DNS address and the packet rules. Doing it again is no error.
 ///
 /// # Errors
 /// When the kernel refuses.
-pub async fn leave(bridge: &str, dns: Option<Ipv4Addr>) -> Result<(), NetworkError> {
+pub async fn leave(bridge: &str, dns: Option<IpAddr>) -> Result<(), NetworkError> {
     let links = Links::open()?;
     for name in links.names(VETH).await? {
         // Behind the prefix stands a part of a UID. Others' links may begin alike.
@@ -23,8 +23,9 @@ pub async fn leave(bridge: &str, dns: Option<Ipv4Addr>) -> Result<(), NetworkErr
         }
     }
     links.remove(bridge).await?;
-    for (cidr, via) in links.peer_routes().await? {
-        links.remove_route(cidr, via).await?;
+    links.remove(crate::tunnel::LINK).await?;
+    for route in links.peer_routes().await? {
+        links.remove_route(&route).await?;
     }
     if let Some(dns) = dns {
         links.remove_local_address(dns).await?;
@@ -32,7 +33,14 @@ pub async fn leave(bridge: &str, dns: Option<Ipv4Addr>) -> Result<(), NetworkErr
     crate::forward::remove();
     // It fails where there is no such table.
     let policy = crate::policy::TABLE;
-    for (family, table) in [("ip", "caravel"), ("ip", policy), ("bridge", policy)] {
+    for (family, table) in [
+        ("ip", "caravel"),
+        ("ip6", "caravel"),
+        ("ip", policy),
+        ("ip6", policy),
+        ("bridge", policy),
+        ("inet", crate::tunnel::LINK),
+    ] {
         let _ = Command::new("nft")
             .args(["delete", "table", family, table])
             .stdin(Stdio::null())

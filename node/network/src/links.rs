@@ -3,21 +3,23 @@
 //! Every function is idempotent: what is already as asked is left alone.
 
 mod drift;
+mod routing;
+mod survey;
+mod vxlan;
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use futures::TryStreamExt;
-use ipnet::Ipv4Net;
-use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteProtocol, RouteScope};
-use rtnetlink::{
-    Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder,
+use ipnet::IpNet;
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, CacheInfo,
 };
+use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
+use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
-use crate::routes::{PROTOCOL, PeerNode};
+pub use survey::Interface;
 
 /// A netlink operation that failed, and what it was for.
 #[derive(Debug, thiserror::Error)]
@@ -113,28 +115,29 @@ impl Links {
             .ok_or_else(|| LinkError::NoLink(name.to_owned()))
     }
 
-    /// Creates the bridge with a fixed hardware address (pods remember it as their gateway's) and its IP.
-    pub async fn ensure_bridge(
-        &self,
-        name: &str,
-        address: Ipv4Net,
-        mtu: u32,
-    ) -> Result<u32, LinkError> {
+    /// Creates the bridge with a fixed hardware address, which pods remember as their gateway's. It is still down.
+    pub async fn ensure_bridge(&self, name: &str, gateway: IpAddr) -> Result<u32, LinkError> {
         if self.index(name).await?.is_none() {
-            let [a, b, c, d] = address.addr().octets();
-            let bridge = LinkBridge::new(name)
-                .address(vec![0x02, 0xca, a, b, c, d])
-                .mtu(mtu)
-                .build();
-            exists(self.handle.link().add(bridge).execute().await, libc::EEXIST)
-                .doing(|| format!("create bridge {name}"))?;
+            let [a, b, c, d] = crate::tunnel::node_bytes(gateway);
+            let bridge = LinkBridge::new(name).address(vec![0x02, 0xca, a, b, c, d]);
+            exists(
+                self.handle
+                    .link()
+                    .add(bridge.down().build())
+                    .execute()
+                    .await,
+                libc::EEXIST,
+            )
+            .doing(|| format!("create bridge {name}"))?;
         }
+        self.must_index(name).await
+    }
+
+    /// Brings a link up with this MTU.
+    pub async fn raise(&self, name: &str, mtu: u32) -> Result<u32, LinkError> {
         let index = self.must_index(name).await?;
-        self.add_address(index, address).await?;
-        self.set(LinkUnspec::new_with_index(index).up(), || {
-            format!("bring up {name}")
-        })
-        .await?;
+        let change = LinkUnspec::new_with_index(index).mtu(mtu).up();
+        (self.set(change, || format!("bring up {name} with MTU {mtu}"))).await?;
         Ok(index)
     }
 
@@ -151,42 +154,45 @@ impl Links {
             .doing(what)
     }
 
-    /// Adds an address to a link.
-    pub async fn add_address(&self, index: u32, address: Ipv4Net) -> Result<(), LinkError> {
-        let add = self
-            .handle
-            .address()
-            .add(index, IpAddr::V4(address.addr()), address.prefix_len())
-            .execute()
-            .await;
-        exists(add, libc::EEXIST).doing(|| format!("add address {address}"))
+    /// Adds an address to a link. It is usable at once: nothing else hands out these addresses.
+    pub async fn add_address(&self, index: u32, address: IpNet) -> Result<(), LinkError> {
+        let mut add = (self.handle.address()).add(index, address.addr(), address.prefix_len());
+        if address.addr().is_ipv6() {
+            add.message_mut().header.flags = AddressHeaderFlags::Nodad;
+        }
+        exists(add.execute().await, libc::EEXIST).doing(|| format!("add address {address}"))
+    }
+
+    /// Adds an address that the kernel removes after `seconds` unless this is called again. It is never a connection's source.
+    pub(crate) async fn lease_address(
+        &self,
+        index: u32,
+        address: IpAddr,
+        seconds: u32,
+    ) -> Result<(), LinkError> {
+        let bits = IpNet::from(address).prefix_len();
+        let mut add = self.handle.address().add(index, address, bits).replace();
+        let mut lifetime = CacheInfo::default();
+        lifetime.ifa_valid = seconds;
+        let attributes = &mut add.message_mut().attributes;
+        attributes.push(AddressAttribute::CacheInfo(lifetime));
+        if address.is_ipv6() {
+            let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+            attributes.push(AddressAttribute::Flags(flags));
+        }
+        (add.execute().await).doing(|| format!("add address {address}"))
     }
 
     /// Adds an address that only this machine answers to (on the loopback link).
-    pub async fn add_local_address(&self, address: Ipv4Addr) -> Result<(), LinkError> {
+    pub async fn add_local_address(&self, address: IpAddr) -> Result<(), LinkError> {
         let lo = self.must_index("lo").await?;
-        self.add_address(lo, Ipv4Net::from(address)).await
+        self.add_address(lo, IpNet::from(address)).await
     }
 
     /// Takes back what [`add_local_address`](Self::add_local_address) added; an address that is not there is no error.
-    pub async fn remove_local_address(&self, address: Ipv4Addr) -> Result<(), LinkError> {
+    pub async fn remove_local_address(&self, address: IpAddr) -> Result<(), LinkError> {
         let lo = self.must_index("lo").await?;
-        let doing = || format!("remove address {address}");
-        let found: Vec<_> = self
-            .handle
-            .address()
-            .get()
-            .set_link_index_filter(lo)
-            .set_address_filter(IpAddr::V4(address))
-            .execute()
-            .try_collect()
-            .await
-            .doing(doing)?;
-        for one in found {
-            let gone = self.handle.address().del(one).execute().await;
-            exists(gone, libc::EADDRNOTAVAIL).doing(doing)?;
-        }
-        Ok(())
+        self.remove_addresses(lo, |it| it.addr() == address).await
     }
 
     /// Creates a veth pair: `name` here on the bridge, `eth0` in the namespace at `netns`.
@@ -228,40 +234,21 @@ impl Links {
             .doing(|| format!("set hairpin mode on {name}"))
     }
 
-    /// Inside a pod: loopback and `eth0` up, its /32 address, and everything by way of `gateway`.
+    /// Inside a pod: loopback and `eth0` up, and each address with the gateway that all of its family's traffic takes.
     pub async fn configure_pod(
         &self,
-        address: Ipv4Addr,
-        gateway: Ipv4Addr,
+        addresses: &[(IpAddr, IpAddr)],
+        mtu: u32,
     ) -> Result<(), LinkError> {
         let lo = self.must_index("lo").await?;
         self.set(LinkUnspec::new_with_index(lo).up(), || "bring up lo".into())
             .await?;
-        let eth0 = self.must_index("eth0").await?;
-        self.add_address(eth0, Ipv4Net::from(address)).await?;
-        self.set(LinkUnspec::new_with_index(eth0).up(), || {
-            "bring up eth0".into()
-        })
-        .await?;
-        let onlink = RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(gateway, 32)
-            .output_interface(eth0)
-            .scope(RouteScope::Link)
-            .build();
-        exists(
-            self.handle.route().add(onlink).execute().await,
-            libc::EEXIST,
-        )
-        .doing(|| format!("route to gateway {gateway}"))?;
-        let default = RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(Ipv4Addr::UNSPECIFIED, 0)
-            .gateway(gateway)
-            .build();
-        exists(
-            self.handle.route().add(default).execute().await,
-            libc::EEXIST,
-        )
-        .doing(|| format!("default route by {gateway}"))
+        let eth0 = self.raise("eth0", mtu).await?;
+        for (address, gateway) in addresses {
+            self.add_address(eth0, IpNet::from(*address)).await?;
+            self.route_by(eth0, *gateway).await?;
+        }
+        Ok(())
     }
 
     /// Removes a link; one that is not there is no error.
@@ -292,66 +279,4 @@ impl Links {
             })
             .collect())
     }
-
-    /// Our own routes to other nodes' pods.
-    pub async fn peer_routes(&self) -> Result<BTreeMap<Ipv4Net, Ipv4Addr>, LinkError> {
-        let all: Vec<_> = self
-            .handle
-            .route()
-            .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
-            .execute()
-            .try_collect()
-            .await
-            .doing(|| "list routes".into())?;
-        Ok(all
-            .into_iter()
-            .filter(|r| r.header.protocol == RouteProtocol::Other(PROTOCOL))
-            .filter_map(|route| {
-                let mut to = None;
-                let mut via = None;
-                for attribute in &route.attributes {
-                    match attribute {
-                        RouteAttribute::Destination(RouteAddress::Inet(ip)) => to = Some(*ip),
-                        RouteAttribute::Gateway(RouteAddress::Inet(ip)) => via = Some(*ip),
-                        _ => {}
-                    }
-                }
-                Some((
-                    Ipv4Net::new(to?, route.header.destination_prefix_length).ok()?,
-                    via?,
-                ))
-            })
-            .collect())
-    }
-
-    /// Adds or replaces the route to another node's pods.
-    pub async fn put_route(&self, peer: &PeerNode) -> Result<(), LinkError> {
-        let doing = || format!("route {} by {}", peer.cidr, peer.via);
-        self.handle
-            .route()
-            .add(route_to(peer))
-            .replace()
-            .execute()
-            .await
-            .doing(doing)
-    }
-
-    /// Removes one of our routes; one that is not there is no error.
-    pub async fn remove_route(&self, cidr: Ipv4Net, via: Ipv4Addr) -> Result<(), LinkError> {
-        let gone = self
-            .handle
-            .route()
-            .del(route_to(&PeerNode { cidr, via }))
-            .execute()
-            .await;
-        exists(gone, libc::ESRCH).doing(|| format!("remove route {cidr}"))
-    }
-}
-
-fn route_to(peer: &PeerNode) -> rtnetlink::packet_route::route::RouteMessage {
-    RouteMessageBuilder::<Ipv4Addr>::new()
-        .destination_prefix(peer.cidr.network(), peer.cidr.prefix_len())
-        .gateway(peer.via)
-        .protocol(RouteProtocol::Other(PROTOCOL))
-        .build()
 }

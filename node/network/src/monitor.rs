@@ -16,15 +16,18 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Links, IPv4 addresses and routes, and the forwarding sysctls.
+    /// Links, addresses and routes, and the forwarding sysctls.
     pub fn links() -> io::Result<Self> {
         let groups = [
             libc::RTNLGRP_LINK,
             libc::RTNLGRP_IPV4_IFADDR,
             libc::RTNLGRP_IPV4_ROUTE,
             libc::RTNLGRP_IPV4_NETCONF,
+            libc::RTNLGRP_IPV6_IFADDR,
+            libc::RTNLGRP_IPV6_ROUTE,
+            libc::RTNLGRP_IPV6_NETCONF,
         ];
-        Self::open(SockProtocol::NetlinkRoute, &groups, |_| true)
+        Self::open(SockProtocol::NetlinkRoute, &groups, |it| !renews_lease(it))
     }
 
     /// Changes to Caravel's nftables table, by any process.
@@ -40,6 +43,14 @@ impl Monitor {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
         Self::open(SockProtocol::NetlinkNetFilter, &groups, |it| {
             names_table(it, crate::policy::TABLE)
+        })
+    }
+
+    /// Changes to the table that guards the tunnel, by any process.
+    pub fn tunnel_guard() -> io::Result<Self> {
+        let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
+        Self::open(SockProtocol::NetlinkNetFilter, &groups, |it| {
+            names_table(it, crate::tunnel::LINK)
         })
     }
 
@@ -89,6 +100,13 @@ impl Monitor {
             }
         }
     }
+}
+
+/// A leased address is a deprecated one, and is renewed several times a second.
+fn renews_lease(datagram: &[u8]) -> bool {
+    let is_deprecated = |flags: &u8| u32::from(*flags) & libc::IFA_F_DEPRECATED != 0;
+    datagram.get(4..6) == Some(&libc::RTM_NEWADDR.to_ne_bytes())
+        && datagram.get(18).is_some_and(is_deprecated)
 }
 
 /// Every nftables notification carries its table's name as attribute 1.

@@ -1,42 +1,46 @@
 //! Connecting pods to the machine's bridge, and the machine to the other nodes' pods.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use ipnet::Ipv4Net;
+use caravel_net::{Cidrs, Family};
+use ipnet::IpNet;
 use tokio::sync::Mutex;
 
-use crate::ipam::{Ipam, IpamError, gateway};
+use crate::ipam::{self, Ipam, IpamError, gateway};
 use crate::links::{LinkError, Links};
-use crate::routes::{self, PeerNode};
+use crate::routes::RoutePlan;
+use crate::tunnel::{self, Tunnel};
 use crate::{netns, sysctl};
 
 /// Beginning of the names of our veth ends on the host.
 pub(crate) const VETH: &str = "cv";
 
-/// What the network of one node needs to know. Addresses are IPv4.
+/// What the network of one node needs to know.
 #[derive(Debug, Clone)]
 pub struct NetworkConfig {
     /// Name of the bridge, at most 15 bytes.
     pub bridge: String,
-    /// This node's pod range, from `node.spec.podCIDR`.
-    pub pod_cidr: Ipv4Net,
+    /// This node's pod ranges, from `node.spec.podCIDRs`.
+    pub pod_cidr: Cidrs,
     /// The range of all pods.
-    pub cluster_cidr: Ipv4Net,
-    /// Bytes; 1500 unless the uplink says less.
+    pub cluster_cidr: Cidrs,
+    /// Bytes, until `repair` is given another.
     pub mtu: u32,
     /// Where the address book is kept.
     pub state_dir: PathBuf,
     /// Address on which this machine's own DNS server answers (the Service `kube-system/kube-dns`).
-    pub dns_ip: Ipv4Addr,
+    pub dns_ip: IpAddr,
 }
 
 /// A pod's place in the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attached {
     /// The pod's address.
-    pub ip: Ipv4Addr,
+    pub ip: IpAddr,
+    /// Its address in the other family, on a dual-stack node.
+    pub second_ip: Option<IpAddr>,
 }
 
 /// Why a pod could not be connected.
@@ -63,6 +67,7 @@ pub struct PodNetwork {
     config: NetworkConfig,
     links: Links,
     bridge: AtomicU32,
+    mtu: AtomicU32,
     ipam: Mutex<Ipam>,
 }
 
@@ -70,9 +75,10 @@ impl PodNetwork {
     /// Prepares the machine: forwarding, the bridge, the DNS address. Idempotent; existing pods stay connected.
     pub async fn open(config: NetworkConfig) -> Result<Self, NetworkError> {
         let links = Links::open()?;
-        let bridge = AtomicU32::new(prepare(&links, &config).await?);
+        let bridge = AtomicU32::new(prepare(&links, &config, config.mtu).await?);
         let ipam = Mutex::new(Ipam::open(&config.state_dir, config.pod_cidr)?);
         Ok(Self {
+            mtu: AtomicU32::new(config.mtu),
             config,
             links,
             bridge,
@@ -80,24 +86,35 @@ impl PodNetwork {
         })
     }
 
-    /// This node's pod range.
-    pub fn range(&self) -> Ipv4Net {
+    /// This node's pod ranges.
+    pub fn ranges(&self) -> Cidrs {
         self.config.pod_cidr
     }
 
-    /// Restores what `open` and `attach` configured. `pods` are UIDs with their network namespaces.
-    pub async fn repair(&self, pods: &[(String, PathBuf)]) -> Result<(), NetworkError> {
+    fn place(&self, ip: IpAddr) -> Attached {
+        let second_ip = ipam::second_ip(self.config.pod_cidr, ip);
+        Attached { ip, second_ip }
+    }
+
+    /// Restores what `open` and `attach` configured, with this MTU. `pods` are UIDs with their network namespaces.
+    pub async fn repair(&self, pods: &[(String, PathBuf)], mtu: u32) -> Result<(), NetworkError> {
         // Held throughout, so that a pod that is being detached is not connected again.
         let ipam = self.ipam.lock().await;
-        let bridge = prepare(&self.links, &self.config).await?;
+        let bridge = prepare(&self.links, &self.config, mtu).await?;
         self.bridge.store(bridge, Ordering::Relaxed);
+        self.mtu.store(mtu, Ordering::Relaxed);
         let ports = self.links.ports().await?;
         for (uid, netns) in pods {
             if let Some(ip) = ipam.get(uid)
-                && ports.get(&veth_name(uid)) != Some(&bridge)
+                && ports.get(&veth_name(uid)) != Some(&(bridge, mtu))
             {
-                match self.connect(netns, uid, ip).await {
-                    Ok(()) => tracing::info!(uid, "reconnected a pod to the bridge"),
+                let reconnected = async {
+                    self.connect(netns, uid, ip).await?;
+                    // Last, so that it shows that the pod's end has the MTU too.
+                    Ok::<_, NetworkError>(self.links.raise(&veth_name(uid), mtu).await?)
+                };
+                match reconnected.await {
+                    Ok(_) => tracing::info!(uid, mtu, "reconnected a pod to the bridge"),
                     Err(error) => tracing::warn!(uid, %error, "pod not reconnected"),
                 }
             }
@@ -113,17 +130,21 @@ impl PodNetwork {
         }
         let ip = self.ipam.lock().await.allocate(uid)?;
         self.connect(netns, uid, ip).await?;
-        Ok(Attached { ip })
+        Ok(self.place(ip))
     }
 
-    async fn connect(&self, netns: &Path, uid: &str, ip: Ipv4Addr) -> Result<(), NetworkError> {
+    async fn connect(&self, netns: &Path, uid: &str, ip: IpAddr) -> Result<(), NetworkError> {
         let bridge = self.bridge.load(Ordering::Relaxed);
+        let mtu = self.mtu.load(Ordering::Relaxed);
         self.links
-            .ensure_veth(&veth_name(uid), bridge, netns, self.config.mtu)
+            .ensure_veth(&veth_name(uid), bridge, netns, mtu)
             .await?;
-        let gateway = gateway(self.config.pod_cidr);
+        let addresses = std::iter::once(ip).chain(self.place(ip).second_ip);
+        let addresses: Vec<_> = addresses.zip(self.ranges().iter().map(gateway)).collect();
+        let has_ipv6 = self.ranges().of(Family::V6).is_some();
         netns::within(netns, move || async move {
-            Links::open()?.configure_pod(ip, gateway).await
+            configure_ipv6("eth0", has_ipv6)?;
+            Ok::<_, NetworkError>(Links::open()?.configure_pod(&addresses, mtu).await?)
         })
         .await
         .map_err(|source| NetworkError::Io {
@@ -141,14 +162,17 @@ impl PodNetwork {
     }
 
     /// The address the pod was given, also by an earlier daemon.
-    pub async fn address(&self, uid: &str) -> Option<Ipv4Addr> {
+    pub async fn address(&self, uid: &str) -> Option<IpAddr> {
         self.ipam.lock().await.get(uid)
     }
 
-    /// The address of every pod, by UID.
-    pub async fn addresses(&self) -> Vec<(String, Ipv4Addr)> {
+    /// The addresses of every pod, by UID.
+    pub async fn addresses(&self) -> Vec<(String, Attached)> {
         let ipam = self.ipam.lock().await;
-        ipam.pods().map(|(uid, ip)| (uid.to_owned(), ip)).collect()
+        let each = ipam
+            .pods()
+            .map(|(uid, ip)| (uid.to_owned(), self.place(ip)));
+        each.collect()
     }
 
     /// Disconnects every pod that is not in `keep`: what a crash left behind.
@@ -167,50 +191,94 @@ impl PodNetwork {
         Ok(())
     }
 
-    /// Makes the routes to other nodes' pods exactly these. Returns the errors of those that the kernel refused.
-    pub async fn set_peers(&self, peers: &[PeerNode]) -> Result<Vec<LinkError>, NetworkError> {
-        let present = self.links.peer_routes().await?;
-        let plan = routes::plan(&present, peers);
-        let mut refused = Vec::new();
-        for cidr in plan.remove {
-            if let Some(via) = present.get(&cidr) {
-                refused.extend(self.links.remove_route(cidr, *via).await.err());
+    /// Makes the routes to other nodes' pods exactly these; the tunnel exists only while one needs it. Returns the errors of what the
+    /// kernel refused.
+    pub async fn set_peers(
+        &self,
+        plan: &RoutePlan,
+        tunnel: Option<&Tunnel>,
+    ) -> Result<Vec<LinkError>, NetworkError> {
+        let (links, mut refused, mut link) = (&self.links, Vec::new(), None);
+        match tunnel.filter(|_| !plan.remotes.is_empty()) {
+            None => links.remove(tunnel::LINK).await?,
+            Some(tunnel) => {
+                let mtu = self.mtu.load(Ordering::Relaxed);
+                match links.ensure_tunnel(tunnel, self.ranges(), mtu).await {
+                    Ok(index) => link = Some(index),
+                    Err(error) => refused.push(error),
+                }
             }
         }
-        for peer in &plan.put {
-            refused.extend(self.links.put_route(peer).await.err());
+        if let Some(link) = link {
+            refused.extend(links.set_remotes(link, &plan.remotes).await?);
+        }
+        let present = links.peer_routes().await?;
+        for route in present.difference(&plan.routes) {
+            refused.extend(links.remove_route(route).await.err());
+        }
+        let missing = plan.routes.difference(&present);
+        for route in missing.filter(|it| link.is_some() || !it.is_tunnelled()) {
+            refused.extend(links.put_route(route, link).await.err());
         }
         Ok(refused)
     }
 }
 
-/// Sets up forwarding, the bridge and the DNS address, and returns the bridge's index. Changes only what differs.
-async fn prepare(links: &Links, config: &NetworkConfig) -> Result<u32, NetworkError> {
-    let set = |name: &str, value: &str| {
-        sysctl::set(name, value).map_err(|source| NetworkError::Io {
-            doing: format!("set {name}={value}"),
-            source,
-        })
-    };
-    set("net.ipv4.ip_forward", "1")?;
-    let range = config.pod_cidr;
-    let address = Ipv4Net::new(gateway(range), range.prefix_len()).unwrap_or(range);
-    let bridge = links
-        .ensure_bridge(&config.bridge, address, config.mtu)
-        .await?;
-    let of_former_range = |found: Ipv4Net| found != address && config.cluster_cidr.contains(&found);
-    links.remove_addresses(bridge, of_former_range).await?;
-    if !links.has_route(range, bridge).await? {
-        // The kernel adds the route together with the address.
-        links.remove_addresses(bridge, |it| it == address).await?;
-        links.add_address(bridge, address).await?;
+fn failed(doing: impl Into<String>) -> impl FnOnce(std::io::Error) -> NetworkError {
+    let doing = doing.into();
+    |source| NetworkError::Io { doing, source }
+}
+
+/// No pod may become another's router or the machine's, and a pod's packets must keep crossing the host. Without IPv6 in the cluster,
+/// the kernel need not have these settings.
+fn configure_ipv6(link: &str, is_used: bool) -> Result<(), NetworkError> {
+    let names = [
+        "accept_ra",
+        "accept_redirects",
+        "accept_dad",
+        "disable_ipv6",
+    ];
+    for name in names.iter().take(if is_used { 4 } else { 1 }) {
+        let result =
+            sysctl::set_ipv6(link, name, "0").or_else(|it| if is_used { Err(it) } else { Ok(()) });
+        result.map_err(failed(format!("set net.ipv6.conf.{link}.{name}=0")))?;
     }
-    // Pods of one machine reach each other by way of the bridge's address; it must not tell them of a shorter way.
-    set(
-        &format!("net.ipv4.conf.{}.send_redirects", config.bridge),
-        "0",
-    )?;
-    set("net.ipv4.conf.all.send_redirects", "0")?;
+    Ok(())
+}
+
+/// Sets up forwarding, the bridge and the DNS address, and returns the bridge's index. Changes only what differs.
+async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32, NetworkError> {
+    let set = |name: &str, value: &str| {
+        sysctl::set(name, value).map_err(failed(format!("set {name}={value}")))
+    };
+    let (name, ranges) = (&config.bridge, config.pod_cidr);
+    let has_ipv6 = ranges.of(Family::V6).is_some();
+    links.ensure_bridge(name, gateway(ranges.primary())).await?;
+    configure_ipv6(name, has_ipv6)?;
+    if has_ipv6 {
+        sysctl::forward_ipv6().map_err(failed("enable IPv6 forwarding"))?;
+    }
+    if ranges.of(Family::V4).is_some() {
+        set("net.ipv4.ip_forward", "1")?;
+        // Pods of one machine reach each other by way of the bridge's address; it must not tell them of a shorter way.
+        set(&format!("net.ipv4.conf.{name}.send_redirects"), "0")?;
+        set("net.ipv4.conf.all.send_redirects", "0")?;
+    }
+    let bridge = links.raise(name, mtu).await?;
+    let address = |range: IpNet| IpNet::new(gateway(range), range.prefix_len()).unwrap_or(range);
+    let of_former_range = |found: IpNet| {
+        config.cluster_cidr.contains(found.addr()) && ranges.iter().all(|it| address(it) != found)
+    };
+    links.remove_addresses(bridge, of_former_range).await?;
+    for range in ranges.iter() {
+        if !links.has_route(range, bridge).await? {
+            // The kernel adds the route together with the address.
+            links
+                .remove_addresses(bridge, |it| it == address(range))
+                .await?;
+        }
+        links.add_address(bridge, address(range)).await?;
+    }
     links.add_local_address(config.dns_ip).await?;
     Ok(bridge)
 }
@@ -265,8 +333,8 @@ mod tests {
         let (host, pod) = (namespace(), namespace());
         let config = NetworkConfig {
             bridge: "caravel0".into(),
-            pod_cidr: "10.42.7.0/24".parse().unwrap(),
-            cluster_cidr: "10.42.0.0/16".parse().unwrap(),
+            pod_cidr: "10.42.7.0/24,fd00:0:0:7::/64".parse().unwrap(),
+            cluster_cidr: "10.42.0.0/16,fd00::/56".parse().unwrap(),
             mtu: 1500,
             state_dir: dir.path().to_owned(),
             dns_ip: "10.43.0.10".parse().unwrap(),
@@ -284,31 +352,50 @@ mod tests {
 
             let reopened = PodNetwork::open(config.clone()).await.unwrap();
             assert_eq!(reopened.address(uid).await, Some(first.ip));
-            let via = "10.42.7.77".parse().unwrap();
-            let peer = PeerNode {
-                cidr: "10.42.8.0/24".parse().unwrap(),
-                via,
-            };
-            reopened
-                .set_peers(std::slice::from_ref(&peer))
-                .await
-                .unwrap();
-            assert_eq!(
-                reopened.links.peer_routes().await.unwrap(),
-                std::collections::BTreeMap::from([(peer.cidr, via)])
+            assert_eq!(first.second_ip, "fd00:0:0:7::2".parse().ok());
+            let (cidr, via) = (
+                "10.42.8.0/24".parse().unwrap(),
+                "10.42.7.77".parse().unwrap(),
             );
-            reopened.set_peers(&[]).await.unwrap();
-            assert!(reopened.links.peer_routes().await.unwrap().is_empty());
+            let mut plan = RoutePlan::default();
+            plan.routes.insert(crate::routes::Route { cidr, via });
+            for cidr in ["10.42.6.0/24", "fd00:0:0:6::/64"] {
+                let cidr: IpNet = cidr.parse().unwrap();
+                let (next_hop, address) = (gateway(cidr), "192.0.2.6".parse().unwrap());
+                let mac = [2, 0, 0, 0, 0, 6];
+                plan.remotes.insert(tunnel::Remote {
+                    next_hop,
+                    mac,
+                    address,
+                });
+                plan.routes.insert(crate::routes::Route {
+                    cidr,
+                    via: next_hop,
+                });
+            }
+            let tunnel = Tunnel {
+                address: "192.0.2.7".parse().unwrap(),
+                is_local: true,
+                port: 8472,
+            };
+            let mut indexes = Vec::new();
+            for plan in [&plan, &plan, &RoutePlan::default()] {
+                let refused = reopened.set_peers(plan, Some(&tunnel)).await.unwrap();
+                assert!(refused.is_empty(), "{refused:?}");
+                assert_eq!(reopened.links.peer_routes().await.unwrap(), plan.routes);
+                indexes.push(reopened.links.index(tunnel::LINK).await.unwrap());
+            }
+            assert_eq!(indexes, [indexes[0], indexes[0], None]);
 
             let pods = [(uid.to_owned(), pod.clone())];
             let monitor = crate::Monitor::links().unwrap();
             for lost in ["caravel0", &veth_name(uid)] {
                 reopened.links.remove(lost).await.unwrap();
                 assert!(monitor.drain());
-                reopened.repair(&pods).await.unwrap();
+                reopened.repair(&pods, 1450).await.unwrap();
                 let bridge = reopened.links.index("caravel0").await.unwrap();
                 let ports = reopened.links.ports().await.unwrap();
-                assert_eq!(ports.get(&veth_name(uid)), bridge.as_ref(), "{lost}");
+                assert_eq!(ports[&veth_name(uid)], (bridge.unwrap(), 1450), "{lost}");
             }
 
             let pod_cidr = "10.42.9.0/24".parse().unwrap();

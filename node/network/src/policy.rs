@@ -13,17 +13,17 @@ mod table;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use caravel_net::Cidrs;
 use caravel_pod::policy_feed::Peer;
-use ipnet::Ipv4Net;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 pub use compile::{Compiled, compile};
 pub use enforcer::Enforcer;
 
-/// The name of both tables, in the families `ip` and `bridge`.
+/// The name of the tables, in the families `ip`, `ip6` and `bridge`.
 pub(crate) const TABLE: &str = "caravel-policy";
 
 /// The cluster's objects that policies are evaluated against. Policies and pods are keyed by `namespace/name`.
@@ -38,14 +38,14 @@ pub struct Objects {
 /// What the rules depend on of this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
-    /// The node's pod range. For IPs in it `pods` counts, not what the API says.
-    pub range: Ipv4Net,
+    /// The node's pod ranges. For IPs in them `pods` counts, not what the API says.
+    pub ranges: Cidrs,
     /// By UID, every pod that has an IP. A pod of which nothing else is known is isolated.
-    pub pods: BTreeMap<String, (Ipv4Addr, Option<Peer>)>,
+    pub pods: BTreeMap<String, (Vec<IpAddr>, Option<Peer>)>,
     /// The node's DNS server, which policies select as the pod `k8s-app=kube-dns` of `kube-system`.
-    pub dns: Ipv4Addr,
+    pub dns: IpAddr,
     /// The node's load balancer for the API servers.
-    pub api: SocketAddrV4,
+    pub api: SocketAddr,
     /// The addresses of the Service `default/kubernetes` and of its endpoints: a rule that allows one of them allows `api`.
-    pub api_aliases: Vec<SocketAddrV4>,
+    pub api_aliases: Vec<SocketAddr>,
 }

@@ -1,83 +1,123 @@
-//! Routes to the other nodes' pods, for nodes that share a segment.
+//! Routes to the other nodes' pods: direct between neighbours, and through the tunnel otherwise. Pure.
 //!
-//! `plan` is pure: what is there and what should be -> what to add and remove. Only routes marked
-//! with our protocol number are ours; everything else on the machine is left alone.
+//! Only routes marked with our protocol number are ours; everything else on the machine is left alone.
 
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
-use ipnet::Ipv4Net;
+use caravel_net::node::{Path, Site};
+use caravel_net::{Cidrs, Family};
+use ipnet::IpNet;
+
+use crate::ipam::gateway;
+use crate::tunnel::{Remote, mac};
 
 /// Number that marks our routes in the kernel's table (`ip route show proto 67`).
 pub const PROTOCOL: u8 = 67;
 
-/// Where the pods of another node are reached.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+/// Another node.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerNode {
-    /// The node's pod range.
-    pub cidr: Ipv4Net,
-    /// The node's own address.
-    pub via: Ipv4Addr,
+    pub ranges: Cidrs,
+    pub site: Site,
 }
 
-/// Changes that lead from the routes present to the routes wanted.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct RoutePlan {
-    /// To add, or to replace where the gateway differs.
-    pub put: Vec<PeerNode>,
-    /// To remove.
-    pub remove: Vec<Ipv4Net>,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Route {
+    pub cidr: IpNet,
+    pub via: IpAddr,
 }
 
-/// What to change so that `present` becomes `wanted`.
-pub fn plan(present: &BTreeMap<Ipv4Net, Ipv4Addr>, wanted: &[PeerNode]) -> RoutePlan {
-    let wanted: BTreeMap<_, _> = wanted.iter().map(|p| (p.cidr, p.via)).collect();
-    RoutePlan {
-        put: wanted
-            .iter()
-            .filter(|(cidr, via)| present.get(*cidr) != Some(*via))
-            .map(|(cidr, via)| PeerNode {
-                cidr: *cidr,
-                via: *via,
-            })
-            .collect(),
-        remove: present
-            .keys()
-            .filter(|cidr| !wanted.contains_key(*cidr))
-            .copied()
-            .collect(),
+impl Route {
+    /// Through the tunnel, the next hop is the other node's bridge.
+    pub fn is_tunnelled(&self) -> bool {
+        self.via == gateway(self.cidr)
     }
+}
+
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct RoutePlan {
+    pub routes: BTreeSet<Route>,
+    /// The far ends of the routes that are tunnelled.
+    pub remotes: BTreeSet<Remote>,
+    /// The ranges of nodes that have no IP family in common with this one.
+    pub unreachable: Vec<IpNet>,
+}
+
+/// A peer's range counts only inside the `cluster`'s and outside this node's: no node may redirect other traffic to itself.
+pub fn plan(own: &PeerNode, peers: &[PeerNode], cluster: Cidrs) -> RoutePlan {
+    let (mut plan, mut routed) = (RoutePlan::default(), BTreeSet::new());
+    for (peer, cidr) in (peers.iter()).flat_map(|it| it.ranges.iter().map(move |cidr| (it, cidr))) {
+        let family = Family::of(cidr.addr());
+        let is_apart = |own: IpNet| !own.contains(&cidr) && !cidr.contains(&own);
+        if !own.ranges.of(family).is_some_and(is_apart)
+            || !cluster.iter().any(|all| all.contains(&cidr))
+            || peer.site.addresses.iter().all(|it| cluster.contains(*it))
+            || !routed.insert(cidr)
+        {
+            continue;
+        }
+        let via = match own.site.path_to(&peer.site, family) {
+            Some(Path::Direct(address)) => address,
+            Some(Path::Tunnel(address)) => {
+                let (next_hop, mac) = (gateway(cidr), mac(peer.ranges));
+                plan.remotes.insert(Remote {
+                    next_hop,
+                    mac,
+                    address,
+                });
+                next_hop
+            }
+            None => {
+                plan.unreachable.push(cidr);
+                continue;
+            }
+        };
+        plan.routes.insert(Route { cidr, via });
+    }
+    plan
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn node(ranges: &str, address: &str) -> PeerNode {
+        let address: IpNet = address.parse().unwrap();
+        let site = Site {
+            addresses: vec![address.addr()],
+            segments: Some(vec![address.trunc()]),
+            always_tunnels: false,
+        };
+        let ranges = ranges.parse().unwrap();
+        PeerNode { ranges, site }
+    }
+
     #[test]
-    fn adds_replaces_and_removes() {
-        let net = |s: &str| s.parse::<Ipv4Net>().unwrap();
-        let ip = |s: &str| s.parse::<Ipv4Addr>().unwrap();
-        let present = BTreeMap::from([
-            (net("10.42.1.0/24"), ip("172.30.0.11")),
-            (net("10.42.2.0/24"), ip("172.30.0.12")),
-            (net("10.42.3.0/24"), ip("172.30.0.13")),
-        ]);
-        let wanted = [
-            PeerNode {
-                cidr: net("10.42.1.0/24"),
-                via: ip("172.30.0.11"),
-            },
-            PeerNode {
-                cidr: net("10.42.2.0/24"),
-                via: ip("172.30.0.99"),
-            },
-            PeerNode {
-                cidr: net("10.42.4.0/24"),
-                via: ip("172.30.0.14"),
-            },
-        ];
-        let plan = plan(&present, &wanted);
-        assert_eq!(plan.put, wanted[1..]);
-        assert_eq!(plan.remove, [net("10.42.3.0/24")]);
+    fn a_node_gets_routes_only_for_another_part_of_the_cluster_range() {
+        let own = node("10.42.1.0/24,fd00:0:0:1::/64", "192.0.2.1/24");
+        let (near, far) = ("192.0.2.7/24", "198.51.100.7/24");
+        for (ranges, address, expected) in [
+            ("10.42.2.0/24", near, "192.0.2.7"),
+            ("10.42.2.0/24", far, "10.42.2.1 198.51.100.7"),
+            (
+                "10.42.2.0/24,fd00:0:0:2::/64",
+                near,
+                "192.0.2.7 fd00:0:0:2::1 192.0.2.7",
+            ),
+            ("10.42.2.0/24", "10.42.2.9/24", ""),
+            ("10.42.1.0/24", near, ""),
+            ("10.42.1.128/25", near, ""),
+            ("10.42.0.0/16", near, ""),
+            ("0.0.0.0/0", near, ""),
+            ("192.0.2.0/24", near, ""),
+        ] {
+            let cluster = "10.42.0.0/16,fd00::/56".parse().unwrap();
+            let plan = plan(&own, &[node(ranges, address)], cluster);
+            let hops = (plan.routes.iter().map(|it| it.via))
+                .chain(plan.remotes.iter().map(|it| it.address));
+            let found = Vec::from_iter(hops.map(|it| it.to_string())).join(" ");
+            assert_eq!(found, expected, "{ranges} at {address}");
+        }
     }
 }

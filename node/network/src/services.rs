@@ -1,26 +1,36 @@
 //! Services on one machine: from the cluster's objects to packet rules.
 //!
-//! `compile` says what the rules should be, `diff` what to change, a `Firewall` applies the change as
-//! one transaction. Follows the nftables mode of upstream's kube-proxy: verdict maps lead from the
-//! destination to a chain per service port, which picks an endpoint's chain at random.
+//! `compile` says what one Service's rules should be, `table` which Services have changed, `diff` what to change, and a `Firewall`
+//! applies that as one transaction. A Service is elements of maps and usually no chain, so neither a change nor a new connection
+//! takes longer when there are more Services (ADR 24).
 
+mod base;
+mod catalog;
 mod compile;
 mod conntrack;
 mod diff;
 mod endpoints;
 mod fake;
+mod frontends;
+mod host_ports;
+mod machine;
 mod nft;
+mod picker;
 mod proxy;
 mod ruleset;
+mod table;
+#[cfg(test)]
+mod tests;
 
-pub use compile::compile;
+pub use catalog::{Catalog, HealthCheck, Inputs};
 pub use conntrack::forget_address;
-pub use diff::{RuleDiff, diff};
-pub use endpoints::{HealthCheck, HostPort, ServiceSet};
+pub use diff::RuleDiff;
 pub use fake::FakeFirewall;
+pub use host_ports::HostPort;
+pub use machine::Machine;
 pub use nft::Nft;
 pub use proxy::ServiceProxy;
-pub use ruleset::{RuleSet, Set, UdpRoutes};
+pub use ruleset::UdpRoutes;
 
 /// Why the rules could not be changed; nothing was changed then.
 #[derive(Debug, thiserror::Error)]
@@ -40,5 +50,5 @@ pub trait Firewall: Send {
     /// Forgets UDP flows to these destinations that lead anywhere else than is said.
     fn forget_stale(&mut self, routes: &UdpRoutes) -> std::io::Result<()>;
     /// Whether our table is there (somebody may have flushed the rules).
-    fn present(&mut self) -> Result<bool, FirewallError>;
+    fn present(&mut self, family: caravel_net::Family) -> Result<bool, FirewallError>;
 }

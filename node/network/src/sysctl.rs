@@ -1,11 +1,39 @@
 //! Kernel settings of the current network namespace that pod networking needs.
 
+use std::io;
 use std::path::Path;
 
+const IPV6: &str = "/proc/sys/net/ipv6/conf";
+
 /// Writes `value` to `/proc/sys/<name>`, unless it is there already.
-pub fn set(name: &str, value: &str) -> std::io::Result<()> {
-    let path = Path::new("/proc/sys").join(name.replace('.', "/"));
-    if std::fs::read_to_string(&path).is_ok_and(|now| now.trim() == value) {
+pub fn set(name: &str, value: &str) -> io::Result<()> {
+    write(&Path::new("/proc/sys").join(name.replace('.', "/")), value)
+}
+
+/// Sets an IPv6 setting of one link, whose name may contain dots.
+pub(crate) fn set_ipv6(link: &str, name: &str, value: &str) -> io::Result<()> {
+    write(&Path::new(IPV6).join(link).join(name), value)
+}
+
+/// Forwarding makes a link ignore router advertisements, and the machine would lose the default route that it has from them.
+pub(crate) fn forward_ipv6() -> io::Result<()> {
+    let read = |path: &Path| std::fs::read_to_string(path).map(|it| it.trim().to_owned());
+    if read(&Path::new(IPV6).join("all/forwarding"))? == "1" {
+        return Ok(());
+    }
+    for link in std::fs::read_dir(IPV6)?.flatten() {
+        let path = link.path().join("accept_ra");
+        let is_link = link.file_name() != "default" && link.file_name() != "all";
+        if is_link && read(&path).is_ok_and(|it| it == "1") {
+            // The link may be gone by now.
+            let _ = write(&path, "2");
+        }
+    }
+    set_ipv6("all", "forwarding", "1")
+}
+
+fn write(path: &Path, value: &str) -> io::Result<()> {
+    if std::fs::read_to_string(path).is_ok_and(|now| now.trim() == value) {
         return Ok(());
     }
     std::fs::write(path, value)

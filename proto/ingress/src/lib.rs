@@ -6,6 +6,7 @@ pub mod certificate;
 pub mod feed;
 mod options;
 mod table;
+pub mod traffic;
 
 pub use options::Options;
 pub use table::{Backend, Port, Problem, Table};

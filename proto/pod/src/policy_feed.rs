@@ -3,7 +3,7 @@
 //! It carries a pod's labels, IP and named ports, and never the rest of its spec. Format: `docs/adr/021-*`.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -32,7 +32,10 @@ pub enum Update {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     pub namespace: String,
-    pub ip: Ipv4Addr,
+    pub ip: IpAddr,
+    /// Of a dual-stack pod, in the other family.
+    #[serde(default, rename = "secondIP", skip_serializing_if = "Option::is_none")]
+    pub second_ip: Option<IpAddr>,
     pub labels: BTreeMap<String, String>,
     pub ports: Vec<NamedPort>,
 }
@@ -47,12 +50,20 @@ pub struct NamedPort {
 impl Peer {
     /// `None` for a pod without an IP of its own: on the host network, not started, or terminated.
     pub fn of(pod: &Pod) -> Option<Self> {
-        let ip = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+        let status = pod.status.as_ref()?;
+        let ip: IpAddr = status.pod_ip.as_ref()?.parse().ok()?;
+        let all = status.pod_ips.iter().flatten();
+        let mut all = all.filter_map(|it| it.ip.parse::<IpAddr>().ok());
+        let second_ip = all.find(|it| it.is_ipv4() != ip.is_ipv4());
         let on_host = pod.spec.as_ref()?.host_network == Some(true);
-        (!on_host && !is_terminal(pod)).then(|| Self::at(pod, ip))
+        (!on_host && !is_terminal(pod)).then(|| Self::at(pod, ip, second_ip))
     }
 
-    pub fn at(pod: &Pod, ip: Ipv4Addr) -> Self {
+    pub fn ips(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        std::iter::once(self.ip).chain(self.second_ip)
+    }
+
+    pub fn at(pod: &Pod, ip: IpAddr, second_ip: Option<IpAddr>) -> Self {
         let containers = pod.spec.iter().flat_map(long_running);
         let ports = containers.flat_map(|container| container.ports.iter().flatten());
         let ports = ports.filter_map(|port| {
@@ -65,6 +76,7 @@ impl Peer {
         Self {
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
             ip,
+            second_ip,
             labels: pod.metadata.labels.clone().unwrap_or_default(),
             ports: ports.collect(),
         }

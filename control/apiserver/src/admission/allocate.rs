@@ -1,27 +1,23 @@
 //! Cluster IPs and node ports: chosen on the snapshot, taken by an `Absent` put in the service's own transaction.
 //!
-//! A cluster IP, of one of the [`range`]s, is an `IPAddress` object, a node port an internal key; both go in the transaction that frees them. Two services can
+//! A cluster IP, of one of the Service CIDRs, is an `IPAddress` object, a node port an internal key; both go in the transaction that frees them. Two services can
 //! therefore never hold the same one. Upstream: pkg/registry/core/service/{storage/alloc.go,ipallocator,portallocator}.
 
+mod cluster_ips;
+mod families;
+
 use crate::admission::{Admission, Operation};
-use crate::write::service_range::{self as range, ip_key};
-use caravel_api::{ApiError, Encoded, FieldError, FieldErrors, Key, Kind, Path, generate, time};
+use crate::write::service_range::ip_key;
+use caravel_api::{ApiError, Encoded, FieldError, FieldErrors, Key, Kind, Path};
 use caravel_registry::Object;
 use caravel_store::{Change, Expect};
 use k8s_openapi::api::core::v1::{Service, ServicePort};
-use k8s_openapi::api::networking::v1::{IPAddress, IPAddressSpec, ParentReference};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use rand::Rng;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr};
 
 fn port_key(port: u16) -> Key {
     Key::from(format!("/registry/caravel/nodeports/{port}"))
-}
-
-fn address_of(service: &Service) -> Option<Ipv4Addr> {
-    service.spec.as_ref()?.cluster_ip.as_deref()?.parse().ok()
 }
 
 fn ports_of(service: &Service) -> Vec<u16> {
@@ -51,9 +47,9 @@ pub(crate) fn released(old: &dyn Object) -> Vec<Change> {
         key,
         expect: Expect::Any,
     };
-    address_of(service)
-        .map(|address| free(ip_key(address)))
+    cluster_ips::held_by(service)
         .into_iter()
+        .map(|address| free(ip_key(address)))
         .chain(
             ports_of(service)
                 .into_iter()
@@ -83,11 +79,7 @@ pub(crate) fn admit(
         return Ok(());
     }
     let mut errors = Vec::new();
-    // What an earlier release stored can still be changed and deleted.
-    if old.is_none_or(|old| needs_ipv6(old).is_none()) {
-        errors.extend(needs_ipv6(service));
-    }
-    allocate_address(write, service, old, &mut errors);
+    cluster_ips::allocate(write, service, old, &mut errors);
     allocate_ports(write, service, old, &mut errors);
     if errors.is_empty() {
         return Ok(());
@@ -97,172 +89,6 @@ pub(crate) fn admit(
         &write.target.name,
         &FieldErrors(errors),
     ))
-}
-
-/// The refusal of a Service that IPv4 alone cannot serve, in the words of a single-stack Kubernetes.
-fn needs_ipv6(service: &Service) -> Option<FieldError> {
-    let (spec, at) = (service.spec.as_ref()?, Path::new("spec"));
-    // No address is given out for these, so any family will do.
-    let is_headless = spec.cluster_ip.as_deref() == Some("None");
-    if spec.type_.as_deref() == Some("ExternalName") || is_headless && spec.selector.is_none() {
-        return None;
-    }
-    let mut addresses = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-    let mut families = spec.ip_families.iter().flatten();
-    if spec.ip_family_policy.as_deref() == Some("RequireDualStack") {
-        let why = "this cluster is not configured for dual-stack services";
-        Some(FieldError::invalid(
-            &at.child("ipFamilyPolicy"),
-            "RequireDualStack",
-            why,
-        ))
-    } else if let Some(index) = families.position(|family| family == "IPv6") {
-        let at = at.child("ipFamilies").index(index);
-        Some(FieldError::invalid(
-            &at,
-            "IPv6",
-            "not configured on this cluster",
-        ))
-    } else {
-        let six = addresses.find(|one| one.parse::<Ipv6Addr>().is_ok())?;
-        let why = "IPv6 is not configured on this cluster";
-        Some(FieldError::invalid(
-            &at.child("clusterIPs"),
-            six.as_str(),
-            why,
-        ))
-    }
-}
-
-fn allocate_address(
-    write: &mut Admission<'_>,
-    service: &mut Service,
-    old: Option<&Service>,
-    errors: &mut Vec<FieldError>,
-) {
-    let (namespace, name) = (write.target.namespace.clone(), write.target.name.clone());
-    let spec = service.spec.get_or_insert_default();
-    let held = old.and_then(address_of);
-    if spec.type_.as_deref() == Some("ExternalName") {
-        spec.cluster_ip = None;
-        spec.cluster_ips = None;
-        spec.ip_families = None;
-        spec.ip_family_policy = None;
-        if let Some(address) = held {
-            write.changes.push(Change::Delete {
-                key: ip_key(address),
-                expect: Expect::Any,
-            });
-        }
-        return;
-    }
-    spec.ip_families
-        .get_or_insert_with(|| vec!["IPv4".to_owned()]);
-    spec.ip_family_policy
-        .get_or_insert_with(|| "SingleStack".to_owned());
-    let given = spec
-        .cluster_ip
-        .clone()
-        .or_else(|| {
-            spec.cluster_ips
-                .as_ref()
-                .and_then(|addresses| addresses.first().cloned())
-        })
-        .or_else(|| old.and_then(|old| old.spec.as_ref()?.cluster_ip.clone()))
-        .unwrap_or_default();
-    if given == "None" {
-        spec.cluster_ip = Some(given.clone());
-        spec.cluster_ips = Some(vec![given]);
-        return;
-    }
-    let path = Path::new("spec").child("clusterIPs");
-    let ranges = range::all(write.api.services, &write.snapshot);
-    let address = if given.is_empty() {
-        let free = ranges
-            .iter()
-            .find_map(|range| Some((range.network.free(&write.snapshot)?, range)));
-        match free {
-            Some((address, range)) => {
-                write.changes.extend(range.check());
-                address
-            }
-            None => {
-                errors.push(FieldError::internal(
-                    &Path::new("spec").child("clusterIP"),
-                    "failed to allocate a serviceIP: range is full",
-                ));
-                return;
-            }
-        }
-    } else {
-        // A text that is no address is the validation's to refuse.
-        let Ok(address) = given.parse::<Ipv4Addr>() else {
-            return;
-        };
-        if held != Some(address) {
-            let refused = |why: String| {
-                FieldError::invalid(
-                    &path,
-                    json!([given.clone()]),
-                    format!("failed to allocate IP {address}: {why}"),
-                )
-            };
-            let Some(range) = ranges.iter().find(|range| range.network.holds(address)) else {
-                errors.push(refused(format!("the provided IP ({address}) is not in the valid range. The range of valid IPs is {}", write.api.services)));
-                return;
-            };
-            write.changes.extend(range.check());
-            if write.snapshot.entry(&ip_key(address)).is_some() {
-                errors.push(refused("provided IP is already allocated".to_owned()));
-                return;
-            }
-        }
-        address
-    };
-    spec.cluster_ip = Some(address.to_string());
-    spec.cluster_ips = Some(vec![address.to_string()]);
-    if held == Some(address) {
-        return;
-    }
-    if let Some(held) = held {
-        write.changes.push(Change::Delete {
-            key: ip_key(held),
-            expect: Expect::Any,
-        });
-    }
-    let object = IPAddress {
-        metadata: ObjectMeta {
-            name: Some(address.to_string()),
-            uid: Some(generate::uid().to_string()),
-            creation_timestamp: Some(time::time(time::now())),
-            labels: Some(BTreeMap::from([
-                (
-                    "ipaddress.kubernetes.io/ip-family".to_owned(),
-                    "IPv4".to_owned(),
-                ),
-                (
-                    "ipaddress.kubernetes.io/managed-by".to_owned(),
-                    "ipallocator.k8s.io".to_owned(),
-                ),
-            ])),
-            ..ObjectMeta::default()
-        },
-        spec: IPAddressSpec {
-            parent_ref: ParentReference {
-                group: Some(String::new()),
-                resource: "services".to_owned(),
-                namespace: Some(namespace),
-                name,
-            },
-        },
-    };
-    if let Ok(object) = Encoded::new(object.to_vec()) {
-        write.changes.push(Change::Put {
-            key: ip_key(address),
-            expect: Expect::Absent,
-            object,
-        });
-    }
 }
 
 fn may_have_ports(service: &Service) -> bool {
@@ -434,34 +260,6 @@ fn free_port(write: &Admission<'_>, taken: &[u16]) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn what_needs_ipv6_is_refused_by_name() {
-        for (spec, field) in [
-            (
-                json!({"ipFamilies": ["IPv4"], "ipFamilyPolicy": "PreferDualStack"}),
-                None,
-            ),
-            (json!({"ipFamilies": ["IPv6"], "clusterIP": "None"}), None),
-            (
-                json!({"ipFamilies": ["IPv4", "IPv6"]}),
-                Some("spec.ipFamilies[1]"),
-            ),
-            (
-                json!({"ipFamilyPolicy": "RequireDualStack"}),
-                Some("spec.ipFamilyPolicy"),
-            ),
-            (json!({"clusterIP": "fd00::5"}), Some("spec.clusterIPs")),
-            (
-                json!({"clusterIPs": ["10.43.0.9", "fd00::5"]}),
-                Some("spec.clusterIPs"),
-            ),
-        ] {
-            let service = serde_json::from_value(json!({"spec": spec})).unwrap();
-            let refused = needs_ipv6(&service).map(|error| error.path);
-            assert_eq!(refused.as_deref(), field, "{spec}");
-        }
-    }
 
     #[test]
     fn node_ports_stay_with_the_names_of_their_ports() {

@@ -5,6 +5,7 @@
 
 use crate::connection::body::{Body, BoxError, empty};
 use crate::connection::tasks;
+use caravel_net::host_port;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
@@ -199,11 +200,7 @@ pub(crate) async fn forward_over(
     let upgrade = wants_upgrade(original.headers());
     let client = upgrade.then(|| hyper::upgrade::on(&mut original));
     let mut headers = passed_on(original.headers(), upgrade);
-    let host = if node.host.contains(':') {
-        format!("[{}]:{}", node.host, node.port)
-    } else {
-        format!("{}:{}", node.host, node.port)
-    };
+    let host = host_port(&node.host, node.port);
     let kept = original.extensions().get::<ClientHost>();
     if let Ok(host) = HeaderValue::from_str(kept.map_or(&host, |kept| &kept.0)) {
         headers.insert(header::HOST, host);
@@ -254,7 +251,7 @@ pub(crate) async fn get(
     let request = Request::builder()
         .method(Method::GET)
         .uri(uri)
-        .header(header::HOST, format!("{}:{}", node.host, node.port))
+        .header(header::HOST, host_port(&node.host, node.port))
         .body(empty())
         .map_err(|error| bad(error.into()))?;
     send(tls, node, request).await

@@ -58,7 +58,10 @@ impl Internal {
                 escaped(name),
                 escaped(path)
             ))
-            .header(header::HOST, format!("{}:{}", endpoint.host, endpoint.port))
+            .header(
+                header::HOST,
+                caravel_net::host_port(&endpoint.host, endpoint.port),
+            )
             .body(empty())
             .map_err(ApiError::internal)?;
         let response = kubelet::send(api.kubelet_tls.clone(), &endpoint, request)

@@ -38,7 +38,7 @@ pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -
             .filter(|one| one.conditions.as_ref().and_then(|said| said.ready) != Some(false));
         found.extend(ready.filter_map(|one| {
             Some(Address {
-                host_port: format!("{}:{}", one.addresses.first()?, number?),
+                host_port: caravel_net::host_port(one.addresses.first()?, number?),
                 node: one.node_name.clone(),
             })
         }));

@@ -137,7 +137,11 @@ fn of_service(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<Foun
 
 /// Whoever may write endpoints in a namespace must not reach the pods of another by them.
 fn is_pod_of(snapshot: &Snapshot, namespace: &str, node: &str, ip: IpAddr) -> bool {
-    let (pods, ip) = (Pod::row().prefix(None).start, Some(ip.to_string()));
+    let (pods, ip) = (Pod::row().prefix(None).start, ip.to_string());
+    let has_ip = |status: &k8s_openapi::api::core::v1::PodStatus| {
+        let all = status.pod_ips.iter().flatten().map(|it| &it.ip);
+        all.chain(&status.pod_ip).any(|it| *it == ip)
+    };
     snapshot
         .on_node(node)
         .filter(|entry| {
@@ -145,7 +149,7 @@ fn is_pod_of(snapshot: &Snapshot, namespace: &str, node: &str, ip: IpAddr) -> bo
         })
         .filter_map(|entry| entry.decode::<Pod>().ok())
         .filter(|pod| !caravel_pod::status::is_terminal(pod))
-        .any(|pod| pod.status.as_ref().is_some_and(|it| it.pod_ip == ip))
+        .any(|pod| pod.status.as_ref().is_some_and(has_ip))
 }
 
 async fn send(

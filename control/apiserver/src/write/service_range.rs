@@ -2,67 +2,62 @@
 //!
 //! Upstream: pkg/registry/core/service/ipallocator/cidrallocator.go.
 
+use caravel_net::{Cidrs, Family, nth, number};
 use caravel_store::{Change, Entry, Expect, Snapshot};
+use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use rand::Rng;
-use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
-/// The network of cluster IPs.
+/// A network of cluster IPs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ServiceRange {
-    first: u32,
-    /// Addresses in all, network and broadcast among them.
-    size: u32,
-}
+pub(crate) struct ServiceRange(IpNet);
 
 impl ServiceRange {
-    /// Reads `10.43.0.0/16`.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let (address, bits) = text.split_once('/').ok_or("must be ADDRESS/BITS")?;
-        let address: Ipv4Addr = address
-            .parse()
-            .map_err(|_| "must be an IPv4 network".to_owned())?;
-        let bits: u32 = bits
-            .parse()
-            .ok()
-            .filter(|bits| (8..=30).contains(bits))
-            .ok_or("must have between 8 and 30 bits")?;
-        let size = 1u32 << (32 - bits);
-        Ok(Self {
-            first: u32::from(address) & !(size - 1),
-            size,
-        })
+    pub(crate) fn new(network: IpNet) -> Result<Self, String> {
+        let bits = match network {
+            IpNet::V4(_) => 8..=30,
+            IpNet::V6(_) => 48..=126,
+        };
+        match bits.contains(&network.prefix_len()) {
+            true => Ok(Self(network.trunc())),
+            false => Err(format!(
+                "must have between {} and {} bits",
+                bits.start(),
+                bits.end()
+            )),
+        }
     }
 
-    fn at(self, offset: u32) -> Ipv4Addr {
-        Ipv4Addr::from(self.first + offset)
+    pub(crate) fn family(self) -> Family {
+        Family::of(self.0.addr())
+    }
+
+    fn size(self) -> u128 {
+        1 << (self.0.max_prefix_len() - self.0.prefix_len())
+    }
+
+    /// The offset after the last usable address. Only IPv4 has a broadcast address.
+    fn end(self) -> u128 {
+        self.size() - u128::from(self.family() == Family::V4)
     }
 
     /// Whether an address may be a service's.
-    pub(crate) fn holds(self, address: Ipv4Addr) -> bool {
-        let offset = u32::from(address).wrapping_sub(self.first);
-        offset > 0 && offset < self.size - 1
+    pub(crate) fn holds(self, address: IpAddr) -> bool {
+        let offset = number(address).wrapping_sub(number(self.0.network()));
+        self.family().has(address) && (1..self.end()).contains(&offset)
     }
 
     /// A free address. The lower band (at most 256) is left to those who choose their own, as long as there is another.
-    pub(crate) fn free(self, snapshot: &Snapshot) -> Option<Ipv4Addr> {
-        let low = (self.size / 16).clamp(16, 256).min(self.size / 2).max(1);
-        let usable = self.size - 1;
-        let is_free = |offset: &u32| snapshot.entry(&ip_key(self.at(*offset))).is_none();
-        let start = rand::rng().random_range(low..usable);
-        (start..usable)
+    pub(crate) fn free(self, snapshot: &Snapshot) -> Option<IpAddr> {
+        let low = (self.size() / 16).clamp(16, 256).min(self.size() / 2);
+        let start = rand::rng().random_range(low..self.end());
+        (start..self.end())
             .chain(low..start)
             .chain(1..low)
-            .find(is_free)
-            .map(|offset| self.at(offset))
-    }
-}
-
-impl fmt::Display for ServiceRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.at(0), self.size.leading_zeros() + 1)
+            .map(|offset| nth(self.0, offset))
+            .find(|address| snapshot.entry(&ip_key(*address)).is_none())
     }
 }
 
@@ -83,11 +78,10 @@ impl Range {
 }
 
 /// All of them, in the order in which they are used.
-pub(crate) fn all(own: ServiceRange, snapshot: &Snapshot) -> Vec<Range> {
-    let mut ranges = vec![Range {
-        network: own,
-        of: None,
-    }];
+pub(crate) fn all(own: Cidrs, snapshot: &Snapshot) -> Vec<Range> {
+    let own = Vec::from_iter(own.iter().filter_map(|it| ServiceRange::new(it).ok()));
+    let of_server = own.iter().map(|&network| Range { network, of: None });
+    let mut ranges: Vec<Range> = of_server.collect();
     let more = <ServiceCIDR as caravel_api::Kind>::row().prefix(None);
     for entry in snapshot.list(&more) {
         let Ok(cidr) = entry.decode::<ServiceCIDR>() else {
@@ -101,10 +95,10 @@ pub(crate) fn all(own: ServiceRange, snapshot: &Snapshot) -> Vec<Range> {
             .spec
             .iter()
             .flat_map(|spec| spec.cidrs.iter().flatten());
-        let networks = networks.filter_map(|text| ServiceRange::parse(text).ok());
+        let networks = networks.filter_map(|text| ServiceRange::new(text.parse().ok()?).ok());
         ranges.extend(
             networks
-                .filter(|network| *network != own)
+                .filter(|network| !own.contains(network))
                 .map(|network| Range {
                     network,
                     of: Some(entry.clone()),
@@ -122,7 +116,7 @@ fn is_ready(cidr: &ServiceCIDR) -> bool {
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-pub(crate) fn ip_key(address: Ipv4Addr) -> caravel_api::Key {
+pub(crate) fn ip_key(address: IpAddr) -> caravel_api::Key {
     <k8s_openapi::api::networking::v1::IPAddress as caravel_api::Kind>::row()
         .key("", &address.to_string())
 }
@@ -133,20 +127,23 @@ mod tests {
 
     #[test]
     fn ranges() {
-        let range = ServiceRange::parse("10.43.0.0/16").unwrap();
-        assert_eq!(range.at(1), Ipv4Addr::new(10, 43, 0, 1));
-        assert_eq!(range.to_string(), "10.43.0.0/16");
-        for (address, holds) in [
-            ("10.43.0.0", false),
-            ("10.43.0.1", true),
-            ("10.43.255.254", true),
-            ("10.43.255.255", false),
-            ("10.44.0.1", false),
+        let range = |text: &str| ServiceRange::new(text.parse().unwrap());
+        for (network, address, holds) in [
+            ("10.43.0.0/16", "10.43.0.0", false),
+            ("10.43.0.0/16", "10.43.0.1", true),
+            ("10.43.0.0/16", "10.43.255.254", true),
+            ("10.43.0.0/16", "10.43.255.255", false),
+            ("10.43.0.0/16", "10.44.0.1", false),
+            ("10.43.0.0/16", "::a2b:1", false),
+            ("fd00::/112", "fd00::", false),
+            ("fd00::/112", "fd00::ffff", true),
+            ("fd00::/112", "fd00::1:0", false),
         ] {
-            assert_eq!(range.holds(address.parse().unwrap()), holds, "{address}");
+            let found = range(network).unwrap().holds(address.parse().unwrap());
+            assert_eq!(found, holds, "{address}");
         }
-        for bad in ["", "10.43.0.0", "x/16", "10.0.0.0/31", "fd00::/108"] {
-            assert!(ServiceRange::parse(bad).is_err(), "{bad}");
+        for bad in ["10.0.0.0/31", "fd00::/8", "fd00::/128"] {
+            assert!(range(bad).is_err(), "{bad}");
         }
     }
 }

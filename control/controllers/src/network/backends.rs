@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Selector};
+use caravel_net::Family;
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodSpec, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -106,11 +107,12 @@ pub fn labels(service: &Service) -> BTreeMap<String, String> {
     labels
 }
 
-/// Every pod with an address that the selector matches and that has not ended, by name.
+/// Every pod with an address of the family that the selector matches and that has not ended, by name.
 pub fn find(
     cluster: &Snapshot,
     service: &Service,
     selector: &Selector,
+    family: Family,
 ) -> Result<Vec<Backend>, Undecodable> {
     let (mut backends, mut known) = (Vec::new(), BTreeSet::<Arc<[Port]>>::new());
     for entry in cluster
@@ -119,7 +121,7 @@ pub fn find(
     {
         let pod = entry.decode::<Pod>()?;
         if !pods::is_terminal(&pod)
-            && let Some(mut backend) = backend(&pod, service)
+            && let Some(mut backend) = backend(&pod, service, family)
         {
             if let Some(shared) = known.get(&backend.ports) {
                 backend.ports = shared.clone();
@@ -132,14 +134,13 @@ pub fn find(
     Ok(backends)
 }
 
-fn backend(pod: &Pod, service: &Service) -> Option<Backend> {
-    let spec = pod.spec.as_ref()?;
-    let ip = pod
-        .status
-        .as_ref()?
-        .pod_ip
-        .clone()
-        .filter(|ip| !ip.is_empty())?;
+fn backend(pod: &Pod, service: &Service, family: Family) -> Option<Backend> {
+    let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
+    let ips = status.pod_ips.iter().flatten().map(|it| &it.ip);
+    let ips = status.pod_ip.iter().chain(ips);
+    let ip = family
+        .find(ips.filter_map(|ip| ip.parse().ok()))?
+        .to_string();
     let ports = service
         .spec
         .iter()

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use caravel_api::ObjectName;
+use caravel_net::balancer::families;
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
@@ -65,7 +66,7 @@ fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<
         return Ok(Plan::nothing());
     };
     let (subsets, truncated) = subsets(
-        backends::find(cluster, &service, &selector)?,
+        backends::find(cluster, &service, &selector, families(&service)[0])?,
         backends::publishes_unready(&service),
     );
     let mut labels = backends::labels(&service);

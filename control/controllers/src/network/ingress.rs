@@ -6,6 +6,7 @@ use std::sync::Arc;
 use caravel_api::storage::annotation;
 use caravel_api::{Kind, ObjectName};
 use caravel_ingress_rules::{CLASS, is_built_in, is_ours};
+use caravel_net::{Family, Port, node};
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use k8s_openapi::api::networking::v1::{
@@ -13,7 +14,6 @@ use k8s_openapi::api::networking::v1::{
 };
 
 use crate::action::{Action, Plan};
-use crate::node::health::condition;
 use crate::row::{Changed, Row, Situation, on};
 
 pub const CONTROLLER: Row = Row {
@@ -33,7 +33,8 @@ pub const CONTROLLER: Row = Row {
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 /// While the class has this annotation, it is the default exactly if there is no other class.
 const AUTOMATIC: &str = "ingress.caravel.io/default-if-only-class";
-const MAX_ADDRESSES: usize = 32;
+const MAX_NODES: usize = 32;
+pub(super) const PORTS: [Port; 2] = [Port::tcp(80), Port::tcp(443)];
 
 fn key() -> ObjectName {
     ObjectName::cluster(CLASS)
@@ -97,25 +98,23 @@ fn new_class() -> Arc<IngressClass> {
     Arc::new(class)
 }
 
-/// Of the Ready nodes: the external IP if there is one, else the internal one.
+/// Of the Ready nodes on which no other program has the ports.
 fn addresses(cluster: &Snapshot) -> Result<Vec<IngressLoadBalancerIngress>, Undecodable> {
-    let mut ips = BTreeSet::new();
-    for node in cluster.all::<Node>(None) {
-        let node = node?;
-        let of_kind = |kind: &str| {
-            let all = node.status.as_ref()?.addresses.iter().flatten();
-            all.filter(|it| it.type_ == kind)
-                .find_map(|it| it.address.parse::<std::net::Ipv4Addr>().ok())
-        };
-        if condition(&node, "Ready").is_some_and(|it| it.status == "True") {
-            ips.extend(of_kind("ExternalIP").or_else(|| of_kind("InternalIP")));
+    let (mut ips, mut nodes) = (BTreeSet::new(), 0);
+    for one in cluster.all::<Node>(None) {
+        let one = one?;
+        let is_blocked = node::ports_in_use(&one).iter().any(|it| PORTS.contains(it));
+        if node::is_ready(&one) && !is_blocked && nodes < MAX_NODES {
+            nodes += 1;
+            let families = Family::BOTH.into_iter();
+            ips.extend(families.filter_map(|family| node::public_address(&one, family)));
         }
     }
-    let entry = |ip: std::net::Ipv4Addr| IngressLoadBalancerIngress {
+    let entry = |ip: std::net::IpAddr| IngressLoadBalancerIngress {
         ip: Some(ip.to_string()),
         ..IngressLoadBalancerIngress::default()
     };
-    Ok(ips.into_iter().take(MAX_ADDRESSES).map(entry).collect())
+    Ok(ips.into_iter().map(entry).collect())
 }
 
 fn with_addresses(ingress: &Ingress, addresses: &[IngressLoadBalancerIngress]) -> Option<Action> {

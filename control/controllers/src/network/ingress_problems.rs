@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use caravel_api::{Kind, ObjectName, time};
 use caravel_ingress_rules::{Backend, Port, Table, certificate, is_ours, secret_names};
+use caravel_net::balancer::Mode;
 use caravel_store::{Snapshot, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Secret, Service};
@@ -17,7 +18,11 @@ pub const CONTROLLER: Row = Row {
     name: "ingress-problems",
     identity: "ingress-controller",
     workers: 1,
-    wakes: &[on::<Ingress>(|_| vec![key()]), on::<Secret>(if_certificate)],
+    wakes: &[
+        on::<Ingress>(|_| vec![key()]),
+        on::<Secret>(if_certificate),
+        on::<Service>(if_backend),
+    ],
     reconcile,
 };
 
@@ -39,6 +44,24 @@ fn if_certificate(changed: &Changed<'_>) -> Vec<ObjectName> {
     let is_used =
         ingresses.any(|it| is_ours(&it) && secret_names(&it).any(|name| name == meta.name));
     Vec::from_iter(is_used.then(key))
+}
+
+fn if_backend(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let namespace = Ingress::row().prefix(Some(&changed.meta().namespace));
+    let has_ingress = changed.cluster.list(&namespace).next().is_some();
+    Vec::from_iter(has_ingress.then(key))
+}
+
+/// A port of the proxy that a LoadBalancer Service had first.
+fn taken_port(cluster: &Snapshot) -> Option<String> {
+    let services = cluster.all::<Service>(None).flatten();
+    let mut on_nodes = services.filter(|it| Mode::of(it) == Some(Mode::Nodes));
+    let port = on_nodes.find_map(|it| {
+        caravel_net::Port::of_service(&it).find(|port| super::ingress::PORTS.contains(port))
+    })?;
+    Some(format!(
+        "a Service of type LoadBalancer has port {port} on the nodes' addresses, and gets its traffic"
+    ))
 }
 
 fn reconcile(
@@ -74,9 +97,11 @@ fn reconcile(
             .or_default()
             .extend(problem);
     }
+    let taken = taken_port(cluster);
     for ingress in ingresses.iter().filter(|it| is_ours(it)) {
         let name = name_of(&**ingress);
         let mut problems = found.remove(&name).unwrap_or_default();
+        problems.extend(taken.clone().map(|why| ("PortInUse", why)));
         for secret in secret_names(ingress) {
             let why = unusable.get(&ObjectName::new(name.namespace.clone(), secret));
             problems

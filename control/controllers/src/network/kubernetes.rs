@@ -5,7 +5,7 @@
 //! every server answers several times a second; so nothing is written while nothing changes.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ pub struct Server {
 /// What this cluster's API is: its Service's address, and how to see its servers.
 #[derive(Clone)]
 pub struct ApiService {
-    pub ip: Ipv4Addr,
+    pub ip: IpAddr,
     pub servers: Arc<dyn Fn() -> Vec<Server> + Send + Sync>,
 }
 
@@ -154,7 +154,7 @@ fn meta(label: &str, value: &str) -> ObjectMeta {
     }
 }
 
-fn service(ip: Ipv4Addr, port: u16) -> Service {
+fn service(ip: IpAddr, port: u16) -> Service {
     let mut metadata = meta("component", "apiserver");
     metadata
         .labels
@@ -291,7 +291,7 @@ mod tests {
             .collect();
         let settings = Settings {
             api: Some(ApiService {
-                ip: Ipv4Addr::new(10, 43, 0, 1),
+                ip: [10, 43, 0, 1].into(),
                 servers: Arc::new(move || servers.clone()),
             }),
             ..Settings::default()

@@ -7,9 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
+use caravel_net::{Family, balancer};
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
+use k8s_openapi::api::discovery::v1::{
+    Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
@@ -75,15 +78,33 @@ fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<
         }
     }
     let publish = backends::publishes_unready(&service);
-    let mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
-    for backend in backends::find(cluster, &service, &selector)? {
-        let zone = zone(cluster, backend.node.as_deref())?;
-        wanted
-            .entry(backend.ports.to_vec())
-            .or_default()
-            .push(endpoint(backend, publish, zone));
+    let distribution = (service.spec.as_ref()).and_then(|it| it.traffic_distribution.as_deref());
+    let mut actions = Vec::new();
+    for family in balancer::families(&service) {
+        let mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
+        for backend in backends::find(cluster, &service, &selector, family)? {
+            let zone = zone(cluster, backend.node.as_deref())?;
+            let ports = backend.ports.to_vec();
+            let mut endpoint = endpoint(backend, publish, zone);
+            endpoint.hints = distribution.and_then(|it| hints(&endpoint, it));
+            wanted.entry(ports).or_default().push(endpoint);
+        }
+        let own = existing.extract_if(.., |slice| slice.address_type == family.name());
+        actions.extend(arrange(&service, family, &Vec::from_iter(own), wanted));
     }
-    Ok(Plan::of(arrange(&service, &existing, wanted)))
+    actions.extend(existing.iter().map(|slice| Action::delete(&**slice)));
+    Ok(Plan::of(actions))
+}
+
+/// For proxies that follow hints; the nodes' own rules read `trafficDistribution`.
+fn hints(endpoint: &Endpoint, distribution: &str) -> Option<EndpointHints> {
+    let node = (endpoint.node_name.clone()).filter(|_| distribution == "PreferSameNode");
+    let hints = EndpointHints {
+        for_nodes: node.map(|name| vec![ForNode { name }]),
+        for_zones: endpoint.zone.clone().map(|name| vec![ForZone { name }]),
+    };
+    let is_ready = endpoint.conditions.as_ref()?.ready == Some(true);
+    (is_ready && hints != EndpointHints::default()).then_some(hints)
 }
 
 fn zone(cluster: &Snapshot, node: Option<&str>) -> Result<Option<String>, Undecodable> {
@@ -117,6 +138,7 @@ fn endpoint(backend: Backend, publish_unready: bool, zone: Option<String>) -> En
 /// What to do so that the slices hold what is wanted: endpoints stay where they are, gaps are filled, the rest is new.
 fn arrange(
     service: &Arc<Service>,
+    family: Family,
     existing: &[Arc<EndpointSlice>],
     mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>>,
 ) -> Vec<Action> {
@@ -178,7 +200,7 @@ fn arrange(
         creates.extend(chunks.into_iter().map(|chunk| {
             let (service, ports) = (service.clone(), ports.clone());
             Action::create_later(move || {
-                Action::create(&slice(&service, ports.clone(), chunk.clone()))
+                Action::create(&slice(&service, family, ports.clone(), chunk.clone()))
             })
         }));
     }
@@ -215,9 +237,14 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
     labels
 }
 
-fn slice(service: &Service, ports: Vec<EndpointPort>, endpoints: Vec<Endpoint>) -> EndpointSlice {
+fn slice(
+    service: &Service,
+    family: Family,
+    ports: Vec<EndpointPort>,
+    endpoints: Vec<Endpoint>,
+) -> EndpointSlice {
     EndpointSlice {
-        address_type: "IPv4".to_owned(),
+        address_type: family.to_string(),
         metadata: ObjectMeta {
             generate_name: Some(format!(
                 "{}-",
@@ -348,6 +375,25 @@ endpoints: {endpoints}
                     slice("x", http, one),
                 ],
                 "update endpointslice a/x\n",
+            ),
+            (
+                "a second family gets a slice of its own",
+                vec![
+                    SERVICE.replace("spec: {", "spec: {ipFamilies: [IPv4, IPv6], "),
+                    first.clone(),
+                    slice("x", http, one),
+                ],
+                "create endpointslice a/web-*\n",
+            ),
+            (
+                "a family that the Service has lost",
+                vec![
+                    SERVICE.to_owned(),
+                    first.clone(),
+                    slice("x", http, one),
+                    slice("y", "[]", "[]").replace("IPv4", "IPv6"),
+                ],
+                "delete endpointslice a/y\n",
             ),
             (
                 "the placeholder goes",

@@ -1,4 +1,4 @@
-//! Gives each node a part of the cluster's pod network, the lowest free one, and no part to two.
+//! Gives each node a part of the cluster's pod network, the lowest free one of each IP family, and no part to two.
 //!
 //! Follows `pkg/controller/nodeipam`. One key for all nodes: decisions come one after another, each on a snapshot that
 //! has the one before, under the leader's epoch.
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use caravel_api::ObjectName;
 use caravel_store::{Snapshot, Undecodable};
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 
 use crate::action::{Action, Plan, reference};
@@ -46,27 +46,28 @@ fn reconcile(
             .and_then(|spec| spec.pod_cidr.clone())
             .filter(|cidr| !cidr.is_empty())
     };
-    let used: BTreeSet<Ipv4Net> = nodes
+    let assigned = nodes
         .iter()
-        .filter_map(|node| own(node)?.parse().ok())
+        .filter_map(|it| caravel_net::node::pod_ranges(it));
+    let used: BTreeSet<IpNet> = assigned.flat_map(caravel_net::Cidrs::iter).collect();
+    let settings = situation.settings;
+    let mut free: Vec<Free<'_>> = (settings.cluster_cidr.iter())
+        .map(|range| Free {
+            next: match range {
+                IpNet::V4(_) => IpNet::new(range.network(), settings.node_mask).ok(),
+                IpNet::V6(_) => IpNet::new(range.network(), 64).ok(),
+            },
+            range,
+            used: &used,
+        })
         .collect();
-    let parts = situation
-        .settings
-        .cluster_cidr
-        .subnets(situation.settings.node_mask);
-    let overlaps = |part: &Ipv4Net| {
-        used.contains(part)
-            || used
-                .iter()
-                .any(|used| used.contains(part) || part.contains(used))
-    };
-    let mut free = parts.into_iter().flatten().filter(|part| !overlaps(part));
     let mut plan = Plan::nothing();
     for node in nodes
         .iter()
         .filter(|node| own(node).is_none() && node.metadata.deletion_timestamp.is_none())
     {
-        let Some(part) = free.next() else {
+        let parts = free.iter_mut().map(|it| Some(it.next()?.to_string()));
+        let Some(parts) = parts.collect::<Option<Vec<String>>>() else {
             let message = format!(
                 "Node {} status is now: CIDRNotAvailable",
                 node.metadata.name.as_deref().unwrap_or_default()
@@ -82,8 +83,8 @@ fn reconcile(
 
         let mut node = (**node).clone();
         let spec = node.spec.get_or_insert_default();
-        spec.pod_cidr = Some(part.to_string());
-        spec.pod_cidrs = Some(vec![part.to_string()]);
+        spec.pod_cidr = parts.first().cloned();
+        spec.pod_cidrs = Some(parts);
         plan.push(Action::update(&node));
         // This happens to a node once, which is when upstream's life-cycle controller sees it first.
         let name = node.metadata.name.as_deref().unwrap_or_default();
@@ -95,6 +96,34 @@ fn reconcile(
         )));
     }
     Ok(plan)
+}
+
+/// The parts of a range that overlap no node's. A node's larger range is passed in one step: it may hold billions of parts.
+struct Free<'a> {
+    range: IpNet,
+    next: Option<IpNet>,
+    used: &'a BTreeSet<IpNet>,
+}
+
+impl Iterator for Free<'_> {
+    type Item = IpNet;
+
+    fn next(&mut self) -> Option<IpNet> {
+        loop {
+            let part = self.next.filter(|part| self.range.contains(part))?;
+            let overlaps = |used: &&IpNet| used.contains(&part) || part.contains(*used);
+            let taken = (self.used.get(&part)).or_else(|| self.used.iter().find(overlaps));
+            let last = taken.map_or(part.broadcast(), |it| it.broadcast().max(part.broadcast()));
+            let after =
+                caravel_net::Family::of(last).address(caravel_net::number(last).wrapping_add(1));
+            self.next = IpNet::new(after, part.prefix_len())
+                .ok()
+                .filter(|_| after > last);
+            if taken.is_none() {
+                return Some(part);
+            }
+        }
+    }
 }
 
 #[cfg(test)]
@@ -148,6 +177,17 @@ mod tests {
                 registered("d"),
             ]
         );
+        let dual = Settings {
+            cluster_cidr: "fd00::/16,10.42.0.0/16".parse().unwrap(),
+            ..Settings::default()
+        };
+        let large = cluster(&[node("a", "fd00::/17"), node("b", "")]).await.0;
+        let plan = decide(&super::CONTROLLER, &large.snapshot(), "nodes", &dual);
+        let Action::Update { object, .. } = &plan.actions[0] else {
+            panic!("{plan}")
+        };
+        let expected = serde_json::json!(["fd00:8000::/64", "10.42.0.0/24"]);
+        assert_eq!(object["spec"]["podCIDRs"], expected);
         let full = Settings {
             cluster_cidr: "10.42.0.0/24".parse().unwrap(),
             ..Settings::default()

@@ -93,6 +93,12 @@ impl Strategy for Service {
         }
         if is_balancer(spec) {
             spec.allocate_load_balancer_node_ports.get_or_insert(true);
+            let balancer = self.status.iter_mut().flat_map(|it| &mut it.load_balancer);
+            for ingress in balancer.flat_map(|it| &mut it.ingress).flatten() {
+                if text(&ingress.ip).is_some() {
+                    default_text(&mut ingress.ip_mode, "VIP");
+                }
+            }
         }
     }
 
@@ -109,6 +115,9 @@ impl Strategy for Service {
         if let (Some(new), Some(old)) = (&mut self.spec, &old.spec) {
             addresses::carry(new, old);
             drop_what_the_type_lost(new, old);
+            if !is_balancer(new) {
+                self.status.get_or_insert_default().load_balancer = Some(Default::default());
+            }
         }
     }
 
@@ -174,6 +183,9 @@ impl Strategy for Service {
             let at = at.index(index);
             if let Some(ip) = text(&ingress.ip) {
                 found.faults(&at.child("ip"), ip, names::ip(ip));
+            }
+            if let Some(mode) = text(&ingress.ip_mode) {
+                found.one_of(&at.child("ipMode"), Some(mode), &["Proxy", "VIP"]);
             }
             if let Some(name) = text(&ingress.hostname) {
                 found.faults(&at.child("hostname"), name, names::dns_subdomain(name));

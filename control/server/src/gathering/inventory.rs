@@ -4,6 +4,7 @@ use caravel_adapter::Inventory;
 use caravel_api::{Kind, Meta, ObjectName};
 use caravel_store::Store;
 use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::networking::v1::Ingress;
 use std::sync::Arc;
 
 pub(super) struct Stored(pub Store);
@@ -15,6 +16,17 @@ impl Inventory for Stored {
             .on_node(node)
             .filter(|entry| pods.contains(&entry.key));
         bound.map(|entry| entry.meta.clone()).collect()
+    }
+
+    fn ingress_namespaces(&self) -> Vec<String> {
+        let snapshot = self.0.snapshot();
+        let all = snapshot.all::<Ingress>(None).flatten();
+        let ours = all.filter(|it| caravel_ingress_rules::is_ours(it));
+        let mut namespaces: Vec<String> = ours
+            .filter_map(|it| it.metadata.namespace.clone())
+            .collect();
+        namespaces.dedup();
+        namespaces
     }
 
     fn selects(&self, service: &str, pod: &Meta) -> bool {

@@ -4,7 +4,7 @@
 //! node. What a server or a node that is up has is signed only for who calls from that very machine.
 
 use caravel_auth::authority::PEER_DOMAIN;
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use std::net::IpAddr;
 
 /// What a node asks for.
@@ -23,7 +23,7 @@ pub(super) struct Others {
     pub names: Vec<String>,
     pub servers: Vec<IpAddr>,
     /// Of pods and Services.
-    pub networks: Vec<Ipv4Net>,
+    pub networks: Vec<IpNet>,
     /// The cluster's DNS domain.
     pub domain: String,
     /// Nodes that are up.
@@ -90,7 +90,7 @@ pub(super) fn granted(claim: &Claim<'_>, others: &Others) -> Result<Vec<IpAddr>,
         if address.is_loopback() {
             continue;
         }
-        let inside = |network: &Ipv4Net| matches!(address, IpAddr::V4(ip) if network.contains(&ip));
+        let inside = |network: &IpNet| network.contains(&address);
         if address.is_unspecified() || address.is_multicast() || others.networks.iter().any(inside)
         {
             return Err(Refusal::NoMachine(address));

@@ -1,7 +1,7 @@
 //! The lab's commands.
 
 use super::Output;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
 #[derive(Args, Debug, Clone)]
@@ -23,6 +23,18 @@ pub enum LabCommand {
         /// Number of nodes.
         #[arg(long, default_value_t = 2)]
         nodes: usize,
+        /// Number of network segments, 1 to 4, with the host `router` between them. Servers are on the first; nodes take them in turn.
+        #[arg(long, default_value_t = 1)]
+        segments: usize,
+        /// IP families of pods and Services.
+        #[arg(long, value_enum, default_value_t = IpFamily::Ipv4)]
+        ip_family: IpFamily,
+        /// Give LoadBalancer Services a pool: .200 to .249 of the first segment.
+        #[arg(long)]
+        load_balancer_pool: bool,
+        /// Give the servers a shared address: .10 of the first segment.
+        #[arg(long)]
+        api_address: bool,
         /// Image archive, or directory of archives, to import on every node. Default: /var/lib/caravel-lab/images, which `make
         /// images` fills.
         #[arg(long, value_name = "PATH")]
@@ -155,4 +167,11 @@ pub enum LabImageCommand {
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug)]
+pub enum IpFamily {
+    Ipv4,
+    Dual,
+    Ipv6,
 }

@@ -94,7 +94,7 @@ impl Kept {
             NAME => Some(self.series.name()),
             "namespace" => Some(&self.pod.namespace),
             "node" => Some(&self.pod.node),
-            "pod" => Some(&self.pod.name),
+            "pod" => Some(self.pod.name.as_str()).filter(|name| !name.is_empty()),
             "service" => self.series.label(label).or(service),
             label => self.series.label(label),
         }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use caravel_api::Meta;
 use caravel_gather::PERIOD;
-use caravel_scrape::MISSING;
 use caravel_scrape::wire::PodSeries;
+use caravel_scrape::{INGRESS_PREFIX, MISSING, Series};
 
 /// A deleted pod's samples count in rates for as long as a node keeps them.
 const REMEMBERED_MS: u64 = 630_000;
@@ -18,9 +18,15 @@ pub trait Inventory: Send + Sync {
 
     /// Whether the Service of this name in the pod's namespace selects it.
     fn selects(&self, service: &str, pod: &Meta) -> bool;
+
+    /// The namespaces that have an Ingress of the built-in class, whose traffic any node may report.
+    fn ingress_namespaces(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
-/// The pods that are on one node or recently were, by namespace and name, and when each was last seen there.
+/// The pods that are on one node or recently were, by namespace and name, and when each was last seen there. The
+/// node's Ingress proxy counts as a pod without a name in each namespace that it serves.
 #[derive(Debug, Default)]
 pub(crate) struct Pods(HashMap<String, HashMap<String, Seen>>);
 
@@ -32,7 +38,19 @@ struct Seen {
 }
 
 impl Pods {
-    pub fn refresh(&mut self, bound: Vec<Arc<Meta>>, now: u64) {
+    pub fn refresh(&mut self, cluster: &dyn Inventory, node: &str, now: u64) {
+        let proxy = |namespace| Meta {
+            namespace,
+            ..Meta::default()
+        };
+        let mut bound = cluster.pods_on(node);
+        bound.extend(
+            cluster
+                .ingress_namespaces()
+                .into_iter()
+                .map(proxy)
+                .map(Arc::new),
+        );
         self.0.retain(|_, pods| {
             pods.retain(|_, seen| {
                 seen.is_deleted = true;
@@ -69,6 +87,10 @@ impl Pods {
         now: u64,
     ) -> Option<PodSeries> {
         let seen = self.0.get(&pod.namespace)?.get(&pod.pod)?;
+        if pod.pod.is_empty() {
+            let is_of_proxy = |it: Series| it.name().starts_with(INGRESS_PREFIX);
+            (pod.series).retain(|it| Series::from_wire(it.series.clone()).is_some_and(is_of_proxy));
+        }
         pod.services.sort_unstable();
         pod.services.dedup();
         pod.services

@@ -1,5 +1,14 @@
 # As prometheus-adapter's own defaults (cmd/config-gen).
 rules:
+# These two are Caravel's own: the traffic of built-in Ingresses. An idle Ingress has the latency 0.
+- seriesQuery: 'caravel_ingress_requests_total{namespace!=""}'
+  resources: {overrides: {namespace: {resource: namespace}, service: {resource: service}, ingress: {group: networking.k8s.io, resource: ingress}}}
+  name: {as: requests-per-second}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>)'
+- seriesQuery: 'caravel_ingress_request_seconds_total{namespace!=""}'
+  resources: {overrides: {namespace: {resource: namespace}, service: {resource: service}, ingress: {group: networking.k8s.io, resource: ingress}}}
+  name: {as: request-latency-seconds}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) / (sum(rate(caravel_ingress_requests_total{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) + 0.000001)'
 - seriesQuery: '{__name__=~"^container_.*",container!="POD",namespace!="",pod!=""}'
   resources: {overrides: {namespace: {resource: namespace}, pod: {resource: pod}}}
   name: {matches: '^container_(.*)_seconds_total$'}

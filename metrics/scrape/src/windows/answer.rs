@@ -121,6 +121,7 @@ impl Windows {
                 }
                 let mut labels: Vec<&str> = series.labels().map(|(name, _)| name).collect();
                 labels.extend(TARGET_LABELS);
+                labels.retain(|label| *label != "pod" || !window.of.pod.is_empty());
                 if !window.of.services.is_empty() && !labels.contains(&"service") {
                     labels.push("service");
                 }

@@ -62,7 +62,7 @@ fn domain(pod: &Pod, around: &Surroundings<'_>) -> Option<String> {
     ))
 }
 
-pub(crate) fn hosts(pod: &Pod, ip: Option<IpAddr>, around: &Surroundings<'_>) -> String {
+pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], around: &Surroundings<'_>) -> String {
     let spec = pod.spec.as_ref();
     let mut text = if spec.and_then(|s| s.host_network) == Some(true) {
         format!(
@@ -73,7 +73,7 @@ pub(crate) fn hosts(pod: &Pod, ip: Option<IpAddr>, around: &Surroundings<'_>) ->
         let mut text = String::from(
             "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n",
         );
-        if let Some(ip) = ip {
+        for ip in ips {
             let full = hostname(pod, around);
             let name = full.split('.').next().unwrap_or(&full);
             match domain(pod, around) {
@@ -262,7 +262,7 @@ mod tests {
         let plain = pod(
             r#"{"containers":[],"hostAliases":[{"ip":"10.1.2.3","hostnames":["foo.remote","bar.remote"]}]}"#,
         );
-        let text = hosts(&plain, "10.42.0.7".parse().ok(), &AROUND);
+        let text = hosts(&plain, &[[10, 42, 0, 7].into()], &AROUND);
         assert!(
             text.starts_with("# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n"),
             "{text}"
@@ -270,12 +270,12 @@ mod tests {
         assert!(text.ends_with("10.42.0.7\tp\n\n# Entries added by HostAliases.\n10.1.2.3\tfoo.remote\tbar.remote\n"), "{text}");
         let named = pod(r#"{"containers":[],"hostname":"h","subdomain":"s"}"#);
         assert!(
-            hosts(&named, "10.42.0.7".parse().ok(), &AROUND)
+            hosts(&named, &[[10, 42, 0, 7].into()], &AROUND)
                 .contains("10.42.0.7\th.s.n.svc.cluster.local\th\n")
         );
         assert_eq!(hostname(&named, &AROUND), "h");
         let host = pod(r#"{"containers":[],"hostNetwork":true}"#);
         assert_eq!(hostname(&host, &AROUND), "machine");
-        assert!(hosts(&host, None, &AROUND).contains("(host network).\n127.0.0.1 localhost\n"));
+        assert!(hosts(&host, &[], &AROUND).contains("(host network).\n127.0.0.1 localhost\n"));
     }
 }

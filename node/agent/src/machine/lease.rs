@@ -43,6 +43,10 @@ pub(crate) async fn keep(world: Arc<World>) {
                 failures + 1
             }
         };
+        world
+            .heartbeat
+            .lock()
+            .record(failures == 0, std::time::Instant::now());
         let pause = pause(period, failures);
         tokio::select! {
             () = world.shutdown.cancelled() => return,

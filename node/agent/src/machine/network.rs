@@ -1,17 +1,23 @@
 //! Keeps the machine's network at what the cluster says: `links` the pod range and routes, `rules` Services and host ports,
-//! `policies` NetworkPolicies.
+//! `policies` NetworkPolicies, `announcements` the addresses of load balancers.
 //!
 //! Watches Services, EndpointSlices and Nodes once for everybody.
 
+pub(crate) mod announcements;
+mod busy_ports;
+mod guard;
 mod kernel;
 pub(crate) mod links;
 pub(crate) mod policies;
 pub(crate) mod rules;
+pub(crate) mod uplink;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::reflector::{self, Lookup, Store, store::Writer};
 use kube::runtime::watcher;
 use tokio::sync::{Notify, watch};
@@ -75,4 +81,20 @@ where
     K::DynamicType: Eq + std::hash::Hash + Clone + Default,
 {
     reflector::store()
+}
+
+/// The API servers, by the EndpointSlice of `default/kubernetes`.
+fn api_endpoints(slices: &Store<EndpointSlice>) -> Vec<SocketAddr> {
+    let slice = slices.get(&reflector::ObjectRef::new("kubernetes").within("default"));
+    let ports = slice.iter().flat_map(|it| &it.ports).flatten();
+    let endpoints = || slice.iter().flat_map(|it| &it.endpoints).flatten();
+    let ips = || {
+        endpoints()
+            .flat_map(|it| &it.addresses)
+            .filter_map(|it| it.parse().ok())
+    };
+    let ports = ports.filter_map(|it| u16::try_from(it.port?).ok());
+    ports
+        .flat_map(|port| ips().map(move |ip| SocketAddr::new(ip, port)))
+        .collect()
 }

@@ -52,10 +52,15 @@ async fn register_once(world: &World) -> kube::Result<Node> {
         Err(error) if code(&error) == Some(404) => {
             let taints = Some(world.config.taints.clone()).filter(|t| !t.is_empty());
             let health = world.health.borrow().clone();
+            let wanted = world.annotations.borrow().clone().into_iter();
+            let annotations = wanted
+                .filter_map(|(key, value)| Some((key.to_owned(), value?)))
+                .collect();
             let mut node = Node {
                 metadata: ObjectMeta {
                     name: Some(name.clone()),
                     labels: Some(labels.clone()),
+                    annotations: Some(annotations),
                     ..ObjectMeta::default()
                 },
                 spec: Some(NodeSpec {
@@ -142,7 +147,8 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
                 caravel_api::time::now(),
             );
             let nodes = caravel_client::Api::<Node>::all(world.api.client());
-            let patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
+            let mut patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
+            node_status::replace_addresses(&mut patch["status"], &node);
             match world
                 .api
                 .request(nodes.patch_status(

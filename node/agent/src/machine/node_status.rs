@@ -74,10 +74,13 @@ pub(crate) fn status(
             machine.memory - config.reserved_memory,
             machine.allocatable_storage(),
         )),
-        addresses: Some(vec![
-            address("InternalIP", config.node_ip.to_string()),
-            address("Hostname", config.name.clone()),
-        ]),
+        addresses: Some(
+            (config
+                .node_ips()
+                .map(|ip| address("InternalIP", ip.to_string())))
+            .chain([address("Hostname", config.name.clone())])
+            .collect(),
+        ),
         daemon_endpoints: Some(NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint {
                 port: i32::from(config.listen.port()),
@@ -110,6 +113,17 @@ pub(crate) fn status(
         conditions: Some(conditions(health, known, now)),
         declared_features: Some(caravel_pod::resize::NODE_FEATURES.map(String::from).into()),
         ..NodeStatus::default()
+    }
+}
+
+/// Addresses merge by their type, which two of a dual-stack node share. So the patch replaces the list, and keeps the other types.
+pub(crate) fn replace_addresses(status: &mut serde_json::Value, known: &Node) {
+    let known = known.status.iter().flat_map(|it| &it.addresses).flatten();
+    let foreign = known.filter(|it| !matches!(it.type_.as_str(), "InternalIP" | "Hostname"));
+    if let Some(addresses) = status["addresses"].as_array_mut() {
+        addresses
+            .extend(foreign.map(|it| serde_json::json!({"type": it.type_, "address": it.address})));
+        addresses.push(serde_json::json!({"$patch": "replace"}));
     }
 }
 

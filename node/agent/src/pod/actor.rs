@@ -144,7 +144,10 @@ impl Actor {
             refused,
         } = taken;
         let pod = handed.pod.clone();
-        let (node_ip, now) = (world.config.node_ip, caravel_api::time::now());
+        let (node_ip, now) = (
+            (world.config.node_ip, world.config.second_ip),
+            caravel_api::time::now(),
+        );
         let mut seen = Observed {
             gone: handed.gone,
             refused,

@@ -39,6 +39,9 @@ pub(crate) struct Observed {
     /// The pod's address: its own, or the machine's on the host network.
     pub ip: Option<IpAddr>,
     pub host_ip: Option<IpAddr>,
+    /// The same two in the other IP family.
+    pub second_ip: Option<IpAddr>,
+    pub second_host_ip: Option<IpAddr>,
     pub volumes: Stage<()>,
     /// By container name, oldest attempt first. At most two are kept.
     pub attempts: BTreeMap<String, Vec<Attempt>>,
@@ -67,6 +70,10 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
+    pub fn ips(&self) -> Vec<IpAddr> {
+        self.ip.into_iter().chain(self.second_ip).collect()
+    }
+
     /// Whether any container may be running.
     pub fn runs(&self) -> bool {
         !self.starting.is_empty() || self.attempts.values().flatten().any(Attempt::running)

@@ -37,18 +37,14 @@ pub(crate) fn patch(pod: &Pod, status: &PodStatus) -> Value {
         }
         // Lists of addresses merge by address: an old one would stay beside the new.
         let known = pod.status.as_ref();
-        let other =
-            |old: Option<&String>, new: &Option<String>| old.is_some() && old != new.as_ref();
-        for (list, changed) in [
-            (
-                "podIPs",
-                other(known.and_then(|s| s.pod_ip.as_ref()), &status.pod_ip),
-            ),
-            (
-                "hostIPs",
-                other(known.and_then(|s| s.host_ip.as_ref()), &status.host_ip),
-            ),
-        ] {
+        let other_pod = known.is_some_and(|it| {
+            it.pod_ip.is_some() && (&it.pod_ip, &it.pod_ips) != (&status.pod_ip, &status.pod_ips)
+        });
+        let other_host = known.is_some_and(|it| {
+            it.host_ip.is_some()
+                && (&it.host_ip, &it.host_ips) != (&status.host_ip, &status.host_ips)
+        });
+        for (list, changed) in [("podIPs", other_pod), ("hostIPs", other_host)] {
             if changed && let Some(Value::Array(entries)) = fields.get_mut(list) {
                 entries.push(json!({"$patch": "replace"}));
             }

@@ -20,11 +20,12 @@ pub(super) fn recover(
     pod: &Pod,
     found: &[Found],
     sandbox: Option<&Sandbox>,
-    node_ip: IpAddr,
+    (node_ip, second_node_ip): (IpAddr, Option<IpAddr>),
     now: Timestamp,
 ) -> Observed {
     let mut seen = Observed {
         host_ip: Some(node_ip),
+        second_host_ip: second_node_ip,
         termination: Termination::in_status(pod),
         ..Observed::default()
     };
@@ -33,6 +34,14 @@ pub(super) fn recover(
         seen.ip = match sandbox.spec.host_network {
             true => Some(node_ip),
             false => reported.and_then(|ip| ip.parse().ok()),
+        };
+        let reported = pod
+            .status
+            .as_ref()
+            .and_then(|it| it.pod_ips.as_ref()?.get(1));
+        seen.second_ip = match sandbox.spec.host_network {
+            true => second_node_ip,
+            false => reported.and_then(|it| it.ip.parse().ok()),
         };
         seen.sandbox = seen.ip.map_or(Stage::Absent, |_| Stage::Ready(()));
         seen.resize.pod = Some(cpu_and_memory(&sandbox.spec.resources));

@@ -35,7 +35,7 @@ pub(crate) struct Start {
     pub id: String,
     pub restart: u32,
     pub streak: u32,
-    pub ip: Option<IpAddr>,
+    pub ips: Vec<IpAddr>,
     pub volumes: BTreeMap<String, PathBuf>,
     /// Whose processes it is to see: that container's id, or its name if it does not run.
     pub target: Option<Result<String, String>>,
@@ -141,7 +141,7 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
         .of_environment(&world.api, pod, container)
         .await
         .map_err(|e| SpecError::config(e.to_string()))?;
-    let facts = world.facts(order.ip);
+    let facts = world.facts(&order.ips);
     let env = env::environment(pod, container, &objects, &world.services.state(), &facts)
         .map_err(|e| SpecError::config(e.0))?;
 
@@ -250,7 +250,7 @@ fn pod_files(world: &World, order: &Start, directory: &Path, log: &Path) -> std:
     if let Some(parent) = log.parent() {
         std::fs::create_dir_all(parent)?;
     }
-    let hosts = write("etc-hosts", hosts::hosts(&order.pod, order.ip, &around))?;
+    let hosts = write("etc-hosts", hosts::hosts(&order.pod, &order.ips, &around))?;
     let resolv = write("resolv.conf", hosts::resolv_conf(&order.pod, &around))?;
     let hostname = write(
         "hostname",

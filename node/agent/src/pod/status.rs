@@ -127,23 +127,25 @@ pub(crate) fn status(
             .map(|s| s.name.clone())
             .collect(),
     };
-    let ip = seen
-        .ip
-        .map(|ip| ip.to_string())
-        .or_else(|| previous.and_then(|p| p.pod_ip.clone()));
-    let host = seen
-        .host_ip
-        .map(|ip| ip.to_string())
-        .or_else(|| previous.and_then(|p| p.host_ip.clone()));
+    let both = |first: Option<std::net::IpAddr>, second: Option<std::net::IpAddr>| {
+        first.map(|first| Vec::from_iter([first].iter().chain(&second).map(ToString::to_string)))
+    };
+    let ips = both(seen.ip, seen.second_ip).or_else(|| {
+        let (first, all) = previous.and_then(|it| Some((it.pod_ip.clone()?, &it.pod_ips)))?;
+        let second = all.iter().flatten().skip(1).map(|it| it.ip.clone());
+        Some([first].into_iter().chain(second).collect())
+    });
+    let hosts =
+        both(seen.host_ip, seen.second_host_ip).or_else(|| Some(vec![previous?.host_ip.clone()?]));
     PodStatus {
         phase: Some(phase::phase(pod, seen, phase).as_str().into()),
         conditions: Some(conditions::conditions(pod, &facts, previous, now)),
         message: message.or_else(|| previous.and_then(|p| p.message.clone())),
         reason: reason.or_else(|| previous.and_then(|p| p.reason.clone())),
-        host_ips: host.clone().map(|ip| vec![HostIP { ip }]),
-        host_ip: host,
-        pod_ips: ip.clone().map(|ip| vec![PodIP { ip }]),
-        pod_ip: ip,
+        host_ip: hosts.iter().flatten().next().cloned(),
+        host_ips: hosts.map(|all| all.into_iter().map(|ip| HostIP { ip }).collect()),
+        pod_ip: ips.iter().flatten().next().cloned(),
+        pod_ips: ips.map(|all| all.into_iter().map(|ip| PodIP { ip }).collect()),
         start_time: Some(
             previous
                 .and_then(|p| p.start_time.clone())

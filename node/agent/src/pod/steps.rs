@@ -38,6 +38,7 @@ const HANDLERS: [&str; 4] = ["caravel", "crun", "runc", "youki"];
 pub(crate) struct Made {
     pub netns: Option<PathBuf>,
     pub ip: Option<IpAddr>,
+    pub second_ip: Option<IpAddr>,
     /// Of the pod's cgroup.
     pub resources: caravel_runtime::Resources,
 }
@@ -64,6 +65,7 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
             resources,
             netns: None,
             ip: Some(world.config.node_ip),
+            second_ip: world.config.second_ip,
         });
     }
     let Some(netns) = sandbox.netns else {
@@ -76,11 +78,12 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
         .attach(&netns, &uid)
         .await
         .map_err(|e| e.to_string())?;
-    policies::cover(world, pod, attached.ip).await?;
+    policies::cover(world, pod, attached).await?;
     Ok(Made {
         resources,
         netns: Some(netns),
-        ip: Some(IpAddr::V4(attached.ip)),
+        ip: Some(attached.ip),
+        second_ip: attached.second_ip,
     })
 }
 
@@ -133,24 +136,20 @@ pub(crate) async fn volumes(
         .await
         .map_err(|e| e.to_string())?;
     claims::check_node_affinity(&world.api, &world.config.name, &objects.claims).await?;
-    let (directory, facts, pod) = (pod_directory(world, pod), world.facts(None), pod.clone());
+    let (directory, facts, pod) = (pod_directory(world, pod), world.facts(&[]), pod.clone());
     blocking(move || caravel_volumes::setup(&directory, &pod, &objects, &facts, &mut KernelMounter))
         .await
         .map_err(|e| e.to_string())
 }
 
 /// Brings live volumes up to date.
-pub(crate) async fn refresh(
-    world: &World,
-    pod: &Arc<Pod>,
-    ip: Option<IpAddr>,
-) -> Result<(), String> {
+pub(crate) async fn refresh(world: &World, pod: &Arc<Pod>, ips: &[IpAddr]) -> Result<(), String> {
     let objects = world
         .objects
         .of_volumes(&world.api, pod)
         .await
         .map_err(|e| e.to_string())?;
-    let (directory, facts, pod) = (pod_directory(world, pod), world.facts(ip), pod.clone());
+    let (directory, facts, pod) = (pod_directory(world, pod), world.facts(ips), pod.clone());
     blocking(move || caravel_volumes::refresh(&directory, &pod, &objects, &facts))
         .await
         .map(drop)

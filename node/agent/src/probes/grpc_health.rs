@@ -26,11 +26,7 @@ pub(crate) async fn check(
             handler::connect(container, None, ip, &IntOrString::Int(action.port), timeout).await?;
         call(
             TokioIo::new(stream),
-            &format!(
-                "{}:{}",
-                ip.map(|i| i.to_string()).unwrap_or_default(),
-                action.port
-            ),
+            &caravel_net::host_port(&ip.map(|i| i.to_string()).unwrap_or_default(), action.port),
             action.service.as_deref().unwrap_or_default(),
         )
         .await

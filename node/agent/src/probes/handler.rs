@@ -244,10 +244,5 @@ fn address(
         .map(str::to_owned)
         .or_else(|| ip.map(|ip| ip.to_string()))
         .ok_or("the pod has no address yet")?;
-    let address = if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    };
-    Ok(address)
+    Ok(caravel_net::host_port(&host, port))
 }

@@ -67,7 +67,7 @@ async fn node(authority: &Authority) -> Node {
         Arc::new(caravel_runtime::fake::Fake::default()),
         Arc::new(Reviews),
         Registry::new(),
-        Arc::new(crate::scraping::Scraped::new("n1")),
+        Arc::new(crate::scraping::Scraped::new("n1", "/nonexistent".as_ref())),
         Places {
             disk: "/".into(),
             volumes: "/nonexistent".into(),

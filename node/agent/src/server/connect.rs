@@ -23,7 +23,7 @@ pub(super) async fn answer(state: &State, request: Request<Incoming>) -> Respons
             .pods
             .list()
             .iter()
-            .any(|pod| pod.ip == Some(address.ip()))
+            .any(|pod| [pod.ip, pod.second_ip].contains(&Some(address.ip())))
     };
     let Some(address) = address.filter(is_here) else {
         return text(

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use caravel_network::services::HealthCheck;
@@ -13,7 +13,7 @@ use http::StatusCode;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::json;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_stream::wrappers::TcpListenerStream;
@@ -32,7 +32,7 @@ pub(crate) struct HealthPorts {
 
 impl HealthPorts {
     /// Listens on exactly these ports.
-    pub async fn serve(&mut self, wanted: BTreeMap<u16, HealthCheck>) {
+    pub fn serve(&mut self, wanted: BTreeMap<u16, HealthCheck>, on: IpAddr) {
         for (_, (_, listener)) in self
             .open
             .extract_if(.., |port, _| !wanted.contains_key(port))
@@ -45,7 +45,7 @@ impl HealthPorts {
                 known.send_replace(check);
                 continue;
             }
-            match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await {
+            match server::listener((on, port).into()) {
                 Ok(listener) => {
                     let (sender, check) = watch::channel(check);
                     let accept = TcpListenerStream::new(listener)

@@ -1,7 +1,7 @@
 //! Follows the API server's stream of NetworkPolicies and their peers. What is known stays known while no server answers.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(crate) struct Known {
 pub(crate) struct InForce {
     pub revision: u64,
     /// By UID. `None` where pods need no rules of their own, because there is no policy.
-    pub pods: Option<BTreeMap<String, Ipv4Addr>>,
+    pub pods: Option<BTreeMap<String, IpAddr>>,
     pub error: Option<String>,
 }
 

@@ -18,6 +18,8 @@ pub struct PodView {
     /// The pod's network namespace; absent on the host's network or before there is one.
     pub netns: Option<PathBuf>,
     pub ip: Option<std::net::IpAddr>,
+    /// In the other IP family.
+    pub second_ip: Option<std::net::IpAddr>,
     /// By container name: init, app and ephemeral containers that were started at least once.
     pub containers: BTreeMap<String, ContainerView>,
     /// Where its volumes lie, by their names.

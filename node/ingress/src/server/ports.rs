@@ -3,10 +3,13 @@
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use caravel_client::Api;
+use caravel_ingress_rules::traffic::LISTENERS;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -27,6 +30,14 @@ pub(super) struct Port {
     pub listener: TcpListener,
     /// Every proxy that has the port holds a shared lock on this file.
     lock: File,
+    /// Tells the daemon that the socket is a proxy's.
+    mark: PathBuf,
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        _ = std::fs::remove_file(&self.mark);
+    }
 }
 
 impl Port {
@@ -41,21 +52,34 @@ impl Port {
     }
 }
 
-fn take(port: u16, run_dir: &Path) -> io::Result<Port> {
+fn take(address: SocketAddr, run_dir: &Path) -> io::Result<Port> {
+    let (port, marks) = (address.port(), run_dir.join(LISTENERS));
+    std::fs::create_dir_all(&marks)?;
     let lock = File::create(run_dir.join(format!("ingress.{port}.lock")))?;
     if lock.try_lock().is_ok() {
         // No predecessor has it. With SO_REUSEPORT, the bind would succeed beside another program that sets it too.
-        std::net::TcpListener::bind(("0.0.0.0", port))?;
+        std::net::TcpListener::bind(address)?;
     }
-    let listener = listen(port)?;
+    let socket = bound(address)?;
+    let inode = File::from(socket.as_fd().try_clone_to_owned()?)
+        .metadata()?
+        .ino();
+    let mark = marks.join(inode.to_string());
+    File::create(&mark)?;
+    socket.listen(BACKLOG)?;
+    let listener = TcpListener::from_std(socket.into())?;
     lock.lock_shared()?;
-    Ok(Port { listener, lock })
+    Ok(Port {
+        listener,
+        lock,
+        mark,
+    })
 }
 
 pub(super) async fn open(port: u16, config: &Config) -> Port {
     let mut failures = 0;
     loop {
-        match take(port, &config.run_dir) {
+        match take((config.listen, port).into(), &config.run_dir) {
             Ok(port) => return port,
             Err(error) if failures % REPORT_EVERY == 0 => {
                 let message =
@@ -76,8 +100,11 @@ pub(super) async fn open(port: u16, config: &Config) -> Port {
 }
 
 /// Accepted connections inherit these options. A successor binds beside this process, so that an upgrade leaves no gap.
-fn listen(port: u16) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+fn bound(address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
     socket.set_reuse_address(true)?;
     socket.set_reuse_port(true)?;
     socket.set_nonblocking(true)?;
@@ -88,9 +115,8 @@ fn listen(port: u16) -> io::Result<TcpListener> {
             .with_interval(UNRESPONSIVE / 8),
     )?;
     socket.set_tcp_user_timeout(Some(UNRESPONSIVE))?;
-    socket.bind(&SocketAddr::from(([0, 0, 0, 0], port)).into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    socket.bind(&address.into())?;
+    Ok(socket)
 }
 
 fn event(node: &str, message: String) -> Event {

@@ -1,35 +1,34 @@
 //! Reads back what was configured, and removes what no longer belongs.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use futures::TryStreamExt;
-use ipnet::Ipv4Net;
-use rtnetlink::RouteMessageBuilder;
+use ipnet::IpNet;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags};
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute};
 
 use super::{Doing, LinkError, Links, exists};
 
 impl Links {
-    /// The links that are up and attached to a bridge, with that bridge's index.
-    pub(crate) async fn ports(&self) -> Result<BTreeMap<String, u32>, LinkError> {
+    /// The links that are up and attached to a bridge, with that bridge's index and their MTU.
+    pub(crate) async fn ports(&self) -> Result<BTreeMap<String, (u32, u32)>, LinkError> {
         let request = self.handle.link().get().execute();
         let links: Vec<_> = request.try_collect().await.doing(|| "list links".into())?;
         let up = links
             .into_iter()
             .filter(|link| link.header.flags.contains(LinkFlags::Up));
         let port = |attributes: Vec<LinkAttribute>| {
-            let (mut name, mut bridge) = (None, None);
+            let (mut name, mut bridge, mut mtu) = (None, None, None);
             for attribute in attributes {
                 match attribute {
                     LinkAttribute::IfName(found) => name = Some(found),
                     LinkAttribute::Controller(found) => bridge = Some(found),
+                    LinkAttribute::Mtu(found) => mtu = Some(found),
                     _ => {}
                 }
             }
-            name.zip(bridge)
+            name.zip(bridge.zip(mtu))
         };
         Ok(up.filter_map(|link| port(link.attributes)).collect())
     }
@@ -42,11 +41,11 @@ impl Links {
         Ok(address.is_loopback() || !found.is_empty())
     }
 
-    /// Removes the IPv4 addresses of a link that `unwanted` selects.
+    /// Removes the addresses of a link that `unwanted` selects.
     pub(crate) async fn remove_addresses(
         &self,
         link: u32,
-        unwanted: impl Fn(Ipv4Net) -> bool,
+        unwanted: impl Fn(IpNet) -> bool,
     ) -> Result<(), LinkError> {
         let request = self.handle.address().get().set_link_index_filter(link);
         let all: Vec<_> =
@@ -60,25 +59,17 @@ impl Links {
         }
         Ok(())
     }
-
-    /// Whether `range` is routed to the link.
-    pub(crate) async fn has_route(&self, range: Ipv4Net, link: u32) -> Result<bool, LinkError> {
-        let every = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let request = self.handle.route().get(every).execute();
-        let all: Vec<_> = request.try_collect().await.doing(|| "list routes".into())?;
-        let destination = RouteAttribute::Destination(RouteAddress::Inet(range.network()));
-        Ok(all.iter().any(|route| {
-            route.header.destination_prefix_length == range.prefix_len()
-                && route.attributes.contains(&destination)
-                && route.attributes.contains(&RouteAttribute::Oif(link))
-        }))
-    }
 }
 
-fn address_of(message: &AddressMessage) -> Option<Ipv4Net> {
-    let address = message.attributes.iter().find_map(|one| match one {
-        AddressAttribute::Local(IpAddr::V4(address)) => Some(*address),
-        _ => None,
-    });
-    Ipv4Net::new(address?, message.header.prefix_len).ok()
+pub(super) fn address_of(message: &AddressMessage) -> Option<IpNet> {
+    let (mut local, mut address) = (None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            AddressAttribute::Local(found) => local = Some(*found),
+            AddressAttribute::Address(found) => address = Some(*found),
+            _ => {}
+        }
+    }
+    // Where there are both, the second may be a point-to-point peer's.
+    IpNet::new(local.or(address)?, message.header.prefix_len).ok()
 }

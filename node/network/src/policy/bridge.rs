@@ -2,16 +2,19 @@
 //! a neighbour, by IPv6 link-local addresses, or by taking over a neighbour's MAC address. Pure.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
+
+use caravel_net::{Family, number};
 
 use super::Machine;
 use super::table::Table;
 use crate::pods::veth_name;
+use crate::syntax::Syntax as _;
 
 const FROM_POD: &[&str] = &[
     "iifname != @ports accept",
     "ether type arp iifname . arp saddr ip @owners accept",
-    "ether type ip6 iifname != @isolated-ports accept",
+    "ether type ip6 goto from-pod6",
     "ether type != ip drop",
     "iifname . ip saddr != @owners drop",
     // Addressed to the gateway, so the host routes and filters it.
@@ -20,31 +23,74 @@ const FROM_POD: &[&str] = &[
     "ip daddr @isolated drop",
 ];
 
+/// Where pods have only link-local IPv6 addresses.
+const FROM_POD_WITHOUT_IPV6: &[&str] = &["iifname @isolated-ports drop"];
+
+const FROM_POD_IPV6: &[&str] = &[
+    "icmpv6 type nd-neighbor-advert goto adverts",
+    "icmpv6 type { nd-router-advert, nd-redirect } drop",
+    "ip6 saddr fe80::/10 icmpv6 type nd-neighbor-solicit accept",
+    "iifname . ip6 saddr != @owners6 drop",
+    "icmpv6 type nd-neighbor-solicit accept",
+    "meta pkttype host accept",
+    "iifname @isolated-ports drop",
+    "ip6 daddr @isolated6 drop",
+];
+
 const TO_POD: &[&str] = &[
     "oifname != @ports accept",
     "ether type arp accept",
+    "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
     "oifname . ip daddr @owners accept",
+    "oifname . ip6 daddr @owners6 accept",
     "oifname @isolated-ports drop",
     "ip daddr @pods drop",
+    "ip6 daddr @pods6 drop",
 ];
 
 /// `isolated` are the pods that a policy selects, in either direction.
-pub(super) fn table(machine: &Machine, isolated: &BTreeSet<Ipv4Addr>) -> Table {
-    let all = || {
-        let pods = machine.pods.iter();
-        pods.map(|(uid, (ip, _))| (format!("\"{}\"", veth_name(uid)), *ip))
-    };
-    let selected = || all().filter(|(_, ip)| isolated.contains(ip));
-    let owners = all().map(|(port, ip)| format!("{port} . {ip}"));
+pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
+    let port = |uid: &String| format!("\"{}\"", veth_name(uid));
+    let pods = machine.pods.iter();
+    let all =
+        Vec::from_iter(pods.flat_map(|(uid, (ips, _))| ips.iter().map(move |ip| (port(uid), *ip))));
+    let selected = all.iter().filter(|(_, ip)| isolated.contains(ip));
     let mut table = Table::new("bridge");
-    table.set("ports", "ifname", all().map(|it| it.0));
-    table.set("pods", "ipv4_addr", all().map(|it| it.1.to_string()));
-    table.set("owners", "ifname . ipv4_addr", owners);
-    table.set("isolated-ports", "ifname", selected().map(|it| it.0));
-    table.set(
-        "isolated",
-        "ipv4_addr",
-        isolated.iter().map(Ipv4Addr::to_string),
+    table.set("ports", "ifname", all.iter().map(|it| it.0.clone()));
+    table.set("isolated-ports", "ifname", selected.map(|it| it.0.clone()));
+    for (family, suffix) in [(Family::V4, ""), (Family::V6, "6")] {
+        let (own, addr) = (|| all.iter().filter(|it| family.has(it.1)), family.addr());
+        let owners = own().map(|(port, ip)| format!("{port} . {ip}"));
+        let selected = isolated.iter().filter(|it| family.has(**it));
+        table.set(
+            &format!("pods{suffix}"),
+            addr,
+            own().map(|it| it.1.to_string()),
+        );
+        table.set(
+            &format!("owners{suffix}"),
+            &format!("ifname . {addr}"),
+            owners,
+        );
+        table.set(
+            &format!("isolated{suffix}"),
+            addr,
+            selected.map(IpAddr::to_string),
+        );
+    }
+    // A pod advertises only its own address. nft 1.0.6 has no name for that field of the message.
+    let advert = |(port, ip): &(String, IpAddr)| {
+        format!("iifname {port} @th,64,128 {:#x} accept", number(*ip))
+    };
+    let adverts = all.iter().filter(|it| it.1.is_ipv6()).map(advert);
+    table.chain("adverts", adverts.chain(["drop".to_owned()]).collect());
+    let ipv6 = machine
+        .ranges
+        .of(Family::V6)
+        .map_or(FROM_POD_WITHOUT_IPV6, |_| FROM_POD_IPV6);
+    table.chain(
+        "from-pod6",
+        ipv6.iter().map(|it| (*it).to_owned()).collect(),
     );
     // Before br_netfilter, which would apply the Services' DNAT first.
     table.base_chain("from-pod", "prerouting priority -300", FROM_POD);

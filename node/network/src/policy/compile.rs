@@ -5,14 +5,16 @@
 //! hook of it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
+use caravel_net::Family;
 use caravel_pod::policy_feed::Peer;
 use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec};
 
 use super::matches::{BUDGET, Builder, OverBudget, RULE, hash, selector};
 use super::table::Table;
 use super::{Machine, Objects, bridge};
+use crate::syntax::Syntax as _;
 
 /// The rules of one machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,10 +43,10 @@ impl Direction {
         }
     }
 
-    fn peer_field(self) -> &'static str {
+    fn peer_field(self, family: Family) -> String {
         match self {
-            Self::Ingress => "ip saddr",
-            Self::Egress => "ip daddr",
+            Self::Ingress => format!("{} saddr", family.ip()),
+            Self::Egress => format!("{} daddr", family.ip()),
         }
     }
 
@@ -71,8 +73,24 @@ pub fn compile(objects: &Objects, machine: &Machine) -> Compiled {
     if objects.policies.is_empty() {
         return compiled;
     }
+    let mut isolated = BTreeSet::new();
+    for family in machine.ranges.families() {
+        isolated.extend(add_table(&mut compiled, objects, machine, family));
+    }
+    compiled.tables.push(bridge::table(machine, &isolated));
+    compiled
+}
+
+/// Returns the IPs that the table isolates.
+fn add_table(
+    compiled: &mut Compiled,
+    objects: &Objects,
+    machine: &Machine,
+    family: Family,
+) -> BTreeSet<IpAddr> {
     let local = || machine.pods.values().filter_map(|(_, pod)| pod.as_ref());
-    let remote = (objects.pods.values()).filter(|pod| !machine.range.contains(&pod.ip));
+    let remote =
+        (objects.pods.values()).filter(|pod| !pod.ips().any(|ip| machine.ranges.contains(ip)));
     let mut pods: BTreeMap<&str, Vec<&Peer>> = BTreeMap::new();
     for pod in remote.map(AsRef::as_ref).chain(local()) {
         pods.entry(&pod.namespace).or_default().push(pod);
@@ -80,14 +98,16 @@ pub fn compile(objects: &Objects, machine: &Machine) -> Compiled {
     let mut builder = Builder {
         objects,
         machine,
+        family,
         pods,
-        table: Table::new("ip"),
+        table: Table::new(family.ip()),
         budget: 0,
     };
     // The jumps of each isolated pod.
-    let mut isolated: BTreeMap<(Direction, Ipv4Addr), Vec<String>> = BTreeMap::new();
-    for (ip, _) in machine.pods.values().filter(|(_, pod)| pod.is_none()) {
-        isolated.extend(Direction::BOTH.map(|direction| ((direction, *ip), Vec::new())));
+    let mut isolated: BTreeMap<(Direction, IpAddr), Vec<String>> = BTreeMap::new();
+    let unknown = machine.pods.values().filter(|(_, pod)| pod.is_none());
+    for ip in unknown.filter_map(|(ips, _)| family.find(ips.iter().copied())) {
+        isolated.extend(Direction::BOTH.map(|direction| ((direction, ip), Vec::new())));
     }
     for namespace in local().map(|pod| &pod.namespace).collect::<BTreeSet<_>>() {
         builder.budget = BUDGET;
@@ -98,7 +118,7 @@ pub fn compile(objects: &Objects, machine: &Machine) -> Compiled {
             let Some(spec) = &policy.spec else { continue };
             let selector = selector(spec.pod_selector.as_ref());
             let selected = own.iter().filter(|pod| selector.matches(&pod.labels));
-            let selected: Vec<Ipv4Addr> = selected.map(|pod| pod.ip).collect();
+            let selected: Vec<IpAddr> = selected.filter_map(|pod| family.find(pod.ips())).collect();
             for direction in Direction::BOTH.into_iter().filter(|_| !selected.is_empty()) {
                 let Some(rules) = direction.rules(spec) else {
                     continue;
@@ -120,9 +140,9 @@ pub fn compile(objects: &Objects, machine: &Machine) -> Compiled {
     }
     let ips = isolated.keys().map(|(_, ip)| *ip).collect();
     let mut table = builder.table;
-    dispatch(&mut table, isolated);
-    compiled.tables = vec![table, bridge::table(machine, &ips)];
-    compiled
+    dispatch(&mut table, isolated, family);
+    compiled.tables.push(table);
+    ips
 }
 
 /// Adds the chain that accepts what a policy allows in one direction.
@@ -136,7 +156,7 @@ fn policy_chain(
     let accept = |matched: &String| format!("{matched}accept");
     let mut body = Vec::new();
     for (index, (peers, ports)) in rules.iter().enumerate() {
-        let of_peers = builder.peers(namespace, peers, direction.peer_field())?;
+        let of_peers = builder.peers(namespace, peers, &direction.peer_field(builder.family))?;
         let of_ports = builder.ports(ports)?;
         let of_node = match direction {
             Direction::Egress => builder.node_services(namespace, peers, ports),
@@ -159,24 +179,37 @@ fn policy_chain(
 }
 
 /// Adds the base chains and the pods' chains. A packet between two local pods must pass both forward chains.
-fn dispatch(table: &mut Table, isolated: BTreeMap<(Direction, Ipv4Addr), Vec<String>>) {
-    let name = |(direction, ip): &(Direction, Ipv4Addr)| format!("pod/{ip}/{}", direction.name());
+fn dispatch(
+    table: &mut Table,
+    isolated: BTreeMap<(Direction, IpAddr), Vec<String>>,
+    family: Family,
+) {
+    let name = |(direction, ip): &(Direction, IpAddr)| {
+        format!("pod/{ip}/{}", direction.name()).replace(':', ".")
+    };
     for direction in Direction::BOTH {
         let pods = isolated.keys().filter(|pod| pod.0 == direction);
         let elements = pods.map(|pod| format!("{} : goto {}", pod.1, name(pod)));
         let map = format!("{}-pods", direction.name());
-        table.set(&map, "ipv4_addr : verdict", elements);
+        table.set(&map, &format!("{} : verdict", family.addr()), elements);
     }
     for (pod, mut rules) in isolated {
         // A pod always reaches itself, also through a Service.
-        rules.push(format!("{} {} accept", pod.0.peer_field(), pod.1));
+        rules.push(format!("{} {} accept", pod.0.peer_field(family), pod.1));
         rules.push("drop".into());
         table.chain(&name(&pod), rules);
     }
-    let established = "ct state established,related accept";
-    let egress = [established, "ip saddr vmap @egress-pods"];
-    table.base_chain("to-node", "input priority -20", &egress);
-    table.base_chain("from-pod", "forward priority -20", &egress);
-    let ingress = [established, "ip daddr vmap @ingress-pods"];
-    table.base_chain("to-pod", "forward priority -19", &ingress);
+    let (ip, established) = (family.ip(), "ct state established,related accept");
+    let egress = format!("{ip} saddr vmap @egress-pods");
+    // An isolated pod still has to find its gateway.
+    let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
+    let to_node = [discovery, established, &egress];
+    table.base_chain(
+        "to-node",
+        "input priority -20",
+        &to_node[usize::from(family == Family::V4)..],
+    );
+    table.base_chain("from-pod", "forward priority -20", &[established, &egress]);
+    let ingress = format!("{ip} daddr vmap @ingress-pods");
+    table.base_chain("to-pod", "forward priority -19", &[established, &ingress]);
 }

@@ -25,12 +25,13 @@ impl<F: Firewall> Enforcer<F> {
         let changed = before.as_ref() != Some(&wanted);
         if changed && wanted.is_empty() {
             self.apply(removal("ip"))?;
-            // A kernel without the bridge family has no such table, and needs none until there is a policy.
-            let _ = self.apply(removal("bridge"));
+            // A kernel without one of these families has no such table, and needs none until there is a policy.
+            for family in ["ip6", "bridge"] {
+                let _ = self.apply(removal(family));
+            }
         } else if changed {
-            let old = |index: usize| before.as_ref()?.get(index);
-            let tables = wanted.iter().enumerate();
-            let script = tables.map(|(index, table)| table.script(old(index)));
+            let old = |family| before.iter().flatten().find(|it| it.family == family);
+            let script = wanted.iter().map(|table| table.script(old(table.family)));
             self.apply(script.collect())?;
         }
         self.applied = Some(wanted);
@@ -47,7 +48,7 @@ impl<F: Firewall> Enforcer<F> {
         }
     }
 
-    /// Another process changed a table: the next `sync` replaces both.
+    /// Another process changed a table: the next `sync` replaces them.
     pub fn invalidate(&mut self) {
         self.applied = None;
     }

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use caravel_api::selector::Selector;
+use caravel_net::{Family, number};
 use caravel_pod::policy_feed::Peer;
 use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -15,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::ranges::Ranges;
 use super::table::Table;
 use super::{Machine, Objects};
+use crate::syntax::Syntax as _;
 
 /// What one namespace's policies may cost a node, in comparisons of a label: 200,000 set elements or 10,000 rules.
 pub(super) const BUDGET: usize = 10_000_000;
@@ -29,6 +31,7 @@ pub(super) struct OverBudget;
 pub(super) struct Builder<'a> {
     pub objects: &'a Objects,
     pub machine: &'a Machine,
+    pub family: Family,
     /// Every pod of the cluster, by namespace.
     pub pods: BTreeMap<&'a str, Vec<&'a Peer>>,
     pub table: Table,
@@ -72,9 +75,10 @@ impl Builder<'_> {
         if peers.is_empty() {
             return Ok(vec![String::new()]);
         }
-        let blocks = blocks(peers);
+        let family = self.family;
+        let blocks = blocks(peers, family);
         self.spend(blocks.len() * ELEMENT)?;
-        let mut values = Vec::from_iter(blocks.expression(|ip| Ipv4Addr::from(ip).to_string()));
+        let mut values = Vec::from_iter(blocks.expression(|ip| family.address(ip).to_string()));
         for selection in selections(namespace, peers) {
             values.push(format!("@{}", self.pod_set(&selection)?));
         }
@@ -99,9 +103,11 @@ impl Builder<'_> {
         };
         self.spend(candidates.len() * size(&selection.pods))?;
         let selected = (candidates.iter()).filter(|pod| selection.pods.matches(&pod.labels));
-        let ips: Vec<Ipv4Addr> = selected.map(|pod| pod.ip).collect();
+        let ips: Vec<IpAddr> = selected
+            .filter_map(|pod| self.family.find(pod.ips()))
+            .collect();
         self.spend(ips.len() * ELEMENT + RULE)?;
-        (self.table).set(&name, "ipv4_addr", ips.iter().map(Ipv4Addr::to_string));
+        (self.table).set(&name, self.family.addr(), ips.iter().map(IpAddr::to_string));
         Ok(name)
     }
 
@@ -125,7 +131,10 @@ impl Builder<'_> {
             matches.extend(numbers.map(|numbers| format!("{keyword} dport {numbers} ")));
             for name in names(ports, protocol) {
                 let set = self.port_set(protocol, name)?;
-                matches.push(format!("ip daddr . {keyword} dport @{set} "));
+                matches.push(format!(
+                    "{} daddr . {keyword} dport @{set} ",
+                    self.family.ip()
+                ));
             }
         }
         Ok(matches)
@@ -141,12 +150,13 @@ impl Builder<'_> {
         let element = |pod: &&Peer| {
             let mut ports = pod.ports.iter();
             let found = ports.find(|it| it.name == port && it.protocol == protocol)?;
-            Some(format!("{} . {}", pod.ip, found.port))
+            Some(format!("{} . {}", self.family.find(pod.ips())?, found.port))
         };
         let elements: Vec<String> = pods().filter_map(element).collect();
         let cost = pods().count() + elements.len() * ELEMENT + RULE;
         self.spend(cost)?;
-        (self.table).set(&name, "ipv4_addr . inet_service", elements.into_iter());
+        let of = format!("{} . inet_service", self.family.addr());
+        (self.table).set(&name, &of, elements.into_iter());
         Ok(name)
     }
 
@@ -161,6 +171,10 @@ impl Builder<'_> {
             ports.is_empty() || numbers(ports, protocol).contains(port.into())
         };
         let (dns, api, mut matches) = (self.machine.dns, self.machine.api, Vec::new());
+        let ip = self.family.ip();
+        if !self.family.has(dns) {
+            return matches;
+        }
         let labels = BTreeMap::from([("k8s-app".to_owned(), "kube-dns".to_owned())]);
         if peers.is_empty()
             || selections(namespace, peers)
@@ -168,24 +182,26 @@ impl Builder<'_> {
         {
             for (protocol, keyword, name) in [("UDP", "udp", "dns"), ("TCP", "tcp", "dns-tcp")] {
                 if allows_port(protocol, 53) || names(ports, protocol).any(|it| it == name) {
-                    matches.push(format!("ip daddr {dns} {keyword} dport 53 "));
+                    matches.push(format!("{ip} daddr {dns} {keyword} dport 53 "));
                 }
             }
         }
-        let blocks = blocks(peers);
-        let allows = |to: &SocketAddrV4| {
-            (peers.is_empty() || blocks.contains((*to.ip()).into()))
+        let allows = |to: &SocketAddr| {
+            (peers.is_empty() || blocks(peers, Family::of(to.ip())).contains(number(to.ip())))
                 && allows_port("TCP", to.port())
         };
         if self.machine.api_aliases.iter().any(allows) {
-            matches.push(format!("ip daddr {} tcp dport {} ", api.ip(), api.port()));
+            matches.push(format!("{ip} daddr {} tcp dport {} ", api.ip(), api.port()));
         }
         matches
     }
 }
 
-fn blocks(peers: &[NetworkPolicyPeer]) -> Ranges {
-    Ranges::of_blocks(peers.iter().filter_map(|peer| peer.ip_block.as_ref()))
+fn blocks(peers: &[NetworkPolicyPeer], family: Family) -> Ranges {
+    Ranges::of_blocks(
+        peers.iter().filter_map(|peer| peer.ip_block.as_ref()),
+        family,
+    )
 }
 
 fn selections<'a>(
@@ -210,7 +226,7 @@ fn of_protocol<'a>(
 }
 
 fn numbers(ports: &[NetworkPolicyPort], protocol: &str) -> Ranges {
-    let number = |port: i32| u16::try_from(port).ok().map(u32::from);
+    let number = |port: i32| u16::try_from(port).ok().map(u128::from);
     let range = |port: &NetworkPolicyPort| match port.port {
         None => Some((0, u16::MAX.into())),
         Some(IntOrString::Int(first)) => number(first).zip(number(port.end_port.unwrap_or(first))),

@@ -1,14 +1,15 @@
 //! Sets of IPs or ports as sorted, disjoint ranges: nftables refuses ranges that overlap. Pure.
 
-use ipnet::Ipv4Net;
+use caravel_net::{Family, number};
+use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::IPBlock;
 
 /// Inclusive ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ranges(Vec<(u32, u32)>);
+pub(super) struct Ranges(Vec<(u128, u128)>);
 
-impl FromIterator<(u32, u32)> for Ranges {
-    fn from_iter<I: IntoIterator<Item = (u32, u32)>>(ranges: I) -> Self {
+impl FromIterator<(u128, u128)> for Ranges {
+    fn from_iter<I: IntoIterator<Item = (u128, u128)>>(ranges: I) -> Self {
         let mut ranges: Vec<_> = ranges.into_iter().filter(|it| it.0 <= it.1).collect();
         ranges.sort_unstable();
         ranges.dedup_by(|next, last| {
@@ -23,11 +24,14 @@ impl FromIterator<(u32, u32)> for Ranges {
 }
 
 impl Ranges {
-    /// The IPs that any of the blocks allows. Pods have no IPv6, so such a block matches nothing.
-    pub fn of_blocks<'a>(blocks: impl Iterator<Item = &'a IPBlock>) -> Self {
+    /// The IPs of the family that any of the blocks allows.
+    pub fn of_blocks<'a>(blocks: impl Iterator<Item = &'a IPBlock>, family: Family) -> Self {
         let range = |cidr: &String| {
-            let net: Ipv4Net = cidr.parse().ok()?;
-            Some((u32::from(net.network()), u32::from(net.broadcast())))
+            let net = cidr
+                .parse::<IpNet>()
+                .ok()
+                .filter(|it| family.has(it.addr()))?;
+            Some((number(net.network()), number(net.broadcast())))
         };
         let mut allowed = Vec::new();
         for block in blocks {
@@ -49,13 +53,13 @@ impl Ranges {
         self.0.len()
     }
 
-    pub fn contains(&self, value: u32) -> bool {
+    pub fn contains(&self, value: u128) -> bool {
         (self.0.iter()).any(|(from, to)| (*from..=*to).contains(&value))
     }
 
     /// As the right side of an nftables match; `None` if it is empty.
-    pub fn expression(&self, show: fn(u32) -> String) -> Option<String> {
-        let one = |(from, to): &(u32, u32)| match from == to {
+    pub fn expression(&self, show: impl Fn(u128) -> String) -> Option<String> {
+        let one = |(from, to): &(u128, u128)| match from == to {
             true => show(*from),
             false => format!("{}-{}", show(*from), show(*to)),
         };
@@ -72,16 +76,19 @@ impl Ranges {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use super::*;
 
     /// Every pair of blocks with an exception each, within eight IPs at either end of the address space.
     #[test]
     fn blocks_allow_what_one_of_them_contains_and_does_not_except() {
-        for base in [0, u32::MAX - 7] {
-            let top = Ipv4Net::new(Ipv4Addr::from(base), 29).unwrap();
-            let nets = || (29..=32).flat_map(|length| top.subnets(length).unwrap());
+        let ends = [
+            (Family::V4, 32, 0),
+            (Family::V4, 32, u128::from(u32::MAX) - 7),
+            (Family::V6, 128, u128::MAX - 7),
+        ];
+        for (family, bits, base) in ends {
+            let top = IpNet::new(family.address(base), bits - 3).unwrap();
+            let nets = || (bits - 3..=bits).flat_map(|length| top.subnets(length).unwrap());
             let blocks: Vec<_> = nets().flat_map(|a| nets().map(move |b| (a, b))).collect();
             for (a, b) in blocks
                 .iter()
@@ -91,12 +98,11 @@ mod tests {
                     cidr: cidr.to_string(),
                     except: Some(vec![except.to_string()]),
                 });
-                let ranges = Ranges::of_blocks(written.iter());
+                let ranges = Ranges::of_blocks(written.iter(), family);
                 assert!(ranges.0.windows(2).all(|it| it[0].1 + 1 < it[1].0));
-                for ip in (base..=base + 7).map(Ipv4Addr::from) {
-                    let allows =
-                        |it: &(Ipv4Net, Ipv4Net)| it.0.contains(&ip) && !it.1.contains(&ip);
-                    assert_eq!(ranges.contains(ip.into()), allows(a) || allows(b));
+                for ip in (base..=base + 7).map(|it| family.address(it)) {
+                    let allows = |it: &(IpNet, IpNet)| it.0.contains(&ip) && !it.1.contains(&ip);
+                    assert_eq!(ranges.contains(number(ip)), allows(a) || allows(b));
                 }
             }
         }

@@ -14,7 +14,7 @@ pub(super) struct Table {
 /// A set, or a map if its type has a `:`. A name always has the same type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Set {
-    pub of: &'static str,
+    pub of: String,
     pub elements: BTreeSet<String>,
 }
 
@@ -33,8 +33,8 @@ impl Table {
         }
     }
 
-    pub fn set(&mut self, name: &str, of: &'static str, elements: impl Iterator<Item = String>) {
-        let elements = elements.collect();
+    pub fn set(&mut self, name: &str, of: &str, elements: impl Iterator<Item = String>) {
+        let (of, elements) = (of.to_owned(), elements.collect());
         self.sets.insert(name.to_owned(), Set { of, elements });
     }
 
@@ -99,7 +99,7 @@ impl Table {
 
 /// Succeeds whether or not the table exists.
 pub(super) fn removal(family: &str) -> String {
-    format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n")
+    crate::syntax::removal(&format!("{family} {TABLE}"))
 }
 
 fn absent<'a, T>(

@@ -28,8 +28,8 @@ fn cluster(spec: Value) -> (Objects, Machine) {
     }
     let local = [pod("a", "db", "10.42.0.2"), pod("b", "db", "10.42.0.3")];
     let machine = Machine {
-        range: "10.42.0.0/24".parse().unwrap(),
-        pods: (local.map(|pod| (pod.namespace.clone(), (pod.ip, Some(pod))))).into(),
+        ranges: "10.42.0.0/24".parse().unwrap(),
+        pods: (local.map(|pod| (pod.namespace.clone(), (vec![pod.ip], Some(pod))))).into(),
         dns: "10.43.0.10".parse().unwrap(),
         api: "10.43.0.10:6444".parse().unwrap(),
         api_aliases: vec!["192.0.2.1:6443".parse().unwrap()],
@@ -116,7 +116,7 @@ fn a_changed_peer_is_one_element() {
 #[test]
 fn an_unknown_pod_is_isolated_and_no_policy_means_no_table() {
     let (mut objects, mut machine) = cluster(json!({"policyTypes": ["Ingress"]}));
-    (machine.pods).insert("c".into(), ("10.42.0.9".parse().unwrap(), None));
+    (machine.pods).insert("c".into(), (vec!["10.42.0.9".parse().unwrap()], None));
     let compiled = compile(&objects, &machine);
     assert_eq!(allowed(&compiled, "10.42.0.9/egress"), Some(Vec::new()));
     objects.policies.clear();
@@ -133,4 +133,25 @@ fn a_policy_over_the_budget_allows_nothing_and_harms_no_other_namespace() {
     assert_eq!(Vec::from_iter(&compiled.over_budget), ["a/p"]);
     assert_eq!(allowed(&compiled, "10.42.0.2/ingress"), Some(Vec::new()));
     assert_eq!(allowed(&compiled, "10.42.0.3/ingress").unwrap(), ["accept"]);
+}
+
+#[test]
+fn each_family_has_its_own_peers_and_blocks() {
+    let blocks = ["fd00::/8", "10.0.0.0/8"].map(|cidr| json!({"ipBlock": {"cidr": cidr}}));
+    let rules = json!([{"from": blocks}, {"from": [{"podSelector": {}}]}]);
+    let (objects, mut machine) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
+    machine.ranges = "fd42::/64,10.42.0.0/24".parse().unwrap();
+    let (ips, pod) = machine.pods.get_mut("a").unwrap();
+    ips.push("fd42::2".parse().unwrap());
+    pod.as_mut().unwrap().second_ip = Some(ips[1]);
+    let compiled = compile(&objects, &machine);
+    let expected = [
+        "ip6 saddr fd00::-fdff:ffff:ffff:ffff:ffff:ffff:ffff:ffff accept",
+        "ip6 saddr [fd42::2] accept",
+    ];
+    assert_eq!(allowed(&compiled, "fd42..2/ingress").unwrap(), expected);
+    assert_eq!(
+        Vec::from_iter(compiled.tables.iter().map(|it| it.family)),
+        ["ip6", "ip", "bridge"]
+    );
 }

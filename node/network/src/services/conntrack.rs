@@ -4,9 +4,10 @@
 //! Upstream: pkg/proxy/conntrack. Numbers: linux/netfilter/nfnetlink_conntrack.h.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 
+use caravel_net::Family;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
     sockopt,
@@ -25,7 +26,7 @@ const TUPLE_REPLY: u16 = 2;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
-/// The attributes of an address and of its port.
+/// The attributes of an IPv4 address and of its port. That of an IPv6 address is greater by two.
 const SOURCE: (u16, u16) = (1, 2);
 const DESTINATION: (u16, u16) = (2, 3);
 
@@ -37,16 +38,13 @@ pub(super) fn forget_stale(routes: &UdpRoutes) -> io::Result<()> {
 ///
 /// # Errors
 /// When the kernel does not list its flows.
-pub fn forget_address(ip: Ipv4Addr) -> io::Result<()> {
+pub fn forget_address(ip: IpAddr) -> io::Result<()> {
     forget(|flow| {
         let tuples = [
             attribute(flow, TUPLE_ORIGINAL)?,
             attribute(flow, TUPLE_REPLY)?,
         ];
-        let source = |tuple| attribute(attribute(tuple, TUPLE_IP)?, SOURCE.0);
-        let involved = tuples
-            .iter()
-            .any(|tuple| source(tuple).is_some_and(|it| it == ip.octets()));
+        let involved = tuples.iter().any(|it| address(it, SOURCE.0) == Some(ip));
         involved.then_some(tuples[0])
     })
 }
@@ -61,7 +59,11 @@ fn forget(select: impl Fn(&[u8]) -> Option<&[u8]>) -> io::Result<()> {
     )?;
     setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(5, 0))?;
     let fd = socket.as_raw_fd();
-    send(fd, &message(GET, libc::NLM_F_DUMP, &[]), MsgFlags::empty())?;
+    send(
+        fd,
+        &message(GET, libc::NLM_F_DUMP, libc::AF_UNSPEC as u8, &[]),
+        MsgFlags::empty(),
+    )?;
     let (mut buffer, mut deletions) = (vec![0; 64 * 1024], Vec::new());
     'dump: loop {
         let length = recv(fd, &mut buffer, MsgFlags::empty())?;
@@ -83,7 +85,13 @@ fn forget(select: impl Fn(&[u8]) -> Option<&[u8]>) -> io::Result<()> {
                     (tuple.len() as u16 + 4).to_ne_bytes(),
                     (TUPLE_ORIGINAL | NESTED).to_ne_bytes(),
                 ];
-                deletions.push(message(DELETE, 0, &[head.as_flattened(), tuple].concat()));
+                let family = rest[HEADERS - 4];
+                deletions.push(message(
+                    DELETE,
+                    0,
+                    family,
+                    &[head.as_flattened(), tuple].concat(),
+                ));
             }
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         }
@@ -98,24 +106,34 @@ fn forget(select: impl Fn(&[u8]) -> Option<&[u8]>) -> io::Result<()> {
 fn stale<'a>(flow: &'a [u8], routes: &UdpRoutes) -> Option<&'a [u8]> {
     let original = attribute(flow, TUPLE_ORIGINAL)?;
     let to = udp_end(original, DESTINATION)?;
-    let endpoints = routes
-        .get(&to)
-        .or_else(|| routes.get(&SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, to.port())))?;
+    let endpoints = routes.get(&to).or_else(|| {
+        routes.get(&SocketAddr::new(
+            Family::of(to.ip()).unspecified(),
+            to.port(),
+        ))
+    })?;
     (!endpoints.contains(&udp_end(attribute(flow, TUPLE_REPLY)?, SOURCE)?)).then_some(original)
 }
 
-fn udp_end(tuple: &[u8], (ip, port): (u16, u16)) -> Option<SocketAddrV4> {
+fn udp_end(tuple: &[u8], (ip, port): (u16, u16)) -> Option<SocketAddr> {
     let protocol = attribute(tuple, TUPLE_PROTOCOL)?;
     if attribute(protocol, PROTOCOL_NUMBER)? != [libc::IPPROTO_UDP as u8] {
         return None;
     }
-    let ip: [u8; 4] = attribute(attribute(tuple, TUPLE_IP)?, ip)?
-        .try_into()
-        .ok()?;
-    Some(SocketAddrV4::new(
-        ip.into(),
-        u16::from_be_bytes(attribute(protocol, port)?.try_into().ok()?),
-    ))
+    let port = u16::from_be_bytes(attribute(protocol, port)?.try_into().ok()?);
+    Some(SocketAddr::new(address(tuple, ip)?, port))
+}
+
+fn address(tuple: &[u8], which: u16) -> Option<IpAddr> {
+    let addresses = attribute(tuple, TUPLE_IP)?;
+    match attribute(addresses, which) {
+        Some(four) => Some(<[u8; 4]>::try_from(four).ok()?.into()),
+        None => Some(
+            <[u8; 16]>::try_from(attribute(addresses, which + 2)?)
+                .ok()?
+                .into(),
+        ),
+    }
 }
 
 fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
@@ -130,7 +148,7 @@ fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
     }
 }
 
-fn message(kind: u16, flags: i32, attributes: &[u8]) -> Vec<u8> {
+fn message(kind: u16, flags: i32, family: u8, attributes: &[u8]) -> Vec<u8> {
     let length = (HEADERS + attributes.len()) as u32;
     let flags = (libc::NLM_F_REQUEST | flags) as u16;
     [
@@ -138,7 +156,7 @@ fn message(kind: u16, flags: i32, attributes: &[u8]) -> Vec<u8> {
         &kind.to_ne_bytes(),
         &flags.to_ne_bytes(),
         &[0; 8],
-        &[libc::AF_INET as u8, 0, 0, 0],
+        &[family, 0, 0, 0],
         attributes,
     ]
     .concat()
@@ -147,7 +165,7 @@ fn message(kind: u16, flags: i32, attributes: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::net::UdpSocket;
+    use std::net::{Ipv4Addr, UdpSocket};
     use std::process::Command;
 
     #[test]
@@ -182,7 +200,7 @@ mod tests {
                 count.get()
             };
             assert_eq!(flows(), 3);
-            forget_address(Ipv4Addr::new(127, 0, 0, 2)).unwrap();
+            forget_address([127, 0, 0, 2].into()).unwrap();
             assert_eq!(flows(), 1);
         });
         in_namespace.join().unwrap();

@@ -3,7 +3,7 @@
 //! The script is one nft transaction: new chains and sets first, then rules and map elements, then
 //! what nobody refers to any more.
 
-use std::fmt::Write as _;
+use std::collections::BTreeMap;
 
 use super::ruleset::RuleSet;
 
@@ -21,85 +21,62 @@ impl RuleDiff {
     }
 }
 
-/// From `old` (none: whatever is there is thrown away) to `new`.
-pub fn diff(old: Option<&RuleSet>, new: &RuleSet) -> RuleDiff {
-    let mut script = String::new();
-    let empty = RuleSet::default();
-    let old = match old {
-        Some(old) if old.base == new.base => old,
-        _ => {
-            // Adding before deleting makes the deletion succeed whether or not the table is there.
-            script
-                .push_str("add table ip caravel\ndelete table ip caravel\nadd table ip caravel\n");
-            script.push_str(&new.base);
-            &empty
+/// The commands for `table` (`ip caravel`).
+pub(super) fn diff(table: &str, old: &RuleSet, new: &RuleSet) -> String {
+    let mut lines = Vec::new();
+    let kind = |declaration: &str| {
+        if declaration.contains(" : ") {
+            "map"
+        } else {
+            "set"
         }
     };
-    let mut line = |text: std::fmt::Arguments<'_>| {
-        // Writing to a String cannot fail.
-        let _ = writeln!(script, "{text}");
+    for (name, it) in new.sets.iter().filter(|it| !old.sets.contains_key(it.0)) {
+        lines.push(format!("add {} {table} {name} {{ {it} }}", kind(it)));
+    }
+    let changed = || {
+        new.chains
+            .iter()
+            .filter(|it| old.chains.get(it.0) != Some(it.1))
     };
-    for (name, set) in &new.sets {
-        if !old.sets.contains_key(name) {
-            line(format_args!(
-                "add set ip caravel {name} {{ type ipv4_addr; flags dynamic,timeout; timeout {}s; }}",
-                set.timeout
-            ));
+    for (name, _) in changed() {
+        let verb = if old.chains.contains_key(name) {
+            "flush"
+        } else {
+            "add"
+        };
+        lines.push(format!("{verb} chain {table} {name}"));
+    }
+    for (name, rules) in changed() {
+        lines.extend(
+            rules
+                .iter()
+                .map(|rule| format!("add rule {table} {name} {rule}")),
+        );
+    }
+    let none = BTreeMap::new();
+    for (verb, these, others) in [("delete", old, new), ("add", new, old)] {
+        for (set, elements) in &these.elements {
+            let others = others.elements.get(set).unwrap_or(&none);
+            let differing = elements.iter().filter(|it| others.get(it.0) != Some(it.1));
+            let written =
+                differing.map(|(key, value)| match verb == "delete" || value.is_empty() {
+                    true => key.clone(),
+                    false => format!("{key} : {value}"),
+                });
+            let written = Vec::from_iter(written).join(", ");
+            if !written.is_empty() {
+                lines.push(format!("{verb} element {table} {set} {{ {written} }}"));
+            }
         }
     }
-    let changed: Vec<_> = new
-        .chains
-        .iter()
-        .filter(|(name, rules)| old.chains.get(*name) != Some(rules))
-        .collect();
-    for (name, _) in &changed {
-        match old.chains.contains_key(*name) {
-            true => line(format_args!("flush chain ip caravel {name}")),
-            false => line(format_args!("add chain ip caravel {name}")),
-        }
+    // All are flushed first, because they refer to each other.
+    for verb in ["flush", "delete"] {
+        let leaving = old.chains.keys().filter(|it| !new.chains.contains_key(*it));
+        lines.extend(leaving.map(|name| format!("{verb} chain {table} {name}")));
     }
-    for (name, rules) in &changed {
-        for rule in *rules {
-            line(format_args!("add rule ip caravel {name} {rule}"));
-        }
+    for (name, it) in old.sets.iter().filter(|it| !new.sets.contains_key(it.0)) {
+        lines.push(format!("delete {} {table} {name}", kind(it)));
     }
-    for ((map, new), (_, old)) in new.maps().into_iter().zip(old.maps()) {
-        let gone: Vec<_> = old
-            .iter()
-            .filter(|(key, verdict)| new.get(*key) != Some(verdict))
-            .map(|(key, _)| key.as_str())
-            .collect();
-        if !gone.is_empty() {
-            line(format_args!(
-                "delete element ip caravel {map} {{ {} }}",
-                gone.join(", ")
-            ));
-        }
-        let come: Vec<_> = new
-            .iter()
-            .filter(|(key, verdict)| old.get(*key) != Some(verdict))
-            .map(|(key, verdict)| format!("{key} : {verdict}"))
-            .collect();
-        if !come.is_empty() {
-            line(format_args!(
-                "add element ip caravel {map} {{ {} }}",
-                come.join(", ")
-            ));
-        }
-    }
-    let leaving: Vec<_> = old
-        .chains
-        .keys()
-        .filter(|name| !new.chains.contains_key(*name))
-        .collect();
-    for name in &leaving {
-        line(format_args!("flush chain ip caravel {name}"));
-    }
-    for name in &leaving {
-        line(format_args!("delete chain ip caravel {name}"));
-    }
-    for name in old.sets.keys().filter(|name| !new.sets.contains_key(*name)) {
-        line(format_args!("delete set ip caravel {name}"));
-    }
-    RuleDiff { script }
+    lines.into_iter().map(|line| line + "\n").collect()
 }

@@ -1,53 +1,35 @@
 //! A firewall in memory, which refuses what the kernel refuses: a name that is used but not there, a
 //! chain that is deleted while it is referred to, an element that is added or deleted twice.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+
+use caravel_net::Family;
 
 use super::{Firewall, FirewallError, RuleDiff};
+use crate::syntax::Syntax as _;
 
-/// State of the table as the scripts so far have left it.
-#[derive(Debug, Clone, Default)]
+/// State of the tables, by family, as the scripts so far have left them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FakeFirewall {
-    table: Option<Table>,
-    /// How many transactions were applied.
-    pub applied: usize,
+    pub(super) tables: BTreeMap<String, Table>,
 }
 
-#[derive(Debug, Clone, Default)]
-struct Table {
-    chains: BTreeMap<String, Vec<String>>,
-    maps: BTreeMap<String, BTreeMap<String, String>>,
-    sets: BTreeSet<String>,
-}
-
-impl FakeFirewall {
-    /// What the map holds now.
-    pub fn map(&self, name: &str) -> BTreeMap<String, String> {
-        self.table
-            .as_ref()
-            .and_then(|t| t.maps.get(name))
-            .cloned()
-            .unwrap_or_default()
-    }
-
-    /// Forgets everything, as `nft flush ruleset` does.
-    pub fn flush(&mut self) {
-        self.table = None;
-    }
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Table {
+    pub chains: BTreeMap<String, Vec<String>>,
+    /// Sets too, with empty values.
+    pub maps: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 impl Firewall for FakeFirewall {
     fn apply(&mut self, change: &RuleDiff) -> Result<(), FirewallError> {
-        let mut table = self.table.clone();
+        let mut tables = self.tables.clone();
         for line in change.script.lines() {
-            step(&mut table, line)
+            step(&mut tables, line)
                 .map_err(|why| FirewallError::Refused(format!("{why}: {line}")))?;
         }
-        if let Some(table) = &table {
-            check(table).map_err(FirewallError::Refused)?;
-        }
-        self.table = table;
-        self.applied += 1;
+        (tables.values().try_for_each(check)).map_err(FirewallError::Refused)?;
+        self.tables = tables;
         Ok(())
     }
 
@@ -55,26 +37,24 @@ impl Firewall for FakeFirewall {
         Ok(())
     }
 
-    fn present(&mut self) -> Result<bool, FirewallError> {
-        Ok(self.table.is_some())
+    fn present(&mut self, family: Family) -> Result<bool, FirewallError> {
+        Ok(self.tables.contains_key(family.ip()))
     }
 }
 
-fn step(table: &mut Option<Table>, line: &str) -> Result<(), String> {
+fn step(tables: &mut BTreeMap<String, Table>, line: &str) -> Result<(), String> {
     let (verb, rest) = line.split_once(' ').ok_or("no verb")?;
     let (what, rest) = rest.split_once(' ').ok_or("no object")?;
-    let rest = rest
-        .strip_prefix("ip caravel")
-        .ok_or("another table")?
-        .trim_start();
+    let (family, rest) = rest.split_once(" caravel").ok_or("another table")?;
+    let rest = rest.trim_start();
     if what == "table" {
         match verb {
-            "add" => *table = Some(table.take().unwrap_or_default()),
-            _ => *table = table.take().map(|_| None).ok_or("no such table")?,
+            "add" => drop(tables.entry(family.into()).or_default()),
+            _ => drop(tables.remove(family).ok_or("no such table")?),
         }
         return Ok(());
     }
-    let table = table.as_mut().ok_or("no table")?;
+    let table = tables.get_mut(family).ok_or("no table")?;
     let (name, body) = rest.split_once(' ').unwrap_or((rest, ""));
     let missing = || format!("no such {what}");
     match (verb, what) {
@@ -86,21 +66,16 @@ fn step(table: &mut Option<Table>, line: &str) -> Result<(), String> {
             .get_mut(name)
             .ok_or_else(missing)?
             .push(body.into()),
-        ("add", "map") => drop(table.maps.entry(name.into()).or_default()),
-        ("add", "set") => drop(table.sets.insert(name.into())),
-        ("flush", "set") => drop(table.sets.get(name).ok_or_else(missing)?),
-        ("delete", "set") => drop(table.sets.take(name).ok_or_else(missing)?),
+        ("add", "map" | "set") => drop(table.maps.entry(name.into()).or_default()),
+        ("delete", "map" | "set") => drop(table.maps.remove(name).ok_or_else(missing)?),
         (_, "element") => {
             let map = table.maps.get_mut(name).ok_or_else(missing)?;
             for element in body.trim_matches(['{', '}', ' ']).split(", ") {
-                match (verb, element.split_once(" : ")) {
-                    ("add", Some((key, verdict))) => {
-                        if map.insert(key.into(), verdict.into()).is_some() {
-                            return Err(format!("element {key} exists"));
-                        }
-                    }
-                    ("delete", None) => drop(map.remove(element).ok_or("no such element")?),
-                    _ => return Err("malformed element".into()),
+                let (key, value) = element.split_once(" : ").unwrap_or((element, ""));
+                if verb == "delete" {
+                    map.remove(element).ok_or("no such element")?;
+                } else if map.insert(key.into(), value.into()).is_some() {
+                    return Err(format!("element {key} exists"));
                 }
             }
         }
@@ -124,7 +99,7 @@ fn check(table: &Table) -> Result<(), String> {
             }
         }
         for name in words.iter().filter_map(|w| w.strip_prefix('@')) {
-            if !table.sets.contains(name) && !table.maps.contains_key(name) {
+            if !table.maps.contains_key(name) {
                 return Err(format!("no set {name} in: {rule}"));
             }
         }

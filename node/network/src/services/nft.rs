@@ -3,9 +3,12 @@
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use super::{Firewall, FirewallError, RuleDiff};
+use caravel_net::Family;
 
-/// The table `ip caravel` of the namespace that the calling thread is in.
+use super::{Firewall, FirewallError, RuleDiff};
+use crate::syntax::Syntax as _;
+
+/// The tables of the namespace that the calling thread is in.
 #[derive(Debug, Default)]
 pub struct Nft;
 
@@ -34,14 +37,13 @@ impl Firewall for Nft {
         super::conntrack::forget_stale(routes)
     }
 
-    fn present(&mut self) -> Result<bool, FirewallError> {
-        let status = Command::new("nft")
-            .args(["list", "map", "ip", "caravel", "services"])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .status()?;
-        Ok(status.success())
+    fn present(&mut self, family: Family) -> Result<bool, FirewallError> {
+        // To list anything in the table, nft would read every element of its maps.
+        let listed = Command::new("nft").args(["list", "tables"]).output()?;
+        let wanted = format!("table {} caravel", family.ip());
+        Ok(String::from_utf8_lossy(&listed.stdout)
+            .lines()
+            .any(|it| it == wanted))
     }
 }
 
@@ -50,6 +52,7 @@ fn first_lines(stderr: &[u8]) -> String {
     String::from_utf8_lossy(stderr)
         .lines()
         .take(4)
+        .map(|line| format!("{line:.300}"))
         .collect::<Vec<_>>()
         .join("; ")
 }

@@ -1,60 +1,87 @@
-//! Keeps the kernel's rules at what was last compiled.
+//! Keeps the kernel's rules at what the catalog says.
 
-use super::{Firewall, FirewallError, RuleSet, diff};
+use super::base::base;
+use super::diff::{RuleDiff, diff};
+use super::table::Table;
+use super::{Catalog, Firewall, FirewallError, HostPort, Machine, UdpRoutes};
+use crate::syntax::{Syntax as _, removal};
 
-/// The rules last applied, and where.
 pub struct ServiceProxy<F> {
-    firewall: F,
-    applied: Option<RuleSet>,
+    pub catalog: Catalog,
+    pub(super) firewall: F,
+    /// What the kernel has; empty while that is unknown.
+    tables: Vec<Table>,
 }
 
 impl<F: Firewall> ServiceProxy<F> {
     /// Nothing is known of the kernel's rules yet: the first `sync` replaces them whole.
     pub fn new(firewall: F) -> Self {
         Self {
+            catalog: Catalog::default(),
             firewall,
-            applied: None,
+            tables: Vec::new(),
         }
     }
 
-    /// Makes the rules `wanted`; tells whether anything had to change. After a refused change the next
-    /// call starts over with the whole table.
-    pub fn sync(&mut self, wanted: RuleSet) -> Result<bool, FirewallError> {
-        let before = self.applied.take();
-        let change = diff(before.as_ref(), &wanted);
+    /// Applies what has changed as one transaction, and tells whether anything had. After a refused change the next call starts over
+    /// with the whole tables.
+    pub fn sync(
+        &mut self,
+        machine: &Machine,
+        host_ports: &[HostPort],
+    ) -> Result<bool, FirewallError> {
+        let mut known = std::mem::take(&mut self.tables);
+        let (mut script, mut tables, mut udp) = (String::new(), Vec::new(), UdpRoutes::new());
+        for family in machine.cluster_cidr.families() {
+            let name = format!("{} caravel", family.ip());
+            let fitting = known
+                .extract_if(.., |it| it.family == family && it.fits(machine))
+                .next();
+            let mut table = fitting.unwrap_or_else(|| {
+                script += &format!(
+                    "{}add table {name}\n{}",
+                    removal(&name),
+                    base(machine, family)
+                );
+                Table::new(family, machine)
+            });
+            let (old, new) = table.advance(&self.catalog, machine, host_ports);
+            script += &diff(&name, &old, &new);
+            // Also where no rule changed: an ending endpoint leaves the rules first, and keeps its flows until it is gone.
+            let closed = old.udp.keys().filter(|to| !new.udp.contains_key(to));
+            udp.extend(closed.map(|to| (*to, Default::default())));
+            udp.extend(
+                (new.udp.into_iter()).filter(|(to, endpoints)| old.udp.get(to) != Some(endpoints)),
+            );
+            tables.push(table);
+        }
+        self.catalog.before.clear();
+        let change = RuleDiff { script };
         if !change.is_empty() {
             self.firewall.apply(&change)?;
         }
-        // Also where no rule changed: an ending endpoint leaves the rules first, and keeps its flows until it is gone.
-        let before = before.unwrap_or_default().udp;
-        let mut changed = wanted.udp.clone();
-        changed.retain(|to, endpoints| before.get(to) != Some(endpoints));
-        changed.extend(
-            before
-                .into_keys()
-                .filter(|to| !wanted.udp.contains_key(to))
-                .map(|to| (to, Default::default())),
-        );
-        if !changed.is_empty()
-            && let Err(error) = self.firewall.forget_stale(&changed)
+        if !udp.is_empty()
+            && let Err(error) = self.firewall.forget_stale(&udp)
         {
             tracing::warn!(%error, "UDP flows to former endpoints not removed");
         }
-        self.applied = Some(wanted);
+        self.tables = tables;
         Ok(!change.is_empty())
     }
 
-    /// Returns whether our table is still there; if not, the next `sync` makes it anew.
-    pub fn check(&mut self) -> Result<bool, FirewallError> {
-        let present = self.firewall.present()?;
-        if !present {
-            self.invalidate();
+    /// Returns whether our tables are still there; if not, the next `sync` makes them anew.
+    pub fn check(&mut self, cluster: caravel_net::Cidrs) -> Result<bool, FirewallError> {
+        for family in cluster.families() {
+            if !self.firewall.present(family)? {
+                self.invalidate();
+                return Ok(false);
+            }
         }
-        Ok(present)
+        Ok(true)
     }
 
-    /// Another process changed the table: the next `sync` replaces it whole.
+    /// Another process changed a table: the next `sync` replaces them whole.
     pub fn invalidate(&mut self) {
-        self.applied = None;
+        self.tables.clear();
     }
 }

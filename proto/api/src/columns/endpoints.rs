@@ -137,7 +137,10 @@ const ENDPOINTS: Printer = Printer {
                 all.extend(addresses().map(str::to_owned));
             }
             for port in list(subset, "ports") {
-                all.extend(addresses().map(|ip| format!("{ip}:{}", number(port, "port"))));
+                all.extend(addresses().map(|ip| match ip.contains(':') {
+                    true => format!("[{ip}]:{}", number(port, "port")),
+                    false => format!("{ip}:{}", number(port, "port")),
+                }));
             }
         }
         vec![

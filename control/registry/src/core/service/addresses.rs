@@ -53,6 +53,10 @@ pub fn carry(new: &mut ServiceSpec, old: &ServiceSpec) {
     if text(&new.cluster_ip).is_none() && list(new).is_empty() {
         new.cluster_ip.clone_from(&old.cluster_ip);
         new.cluster_ips.clone_from(&old.cluster_ips);
+    } else if !changed && list(new).is_empty() {
+        new.cluster_ips.clone_from(&old.cluster_ips);
+    } else if text(&new.cluster_ip).is_none() && list(new) == list(old) {
+        new.cluster_ip.clone_from(&old.cluster_ip);
     } else if changed && list(new) == list(old) {
         new.cluster_ips = text(&new.cluster_ip).map(|ip| vec![ip.to_owned()]);
     }
@@ -62,6 +66,17 @@ pub fn carry(new: &mut ServiceSpec, old: &ServiceSpec) {
     }
     if new.ip_family_policy.is_none() {
         new.ip_family_policy.clone_from(&old.ip_family_policy);
+    }
+    // The policy alone releases the secondary family.
+    if new.ip_family_policy.as_deref() == Some("SingleStack") {
+        for (new, old) in [
+            (&mut new.cluster_ips, &old.cluster_ips),
+            (&mut new.ip_families, &old.ip_families),
+        ] {
+            if let Some(list) = new.as_mut().filter(|new| Some(&**new) == old.as_ref()) {
+                list.truncate(1);
+            }
+        }
     }
 }
 

@@ -1,21 +1,22 @@
-//! Reconciles the pod range, the bridge, pods' links, routes and sysctls: when a Node changes, on netlink events, and on a timer.
+//! Reconciles the pod range, the bridge, pods' links, routes, the tunnel and sysctls: when a Node changes, on netlink events, and on a timer.
 //!
 //! A failure on this machine makes the node NotReady. A route that fails because of what another node reports never does.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_network::links::Links;
-use caravel_network::routes::PeerNode;
-use caravel_network::{Monitor, NetworkConfig, NetworkError, PodNetwork};
-use ipnet::Ipv4Net;
+use caravel_net::Cidrs;
+use caravel_net::node::{Site, pod_ranges};
+use caravel_network::routes::{self, PeerNode};
+use caravel_network::{Monitor, NetworkConfig, NetworkError, PodNetwork, tunnel};
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::reflector::{ObjectRef, Store};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::guard::Guard;
 use super::kernel::Events;
+use super::uplink::Uplink;
 use crate::machine::health::{self, Part};
 use crate::status::events::Kind;
 use crate::world::World;
@@ -29,7 +30,7 @@ const TOLERATED: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Wanted {
-    range: Ipv4Net,
+    ranges: Cidrs,
     peers: Vec<PeerNode>,
 }
 
@@ -40,6 +41,8 @@ struct Reconciler {
     had_address: bool,
     failing_since: Option<Instant>,
     refused_routes: Vec<String>,
+    uplink: Uplink,
+    guard: Guard,
 }
 
 /// Until the daemon stops. `opened` gets the pod network once the node has a range, and again when the range changes.
@@ -48,6 +51,7 @@ pub(crate) async fn keep(
     nodes: Store<Node>,
     nodes_changed: Arc<Notify>,
     opened: watch::Sender<Option<Arc<PodNetwork>>>,
+    uplink: Uplink,
 ) {
     let events = Events::new(Monitor::links());
     let mut reconciler = Reconciler {
@@ -56,18 +60,19 @@ pub(crate) async fn keep(
         had_address: false,
         failing_since: None,
         refused_routes: Vec::new(),
+        uplink,
+        guard: Guard::default(),
     };
     let (mut last, mut due) = (None::<Wanted>, Instant::now());
     loop {
         let own = nodes.get(&ObjectRef::new(&world.config.name));
         // A Node that was deleted keeps its range until it gets another.
-        let range = own.as_deref().and_then(range_of);
-        let wanted = range
-            .or(last.as_ref().map(|it| it.range))
-            .map(|range| Wanted {
-                range,
-                peers: peers(&nodes.state(), range, world.config.cluster_cidr),
-            });
+        let ranges = own.as_deref().and_then(pod_ranges);
+        let ranges = ranges.and_then(|it| usable(it, world.config.cluster_cidr));
+        let wanted = (ranges.or(last.as_ref().map(|it| it.ranges))).map(|ranges| Wanted {
+            ranges,
+            peers: peers(&nodes.state(), &world.config.name),
+        });
         if wanted != last || due <= Instant::now() {
             events.drain();
             if let Some(wanted) = &wanted {
@@ -80,6 +85,7 @@ pub(crate) async fn keep(
             () = world.shutdown.cancelled() => return,
             () = nodes_changed.notified() => {}
             () = events.changed() => due = due.min(Instant::now() + SETTLE),
+            () = reconciler.guard.changed() => due = due.min(Instant::now() + SETTLE),
             () = tokio::time::sleep_until(due) => {}
         }
     }
@@ -87,10 +93,11 @@ pub(crate) async fn keep(
 
 impl Reconciler {
     async fn reconcile(&mut self, wanted: &Wanted, own: Option<&Node>) {
+        self.uplink = Uplink::observe(&self.world, Some(&self.uplink)).await;
         let network = self.repair(wanted, own).await.err().map(|error| {
             format!("container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:{error}")
         });
-        let address = self.address_problem(wanted).await;
+        let address = self.address_problem(wanted);
         let failing = network.is_some() || address.is_some();
         self.failing_since = failing.then(|| self.failing_since.unwrap_or_else(Instant::now));
         let is_new = self
@@ -114,15 +121,23 @@ impl Reconciler {
 
     async fn repair(&mut self, wanted: &Wanted, own: Option<&Node>) -> Result<(), NetworkError> {
         let config = &self.world.config;
+        let (ranges, site) = (wanted.ranges, self.uplink.site.clone());
+        let plan = routes::plan(
+            &PeerNode { ranges, site },
+            &wanted.peers,
+            config.cluster_cidr,
+        );
+        let (end, is_tunnelled) = (self.uplink.tunnel.as_ref(), !plan.remotes.is_empty());
+        let mtu = self.uplink.pod_mtu(config.mtu, is_tunnelled);
         let current = self.opened.borrow().clone();
-        let network = match current.filter(|network| network.range() == wanted.range) {
+        let network = match current.filter(|network| network.ranges() == ranges) {
             Some(network) => network,
             None => {
                 let network = PodNetwork::open(NetworkConfig {
                     bridge: config.bridge.clone(),
-                    pod_cidr: wanted.range,
+                    pod_cidr: ranges,
                     cluster_cidr: config.cluster_cidr,
-                    mtu: config.mtu,
+                    mtu,
                     state_dir: config.address_dir(),
                     dns_ip: config.cluster_dns,
                 });
@@ -136,9 +151,17 @@ impl Reconciler {
         let pods: Vec<_> = attached
             .filter_map(|view| Some((view.uid.clone(), view.netns.clone()?)))
             .collect();
-        network.repair(&pods).await?;
-        let refused = network.set_peers(&wanted.peers).await?;
-        let refused: Vec<String> = refused.iter().map(ToString::to_string).collect();
+        network.repair(&pods, mtu).await?;
+        let rules = tunnel::guard(end, &plan.remotes, &config.bridge);
+        let unguarded = self.guard.apply(rules, is_tunnelled).await.err();
+        let refused = network
+            .set_peers(&plan, end.filter(|_| unguarded.is_none()))
+            .await?;
+        let apart = |range| format!("the node of {range} and this one have no IP family in common");
+        let refused: Vec<String> = (refused.iter().map(ToString::to_string))
+            .chain(unguarded.map(|it| it.to_string()))
+            .chain(plan.unreachable.iter().map(apart))
+            .collect();
         for error in refused
             .iter()
             .filter(|it| !self.refused_routes.contains(it))
@@ -153,58 +176,40 @@ impl Reconciler {
         Ok(())
     }
 
-    async fn address_problem(&mut self, wanted: &Wanted) -> Option<String> {
-        let address = self.world.config.node_ip;
-        let is_local = Links::open().ok()?.is_local(address).await.ok()?;
+    fn address_problem(&mut self, wanted: &Wanted) -> Option<String> {
+        let (address, links) = (self.world.config.node_ip, &self.uplink.interfaces);
+        let is_local =
+            address.is_loopback() || links.is_empty() || links.iter().any(|it| it.has(address));
         self.had_address |= is_local;
-        // Other nodes route to this one's pods by that address, so it cannot be a translated one.
-        let is_needed = self.had_address || wanted.peers.len() > self.refused_routes.len();
+        // A neighbour reaches this node without a router, so the address cannot be a translated one.
+        let mut peers = wanted.peers.iter().flat_map(|it| &it.site.addresses);
+        let is_needed =
+            self.had_address || peers.any(|peer| links.iter().any(|it| it.is_neighbour_of(*peer)));
         (!is_local && is_needed)
             .then(|| format!("node IP {address} is not on any network interface of the machine"))
     }
 }
 
-fn range_of(node: &Node) -> Option<Ipv4Net> {
-    node.spec.as_ref()?.pod_cidr.as_deref()?.parse().ok()
+/// A node that joined before the cluster got its second family does not know that family's ranges, and stays without it.
+fn usable(ranges: Cidrs, cluster: Cidrs) -> Option<Cidrs> {
+    Cidrs::new(&Vec::from_iter(
+        cluster.families().filter_map(|it| ranges.of(it)),
+    ))
+    .ok()
 }
 
-/// A node's range counts only inside the cluster's range and outside this node's: no node may redirect other traffic to itself.
-fn peers(nodes: &[Arc<Node>], own: Ipv4Net, cluster: Ipv4Net) -> Vec<PeerNode> {
+fn peers(nodes: &[Arc<Node>], own: &str) -> Vec<PeerNode> {
+    let mut others: Vec<_> = nodes
+        .iter()
+        .filter(|it| it.metadata.name.as_deref() != Some(own))
+        .collect();
+    // Of two nodes that name one range, the older has it.
+    others.sort_by_key(|it| (&it.metadata.creation_timestamp, &it.metadata.name));
     let peer = |node: &Arc<Node>| {
-        let cidr = range_of(node)?.trunc();
-        let mut addresses = node.status.as_ref()?.addresses.iter().flatten();
-        let address = addresses.find(|it| it.type_ == "InternalIP")?;
-        let IpAddr::V4(via) = address.address.parse().ok()? else {
-            return None;
-        };
-        let overlaps = own.contains(&cidr) || cidr.contains(&own);
-        (cluster.contains(&cidr) && !overlaps).then_some(PeerNode { cidr, via })
+        pod_ranges(node).map(|ranges| PeerNode {
+            ranges,
+            site: Site::of(node),
+        })
     };
-    let mut peers: Vec<PeerNode> = nodes.iter().filter_map(peer).collect();
-    peers.sort();
-    peers
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn a_node_gets_a_route_only_for_another_part_of_the_cluster_range() {
-        let (own, cluster) = ("10.42.1.0/24", "10.42.0.0/16");
-        for (range, routed) in [
-            ("10.42.2.0/24", true),
-            (own, false),
-            ("10.42.1.128/25", false),
-            (cluster, false),
-            ("0.0.0.0/0", false),
-            ("192.0.2.0/24", false),
-        ] {
-            let node = json!({"spec": {"podCIDR": range}, "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.7"}]}});
-            let nodes = [Arc::new(serde_json::from_value(node).unwrap())];
-            let found = peers(&nodes, own.parse().unwrap(), cluster.parse().unwrap());
-            assert_eq!(!found.is_empty(), routed, "{range}");
-        }
-    }
+    others.into_iter().filter_map(peer).collect()
 }

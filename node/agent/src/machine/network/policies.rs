@@ -3,7 +3,7 @@
 //! The previous daemon's rules stay in force until this one knows the policies and all pods of the node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,7 +31,12 @@ const PERIOD: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Waits until every policy that is older than the pod applies to it. The pod has its IP and no container yet.
-pub(crate) async fn cover(world: &World, pod: &Pod, ip: Ipv4Addr) -> Result<(), String> {
+pub(crate) async fn cover(
+    world: &World,
+    pod: &Pod,
+    attached: caravel_network::Attached,
+) -> Result<(), String> {
+    let ip = attached.ip;
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let revision = match is_static(uid) {
         true => 1,
@@ -46,8 +51,11 @@ pub(crate) async fn cover(world: &World, pod: &Pod, ip: Ipv4Addr) -> Result<(), 
         if in_force.borrow().pods.is_none() {
             return Ok(());
         }
-        let forgotten =
-            crate::tasks::blocking(move || caravel_network::services::forget_address(ip));
+        let forgotten = crate::tasks::blocking(move || {
+            std::iter::once(ip)
+                .chain(attached.second_ip)
+                .try_for_each(caravel_network::services::forget_address)
+        });
         return (forgotten.await)
             .map_err(|error| format!("remove the tracked connections of {ip}: {error}"));
     }
@@ -72,7 +80,10 @@ pub(crate) async fn keep(world: Arc<World>, slices: Store<EndpointSlice>) {
         let mut error = None;
         let needs_rules = objects.as_ref().is_some_and(|it| !it.policies.is_empty());
         if let Some(machine) = machine(&world, &slices, needs_rules).await {
-            let ips = machine.pods.iter().map(|(uid, it)| (uid.clone(), it.0));
+            let ips = machine
+                .pods
+                .iter()
+                .filter_map(|(uid, it)| Some((uid.clone(), *it.0.first()?)));
             let pods = needs_rules.then(|| ips.collect());
             let is_applied = |objects: &Arc<Objects>| {
                 (last.as_ref()).is_some_and(|it| Arc::ptr_eq(&it.0, objects) && it.1 == machine)
@@ -139,7 +150,7 @@ async fn machine(
 ) -> Option<Machine> {
     let network = world.network.borrow().clone()?;
     let mut machine = Machine {
-        range: network.range(),
+        ranges: network.ranges(),
         pods: BTreeMap::new(),
         dns: world.config.cluster_dns,
         api: world.config.api_for_pods,
@@ -149,32 +160,27 @@ async fn machine(
         if !world.pods_known.load(Ordering::Acquire) {
             return None;
         }
-        for (uid, ip) in network.addresses().await {
-            let pod = world.pods.by_uid(&uid).map(|view| Peer::at(&view.pod, ip));
-            machine.pods.insert(uid, (ip, pod));
+        for (uid, it) in network.addresses().await {
+            let pod = world
+                .pods
+                .by_uid(&uid)
+                .map(|view| Peer::at(&view.pod, it.ip, it.second_ip));
+            let ips: Vec<IpAddr> = std::iter::once(it.ip).chain(it.second_ip).collect();
+            machine.pods.insert(uid, (ips, pod));
         }
         machine.api_aliases = api_aliases(world, slices);
     }
     Some(machine)
 }
 
-fn api_aliases(world: &World, slices: &Store<EndpointSlice>) -> Vec<SocketAddrV4> {
-    let address =
-        |ip: &str, port: i32| Some(SocketAddrV4::new(ip.parse().ok()?, port.try_into().ok()?));
+fn api_aliases(world: &World, slices: &Store<EndpointSlice>) -> Vec<SocketAddr> {
     let service = (world.services).get(&ObjectRef::new("kubernetes").within("default"));
-    let cluster_ip = service.and_then(|it| address(it.spec.as_ref()?.cluster_ip.as_ref()?, 443));
-    let mut aliases = Vec::from_iter(cluster_ip);
-    if let Some(slice) = slices.get(&ObjectRef::new("kubernetes").within("default")) {
-        for port in slice.ports.iter().flatten().filter_map(|it| it.port) {
-            let ips = slice
-                .endpoints
-                .iter()
-                .flatten()
-                .flat_map(|it| &it.addresses);
-            aliases.extend(ips.filter_map(|ip| address(ip, port)));
-        }
-    }
-    aliases
+    let cluster_ip = service.and_then(|it| it.spec.as_ref()?.cluster_ip.as_ref()?.parse().ok());
+    let cluster_ip = cluster_ip.map(|ip| SocketAddr::new(ip, 443));
+    cluster_ip
+        .into_iter()
+        .chain(super::api_endpoints(slices))
+        .collect()
 }
 
 fn report<'a>(world: &World, objects: &Objects, over_budget: impl Iterator<Item = &'a String>) {

@@ -1,20 +1,24 @@
 //! Reconciles the packet rules for Services and host ports: when the cluster changes, when another process changes them, and on a timer.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use caravel_network::services::{HostPort, Nft, compile};
-use caravel_network::{Monitor, ServiceProxy, ServiceSet};
+use caravel_net::{Cidrs, Port, node};
+use caravel_network::announce::Wanted;
+use caravel_network::services::{HostPort, Machine, Nft};
+use caravel_network::{Monitor, ServiceProxy};
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::runtime::reflector::{self, Store};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
+use super::announcements;
+use super::busy_ports::{self, BusyPorts};
 use super::kernel::Events;
 use crate::machine::health::{self, Part};
 use crate::server::service_health::HealthPorts;
@@ -22,7 +26,7 @@ use crate::tasks::blocking;
 use crate::world::World;
 
 /// Changes within this time are one.
-const REST: Duration = Duration::from_millis(15);
+const REST: Duration = Duration::from_millis(5);
 /// Limits the rate at which another process can make the node rebuild its table.
 const SETTLE: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
@@ -35,6 +39,8 @@ pub(crate) struct Cluster {
     pub nodes: Store<Node>,
     pub ranges: Store<ServiceCIDR>,
     pub changed: Arc<Notify>,
+    /// Gets the load balancer addresses that the rules serve.
+    pub announced: watch::Sender<Wanted>,
 }
 
 /// Until the daemon stops.
@@ -42,22 +48,40 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
     let events = Events::new(Monitor::rules());
     let mut proxy = ServiceProxy::new(Nft);
     let mut ports = HealthPorts::default();
+    let mut busy = BusyPorts::default();
     let mut timer = tokio::time::interval(PERIOD);
     let mut failures = 0u32;
     loop {
-        if let Some(set) = wanted(&world, &cluster) {
-            ports.serve(set.health_checks()).await;
+        if let Some(mut machine) = machine(&world, &cluster) {
             if events.drain() {
                 proxy.invalidate();
             }
-            let has_host_ports = !set.host_ports.is_empty();
+            let (services, slices) = (cluster.services.state(), cluster.slices.state());
+            let (host_ports, run_dir) = (host_ports(&world), world.config.run_dir.clone());
+            let has_host_ports = host_ports.iter().any(|it| it.pod.is_ipv4());
             let (result, has_table);
-            (proxy, result, has_table) = blocking(move || {
-                let result = proxy.sync(compile(&set));
-                let has_table = result.is_ok() || proxy.check().unwrap_or(false);
-                (proxy, result, has_table)
+            (proxy, busy, machine, result, has_table) = blocking(move || {
+                proxy.catalog.observe(services, slices);
+                machine.ports_in_use =
+                    busy.find(&proxy.catalog, &machine.addresses, &host_ports, &run_dir);
+                let result = proxy.sync(&machine, &host_ports);
+                let has_table =
+                    result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
+                (proxy, busy, machine, result, has_table)
             })
             .await;
+            let checks = proxy.catalog.health_checks(&machine.node);
+            ports.serve(checks, world.config.listen.ip());
+            world.annotate(
+                node::PORTS_IN_USE,
+                busy_ports::annotation(&machine.ports_in_use),
+            );
+            if result.is_ok() {
+                let new = announcements::candidates(&proxy.catalog, &cluster.nodes, &world.config);
+                (cluster.announced).send_if_modified(|it| {
+                    std::mem::replace(&mut it.addresses, new.clone()) != new
+                });
+            }
             if matches!(result, Ok(true)) {
                 // These are the node's own changes.
                 events.drain();
@@ -81,24 +105,28 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
             () = world.shutdown.cancelled() => return,
             () = cluster.changed.notified() => tokio::time::sleep(REST).await,
             () = events.changed() => {
-                tracing::warn!("another process changed the nftables table `ip caravel`: restoring it");
+                tracing::warn!("another process changed the nftables table `caravel`: restoring it");
                 proxy.invalidate();
                 tokio::time::sleep(SETTLE).await;
             }
             () = tokio::time::sleep(RETRY * failures.min(5)), if failures > 0 => {}
+            () = tokio::time::sleep(busy_ports::PERIOD), if busy.is_watching() => {}
             _ = timer.tick() => proxy = check(proxy, world.config.cluster_cidr).await,
         }
     }
 }
 
 /// `None` until everything is known: the previous daemon's rules stay until the new ones can be as complete.
-fn wanted(world: &World, cluster: &Cluster) -> Option<ServiceSet> {
+fn machine(world: &World, cluster: &Cluster) -> Option<Machine> {
     let has_slices = cluster.slices.wait_until_ready().now_or_never().is_some();
     let known = *world.services_known.borrow() && world.pods_known.load(Ordering::Acquire);
-    (known && has_slices).then(|| ServiceSet {
-        services: cluster.services.state(),
-        slices: cluster.slices.state(),
-        host_ports: host_ports(world),
+    let own = cluster
+        .nodes
+        .get(&reflector::ObjectRef::new(&world.config.name));
+    let external = own.iter().flat_map(|it| node::addresses(it, "ExternalIP"));
+    (known && has_slices).then(|| Machine {
+        addresses: world.config.node_ips().chain(external).collect(),
+        ports_in_use: BTreeSet::new(),
         ranges: service_ranges(&cluster.ranges),
         zone: zone(&cluster.nodes, &world.config.name),
         node: world.config.name.clone(),
@@ -118,12 +146,12 @@ fn route_loopback(bridge: &str, enabled: bool) {
     }
 }
 
-async fn check(mut proxy: ServiceProxy<Nft>, pods: ipnet::Ipv4Net) -> ServiceProxy<Nft> {
+async fn check(mut proxy: ServiceProxy<Nft>, pods: Cidrs) -> ServiceProxy<Nft> {
     blocking(move || {
-        if let Err(error) = caravel_network::forward::allow(pods) {
+        if let Err(error) = pods.iter().try_for_each(caravel_network::forward::allow) {
             tracing::error!(%error, "the FORWARD policy of iptables drops pods' packets");
         }
-        if let Err(error) = proxy.check() {
+        if let Err(error) = proxy.check(pods) {
             tracing::warn!(%error, "service rules not checked");
         }
         proxy
@@ -135,9 +163,6 @@ async fn check(mut proxy: ServiceProxy<Nft>, pods: ipnet::Ipv4Net) -> ServicePro
 fn host_ports(world: &World) -> Vec<HostPort> {
     let mut ports = BTreeSet::new();
     for view in world.pods.list() {
-        let Some(IpAddr::V4(ip)) = view.ip else {
-            continue;
-        };
         let over = view
             .pod
             .status
@@ -148,33 +173,35 @@ fn host_ports(world: &World) -> Vec<HostPort> {
         if over || spec.and_then(|s| s.host_network) == Some(true) {
             continue;
         }
-        ports.extend(of_pod(&view.pod, ip));
+        ports.extend(
+            view.ip
+                .iter()
+                .chain(&view.second_ip)
+                .flat_map(|ip| of_pod(&view.pod, *ip)),
+        );
     }
     ports.into_iter().collect()
 }
 
-fn of_pod(pod: &Pod, pod_ip: Ipv4Addr) -> Vec<HostPort> {
+fn of_pod(pod: &Pod, pod_ip: IpAddr) -> Vec<HostPort> {
     let containers = pod.spec.iter().flat_map(caravel_pod::spec::long_running);
     let ports = containers.flat_map(|c| c.ports.iter().flatten());
     ports
         .filter_map(|port| {
+            let host_ip = port
+                .host_ip
+                .as_deref()
+                .and_then(|ip| ip.parse::<IpAddr>().ok());
             Some(HostPort {
-                protocol: port.protocol.clone().unwrap_or_else(|| "TCP".into()),
-                host_ip: match port.host_ip.as_deref().and_then(|ip| ip.parse().ok()) {
-                    Some(IpAddr::V4(ip)) => Some(ip).filter(|ip| !ip.is_unspecified()),
-                    // The pod has no IPv6 address to lead to, and all IPv4 addresses are not what was meant.
-                    Some(IpAddr::V6(ip)) if !ip.is_unspecified() => return None,
-                    _ => None,
-                },
-                host_port: u16::try_from(port.host_port?).ok().filter(|p| *p > 0)?,
-                pod_ip,
-                container_port: u16::try_from(port.container_port).ok()?,
+                host_ip: host_ip.filter(|ip| !ip.is_unspecified()),
+                port: Port::new(port.protocol.as_deref(), port.host_port?)?,
+                pod: SocketAddr::new(pod_ip, u16::try_from(port.container_port).ok()?),
             })
         })
         .collect()
 }
 
-fn service_ranges(ranges: &Store<ServiceCIDR>) -> BTreeSet<ipnet::Ipv4Net> {
+fn service_ranges(ranges: &Store<ServiceCIDR>) -> BTreeSet<ipnet::IpNet> {
     let all = ranges.state();
     let written = all
         .iter()

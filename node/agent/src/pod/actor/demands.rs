@@ -1,6 +1,5 @@
 //! Stops a pod's containers when the node demands it: for an eviction, a shutdown, or a new pod range.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -50,9 +49,13 @@ impl Actor {
     /// A pod whose address is outside the node's range cannot be reached, and another node may give that address out again.
     /// Its containers stop, and it starts over with a new address.
     pub(super) fn follow_pod_range(&mut self, now: Timestamp) {
-        let range = self.world.network.borrow().as_ref().map(|it| it.range());
-        let (Some(range), Some(IpAddr::V4(ip)), Some(_)) = (range, self.seen.ip, &self.netns)
-        else {
+        let range = self
+            .world
+            .network
+            .borrow()
+            .as_ref()
+            .map(|it| it.ranges().primary());
+        let (Some(range), Some(ip), Some(_)) = (range, self.seen.ip, &self.netns) else {
             return;
         };
         if range.contains(&ip) || plan::is_ending(&self.pod, &self.seen, now) {
@@ -66,7 +69,7 @@ impl Actor {
         if !self.seen.runs() && !self.world.health.borrow().is_shutting_down() {
             let attempts = self.seen.attempts.values_mut().flatten();
             attempts.for_each(Attempt::mark_stale);
-            (self.seen.sandbox, self.seen.ip) = (Stage::Absent, None);
+            (self.seen.sandbox, self.seen.ip, self.seen.second_ip) = (Stage::Absent, None, None);
             (self.seen.suspended, self.seen.ending) = (None, None);
         }
     }

@@ -53,7 +53,7 @@ impl Actor {
             id,
             restart,
             streak,
-            ip: self.seen.ip,
+            ips: self.seen.ips(),
             volumes: self.volumes.clone(),
             target: order::target(&self.pod, name).map(|target| {
                 let last = self.seen.attempts.get(target).and_then(|all| all.last());
@@ -135,7 +135,7 @@ impl Actor {
         match done {
             Done::Sandbox(Ok(made)) => {
                 self.seen.sandbox = Stage::Ready(());
-                self.seen.ip = made.ip;
+                (self.seen.ip, self.seen.second_ip) = (made.ip, made.second_ip);
                 self.seen.resize.pod = Some(made.resources);
                 self.seen.resize.pod_level =
                     self.pod.spec.as_ref().and_then(|it| it.resources.clone());
@@ -504,9 +504,9 @@ impl Actor {
             return;
         }
         self.refreshing = true;
-        let (world, pod, ip) = (self.world.clone(), self.pod.clone(), self.seen.ip);
+        let (world, pod, ip) = (self.world.clone(), self.pod.clone(), self.seen.ips());
         tasks::step(&mut self.jobs, async move {
-            Done::Refreshed(steps::refresh(&world, &pod, ip).await)
+            Done::Refreshed(steps::refresh(&world, &pod, &ip).await)
         });
     }
 }

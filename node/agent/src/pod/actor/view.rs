@@ -63,6 +63,7 @@ impl Actor {
             pod: Arc::new(pod),
             netns: self.netns.clone(),
             ip: self.seen.ip,
+            second_ip: self.seen.second_ip,
             containers,
             volumes: self.volumes.clone(),
             runs: self.seen.runs(),

@@ -37,7 +37,7 @@ fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observe
     let attempts = before.attempts.iter().filter(|_| has_records);
     let attempts = attempts.flat_map(|(name, all)| all.iter().map(move |one| (name, one)));
     let found: Vec<Found> = attempts.map(record).collect();
-    let mut seen = recover(&pod, &found, None, [192, 0, 2, 1].into(), at(9));
+    let mut seen = recover(&pod, &found, None, ([192, 0, 2, 1].into(), None), at(9));
     for attempt in seen.attempts.values_mut().flatten() {
         if let Some(found) = found.iter().find(|it| it.id() == attempt.id) {
             attempt.state = found.state.clone();

@@ -1,0 +1,118 @@
+//! Completes a Service's `ipFamilies` and `ipFamilyPolicy` from what it asks for and what the cluster has. Pure.
+//!
+//! Upstream: `initIPFamilyFields` in pkg/registry/core/service/storage/alloc.go.
+
+use caravel_api::{FieldError, Path};
+use caravel_net::Family;
+use k8s_openapi::api::core::v1::ServiceSpec;
+use serde_json::json;
+use std::net::IpAddr;
+
+const SINGLE: &str = "SingleStack";
+const REQUIRE: &str = "RequireDualStack";
+
+/// `cluster` has the primary family first. Malformed values are left to validation.
+pub(super) fn complete(
+    spec: &mut ServiceSpec,
+    old: Option<&ServiceSpec>,
+    cluster: &[Family],
+) -> Result<(), FieldError> {
+    let same = |old: &ServiceSpec| {
+        (&old.cluster_ips, &old.ip_families) == (&spec.cluster_ips, &spec.ip_families)
+            && old.ip_family_policy == spec.ip_family_policy
+    };
+    // A Service does not gain a family because the cluster did, and what an earlier release stored can still be changed.
+    if spec.ip_families.is_some() && old.is_some_and(same) {
+        return Ok(());
+    }
+    let at = Path::new("spec");
+    // Nothing is allocated or selected for it, so any family will do.
+    let is_manual = spec.cluster_ip.as_deref() == Some("None") && spec.selector.is_none();
+    let default = if is_manual { REQUIRE } else { SINGLE };
+    let policy = (spec.ip_family_policy).get_or_insert_with(|| default.to_owned());
+    let bad_policy = |why: &str| FieldError::invalid(&at.child("ipFamilyPolicy"), &**policy, why);
+    let ips = spec.cluster_ips.as_deref().unwrap_or_default();
+    let families = spec.ip_families.get_or_insert_default();
+    for (count, what) in [(ips.len(), "cluster IPs"), (families.len(), "IP families")] {
+        if policy == SINGLE && count == 2 {
+            return Err(bad_policy(&format!(
+                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
+            )));
+        }
+    }
+    let parsed = ips.iter().map_while(|ip| ip.parse::<IpAddr>().ok());
+    for (index, family) in parsed.map(Family::of).enumerate().skip(families.len()) {
+        if !cluster.contains(&family) {
+            let why = format!("{family} is not configured on this cluster");
+            let at = at.child("clusterIPs").index(index);
+            return Err(FieldError::invalid(&at, json!(ips), why));
+        }
+        families.push(family.to_string());
+    }
+    if !is_manual {
+        if policy == REQUIRE && cluster.len() < 2 {
+            return Err(bad_policy(
+                "this cluster is not configured for dual-stack services",
+            ));
+        }
+        let is_absent =
+            |name: &String| Family::named(name).is_some_and(|it| !cluster.contains(&it));
+        if let Some(index) = families.iter().position(is_absent) {
+            let (at, why) = (at.child("ipFamilies"), "not configured on this cluster");
+            return Err(FieldError::invalid(
+                &at.index(index),
+                &*families[index],
+                why,
+            ));
+        }
+    }
+    if families.is_empty() {
+        families.extend(cluster.first().map(Family::to_string));
+    }
+    // To drop the secondary family, the writer has to change the policy too.
+    let had_two = old.and_then(|old| old.ip_families.as_ref().map(Vec::len)) == Some(2);
+    if let [only] = &families[..]
+        && policy != SINGLE
+        && !had_two
+        && (is_manual || cluster.len() == 2)
+    {
+        let other = Family::named(only).map(|it| it.other().to_string());
+        families.extend(other);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Family::{V4, V6};
+
+    #[test]
+    fn families_follow_from_the_policy_the_ips_and_the_cluster() {
+        let (prefer, require) = ("PreferDualStack", REQUIRE);
+        #[rustfmt::skip] // a table
+        let cases: [(&[Family], _, _); 13] = [
+            (&[V4], json!({}), "IPv4"),
+            (&[V6, V4], json!({}), "IPv6"),
+            (&[V4], json!({"ipFamilyPolicy": prefer}), "IPv4"),
+            (&[V4, V6], json!({"ipFamilyPolicy": prefer}), "IPv4 IPv6"),
+            (&[V4, V6], json!({"ipFamilyPolicy": require, "ipFamilies": ["IPv6"]}), "IPv6 IPv4"),
+            (&[V4, V6], json!({"clusterIPs": ["fd00::5"]}), "IPv6"),
+            (&[V4], json!({"clusterIP": "None"}), "IPv4 IPv6"),
+            (&[V4], json!({"clusterIP": "None", "selector": {"a": "b"}}), "IPv4"),
+            (&[V4], json!({"ipFamilyPolicy": require}), "spec.ipFamilyPolicy"),
+            (&[V4], json!({"ipFamilies": ["IPv6"]}), "spec.ipFamilies[0]"),
+            (&[V4], json!({"clusterIPs": ["fd00::5"]}), "spec.clusterIPs[0]"),
+            (&[V4, V6], json!({"ipFamilies": ["IPv4", "IPv6"]}), "spec.ipFamilyPolicy"),
+            (&[V4, V6], json!({"clusterIPs": ["10.43.0.9", "fd00::5"]}), "spec.ipFamilyPolicy"),
+        ];
+        for (cluster, written, expected) in cases {
+            let mut spec: ServiceSpec = serde_json::from_value(written.clone()).unwrap();
+            let found = match complete(&mut spec, None, cluster) {
+                Ok(()) => spec.ip_families.unwrap().join(" "),
+                Err(error) => error.path,
+            };
+            assert_eq!(found, expected, "{written} in {cluster:?}");
+        }
+    }
+}

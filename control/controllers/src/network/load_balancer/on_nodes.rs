@@ -1,0 +1,129 @@
+//! Publishes Services on the addresses of the Ready nodes. A port stays with whatever had it first. Pure.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use caravel_net::balancer::Mode;
+use caravel_net::{Family, Port, node};
+use k8s_openapi::api::core::v1::Node;
+
+use super::request::{Outcome, Request};
+use crate::network::ingress;
+use crate::settings::LoadBalancer;
+
+/// In one Service's status.
+const MAX_NODES: usize = 32;
+const ADVICE: &str = "Use another port, or give the servers a --load-balancer-pool";
+
+/// The outcomes, in the order of the `requests`, which have the oldest first.
+pub(super) fn assign(
+    config: &LoadBalancer,
+    nodes: &[Arc<Node>],
+    has_ingress: bool,
+    requests: &[&Request],
+) -> Vec<Outcome> {
+    let usable = (nodes.iter()).filter(|it| node::is_ready(it) && !node::is_excluded(it));
+    let usable: Vec<_> = usable.map(|it| (&**it, node::ports_in_use(it))).collect();
+    let is_new = |request: &Request| Mode::of(&request.service) != Some(Mode::Nodes);
+    let mut order: Vec<_> = requests.iter().enumerate().collect();
+    order.sort_by_key(|(_, request)| is_new(request));
+    let mut taken = BTreeSet::<(Family, Port)>::new();
+    let mut outcomes = Vec::new();
+    for (index, request) in order {
+        let claims = || {
+            let families = request.families.iter();
+            families.flat_map(|family| request.ports.iter().map(|port| (*family, *port)))
+        };
+        let user = |claim: (Family, Port)| {
+            let of_ingress = has_ingress && is_new(request) && ingress::PORTS.contains(&claim.1);
+            let user = reserved_for(config, request, claim.1)
+                .or(of_ingress.then_some("the built-in Ingress controller"))
+                .or(taken.contains(&claim).then_some("another Service"))?;
+            Some(format!(
+                "port {} of the nodes is used by {user}. {ADVICE}",
+                claim.1
+            ))
+        };
+        let outcome = match (claims().find_map(user), &request.requested) {
+            (Some(why), _) => Outcome::pending(Mode::Nodes, "PortInUse", why),
+            (None, Err(why)) => Outcome::pending(Mode::Nodes, "InvalidAddress", why.clone()),
+            (None, Ok(_)) => publish(request, &usable),
+        };
+        taken.extend(claims().filter(|_| !outcome.addresses.is_empty()));
+        outcomes.push((index, outcome));
+    }
+    outcomes.sort_by_key(|it| it.0);
+    outcomes.into_iter().map(|it| it.1).collect()
+}
+
+fn reserved_for(config: &LoadBalancer, request: &Request, port: Port) -> Option<&'static str> {
+    let mut own = request
+        .service
+        .spec
+        .iter()
+        .flat_map(|it| &it.ports)
+        .flatten();
+    if config.node_ports.contains(&port.number)
+        && !own.any(|it| it.node_port == Some(port.number.into()))
+    {
+        return Some("the range of node ports");
+    }
+    let reserved = config.reserved_ports.iter().find(|it| it.0 == port);
+    reserved.map(|it| it.1)
+}
+
+fn publish(request: &Request, nodes: &[(&Node, BTreeSet<Port>)]) -> Outcome {
+    let name = |node: &Node| node.metadata.name.clone().unwrap_or_default();
+    let addresses = |node: &Node| {
+        let families = request.families.iter();
+        Vec::from_iter(families.filter_map(|family| node::public_address(node, *family)))
+    };
+    let requested = request.requested.as_deref().unwrap_or_default();
+    let mut nodes: Vec<_> = nodes
+        .iter()
+        .filter(|it| !addresses(it.0).is_empty())
+        .collect();
+    nodes.retain(|it| requested.iter().all(|ip| addresses(it.0).contains(ip)));
+    if nodes.is_empty() {
+        let (reason, why) = match requested.first() {
+            Some(ip) => (
+                "InvalidAddress",
+                format!("{ip} is neither in the load balancer pool nor a Ready node's address"),
+            ),
+            None => (
+                "NoNodes",
+                format!("no Ready node has an {} address", request.families[0]),
+            ),
+        };
+        return Outcome::pending(Mode::Nodes, reason, why);
+    }
+    let blocked: Vec<_> = (nodes.extract_if(.., |it| !it.1.is_disjoint(&request.ports))).collect();
+    let problem = blocked.first().and_then(|(node, in_use)| {
+        let port = in_use.intersection(&request.ports).next()?;
+        let others = match blocked.len() - 1 {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        let node = name(node);
+        let why = format!(
+            "port {port} is used by a program or a host port on node {node}{others}. {ADVICE}"
+        );
+        Some(("PortInUse", why))
+    });
+    // A Service without any endpoint keeps its addresses, for those who wait for one.
+    let has_endpoint = |it: &&(&Node, _)| {
+        (request.endpoint_nodes.as_ref()).is_none_or(|all| all.contains(&name(it.0)))
+    };
+    if nodes.iter().any(has_endpoint) {
+        nodes.retain(has_endpoint);
+    }
+    let listed = nodes.iter().take(MAX_NODES);
+    let mut addresses: Vec<_> = listed.flat_map(|it| addresses(it.0)).collect();
+    addresses.sort_by_key(|it| (!request.families[0].has(*it), *it));
+    addresses.dedup();
+    Outcome {
+        mode: Mode::Nodes,
+        addresses,
+        problem,
+    }
+}

@@ -1,0 +1,110 @@
+//! What a LoadBalancer Service asks for, and what it gets.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use caravel_api::Kind;
+use caravel_api::storage::annotation;
+use caravel_net::balancer::{self, Mode};
+use caravel_net::{Family, Port};
+use caravel_store::{Snapshot, Undecodable};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+
+pub(super) const SERVICE_NAME: &str = "kubernetes.io/service-name";
+/// Each holds one address, or one for each family. Charts are written for the other load balancers' too.
+const ANNOTATIONS: [&str; 4] = [
+    "caravel.io/load-balancer-ips",
+    "metallb.io/loadBalancerIPs",
+    "metallb.universe.tf/loadBalancerIPs",
+    "kube-vip.io/loadbalancerIPs",
+];
+
+pub(super) struct Request {
+    pub service: Arc<Service>,
+    pub families: Vec<Family>,
+    pub ports: BTreeSet<Port>,
+    /// The addresses that it names, or why they cannot be read.
+    pub requested: Result<Vec<IpAddr>, String>,
+    /// With the traffic policy `Local`, the nodes that have a serving endpoint.
+    pub endpoint_nodes: Option<BTreeSet<String>>,
+}
+
+/// A Service may have both addresses and a problem.
+#[derive(Debug)]
+pub(super) struct Outcome {
+    pub mode: Mode,
+    pub addresses: Vec<IpAddr>,
+    /// The reason and message of a warning.
+    pub problem: Option<(&'static str, String)>,
+}
+
+impl Outcome {
+    pub fn pending(mode: Mode, reason: &'static str, message: String) -> Self {
+        Self {
+            mode,
+            addresses: Vec::new(),
+            problem: Some((reason, message)),
+        }
+    }
+}
+
+impl Request {
+    pub fn new(cluster: &Snapshot, service: Arc<Service>) -> Result<Self, Undecodable> {
+        let families = balancer::families(&service);
+        let is_local = balancer::is_local(&service);
+        let endpoint_nodes = is_local.then(|| endpoint_nodes(cluster, &service));
+        let ports = Port::of_service(&service).collect();
+        Ok(Self {
+            requested: requested(&service, &families),
+            ports,
+            endpoint_nodes: endpoint_nodes.transpose()?,
+            families,
+            service,
+        })
+    }
+
+    pub fn requested(&self, family: Family) -> Option<IpAddr> {
+        family.find(self.requested.iter().flatten().copied())
+    }
+}
+
+fn requested(service: &Service, families: &[Family]) -> Result<Vec<IpAddr>, String> {
+    let annotated = (ANNOTATIONS.iter()).find_map(|key| annotation(&service.metadata, key));
+    let field = (service.spec.as_ref()).and_then(|it| it.load_balancer_ip.as_deref());
+    let written = annotated.or(field).unwrap_or_default().split(',');
+    let mut addresses = Vec::new();
+    for text in written.map(str::trim).filter(|it| !it.is_empty()) {
+        let address: IpAddr = (text.parse())
+            .map_err(|_| format!("the requested address \"{text:.64}\" is not an IP address"))?;
+        let family = Family::of(address);
+        if !families.contains(&family) {
+            return Err(format!(
+                "{address} is requested, but the Service's ipFamilies lack {family}"
+            ));
+        }
+        if addresses.iter().any(|it| family.has(*it)) {
+            return Err(format!("more than one {family} address is requested"));
+        }
+        addresses.push(address);
+    }
+    Ok(addresses)
+}
+
+fn endpoint_nodes(cluster: &Snapshot, service: &Service) -> Result<BTreeSet<String>, Undecodable> {
+    let (meta, mut nodes) = (&service.metadata, BTreeSet::new());
+    let slices = EndpointSlice::row().prefix(meta.namespace.as_deref());
+    for entry in cluster.list(&slices) {
+        if entry.meta.labels.get(SERVICE_NAME) != meta.name.as_ref() {
+            continue;
+        }
+        for endpoint in entry.decode::<EndpointSlice>()?.endpoints.iter().flatten() {
+            let conditions = endpoint.conditions.clone().unwrap_or_default();
+            if conditions.ready != Some(false) || conditions.serving == Some(true) {
+                nodes.extend(endpoint.node_name.clone());
+            }
+        }
+    }
+    Ok(nodes)
+}

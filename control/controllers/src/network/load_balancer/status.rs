@@ -1,0 +1,131 @@
+//! Writes an outcome to a Service. The condition's message begins with the addresses that were written, which shows whether another
+//! controller has replaced them since. Pure.
+
+use caravel_api::time;
+use caravel_net::balancer::{self, CONDITION, Mode};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+
+use super::request::Outcome;
+use crate::action::{Action, reference};
+use crate::events::EventRecord;
+
+pub(super) const IDENTITY: &str = "service-controller";
+const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
+/// Between two writes of addresses that something else keeps clearing.
+const CONTEST_SECONDS: i64 = 10;
+
+fn describe(ingress: &[LoadBalancerIngress]) -> String {
+    let each = ingress
+        .iter()
+        .filter_map(|it| it.ip.clone().or(it.hostname.clone()));
+    match ingress {
+        [] => "No address.".to_owned(),
+        _ => format!("Addresses: {}.", Vec::from_iter(each).join(", ")),
+    }
+}
+
+fn is_as_written(service: &Service) -> bool {
+    let described = describe(balancer::ingress(service));
+    let rest = balancer::condition(service).and_then(|it| it.message.strip_prefix(&described));
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+}
+
+/// Whether the Service has addresses that another controller wrote.
+pub(super) fn is_foreign(service: &Service) -> bool {
+    !balancer::ingress(service).is_empty() && !is_as_written(service)
+}
+
+/// Until when a Service whose addresses were cleared is left alone.
+pub(super) fn contested_until(service: &Service) -> Option<Timestamp> {
+    let condition = balancer::condition(service).filter(|_| !is_as_written(service))?;
+    Some(time::after(
+        condition.last_transition_time.0,
+        CONTEST_SECONDS,
+    ))
+}
+
+/// The Service without this controller's condition and finalizer, and with `ingress` if that is given.
+fn stripped(service: &Service, ingress: Option<Vec<LoadBalancerIngress>>) -> Service {
+    let mut new = service.clone();
+    let status = new.status.get_or_insert_default();
+    status
+        .conditions
+        .iter_mut()
+        .for_each(|all| all.retain(|it| it.type_ != CONDITION));
+    if let Some(ingress) = ingress {
+        let balancer = status.load_balancer.get_or_insert_default();
+        balancer.ingress = Some(ingress).filter(|it| !it.is_empty());
+    }
+    let finalizers = new.metadata.finalizers.iter_mut();
+    finalizers.for_each(|all| all.retain(|it| it != FINALIZER));
+    new
+}
+
+/// Gives up a Service that this controller has managed.
+pub(super) fn release(service: &Service) -> Vec<Action> {
+    if balancer::condition(service).is_none() {
+        return Vec::new();
+    }
+    let new = stripped(service, (!is_foreign(service)).then(Vec::new));
+    let (reason, message) = ("DeletedLoadBalancer", "Deleted load balancer");
+    let event = EventRecord::normal(reference(service), IDENTITY, reason, message);
+    vec![Action::update_status(&new), Action::Emit(event)]
+}
+
+pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> Vec<Action> {
+    let entry = |ip: &std::net::IpAddr| LoadBalancerIngress {
+        ip: Some(ip.to_string()),
+        ip_mode: Some("VIP".to_owned()),
+        ..LoadBalancerIngress::default()
+    };
+    let ingress: Vec<_> = outcome.addresses.iter().map(entry).collect();
+    let mut message = describe(&ingress);
+    let (status, reason) = match &outcome.problem {
+        Some((reason, _)) if ingress.is_empty() => ("False", *reason),
+        _ => ("True", outcome.mode.reason()),
+    };
+    if let Some((_, why)) = &outcome.problem {
+        message = format!("{message} Warning: {why}");
+    }
+    let old = balancer::condition(service);
+    let is_same = old.is_some_and(|it| it.reason == reason && it.message == message);
+    let has_finalizer = service
+        .metadata
+        .finalizers
+        .iter()
+        .flatten()
+        .any(|it| it == FINALIZER);
+    if is_same && has_finalizer && is_as_written(service) {
+        return Vec::new();
+    }
+    let is_known = |why: &str| old.is_some_and(|it| it.message.ends_with(why));
+    let about = reference(service);
+    let warning = (outcome.problem.as_ref().filter(|it| !is_known(&it.1)))
+        .map(|(reason, why)| EventRecord::warning(about.clone(), IDENTITY, reason, why));
+    let ensured = (!ingress.is_empty() && Mode::of(service) != Some(outcome.mode)).then(|| {
+        EventRecord::normal(
+            about,
+            IDENTITY,
+            "EnsuredLoadBalancer",
+            "Ensured load balancer",
+        )
+    });
+    let mut new = stripped(service, Some(ingress));
+    (new.metadata.finalizers.get_or_insert_default()).push(FINALIZER.to_owned());
+    let conditions = &mut new.status.get_or_insert_default().conditions;
+    conditions.get_or_insert_default().push(Condition {
+        type_: CONDITION.to_owned(),
+        status: status.to_owned(),
+        reason: reason.to_owned(),
+        message,
+        last_transition_time: time::time(now),
+        observed_generation: None,
+    });
+    let events = ensured.into_iter().chain(warning).map(Action::Emit);
+    [Action::update_status(&new)]
+        .into_iter()
+        .chain(events)
+        .collect()
+}

@@ -1,0 +1,157 @@
+//! Services and nodes in; each Service's addresses and warning out.
+
+use caravel_net::Port;
+use serde_json::{Value, json};
+
+use crate::Action;
+use crate::settings::{LoadBalancer, Settings};
+use crate::testing::{cluster, decide};
+
+fn node(number: u8, ready: &str, in_use: &str) -> Value {
+    let annotations = json!({"network.caravel.io/ports-in-use": in_use});
+    json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": format!("n{number}"), "annotations": annotations},
+        "status": {"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{number}")}],
+            "conditions": [{"type": "Ready", "status": ready}]}})
+}
+
+fn service(name: &str, port: u16, more: Value) -> Value {
+    let mut service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "ns", "name": name},
+        "spec": {"type": "LoadBalancer", "ports": [{"port": port}]}});
+    let spec = service["spec"].as_object_mut().unwrap();
+    spec.extend(more.as_object().cloned().unwrap_or_default());
+    service
+}
+
+/// With the address `has`, where this controller wrote `wrote`.
+fn holding(mut service: Value, reason: &str, wrote: &str, has: &str) -> Value {
+    service["metadata"]["finalizers"] = json!(["service.kubernetes.io/load-balancer-cleanup"]);
+    service["status"] = json!({"loadBalancer": {"ingress": [{"ip": has}]}, "conditions": [{"type": "caravel.io/LoadBalancer",
+        "status": "True", "reason": reason, "message": format!("Addresses: {wrote}."), "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
+    service
+}
+
+/// For each write, the Service's name, the last byte of each address and the reason of a warning.
+async fn outcome(pool: Option<&str>, objects: &[Value]) -> String {
+    let settings = Settings {
+        ingress: true,
+        load_balancer: pool.map(|pool| LoadBalancer {
+            pools: pool.parse().into_iter().collect(),
+            api_address: "192.0.2.9".parse().ok(),
+            reserved_ports: vec![(Port::tcp(22), "SSH")],
+            node_ports: 30000..=32767,
+        }),
+        ..Settings::default()
+    };
+    let nodes = [
+        node(1, "True", ""),
+        node(2, "True", "TCP/81"),
+        node(3, "False", ""),
+    ];
+    let objects = Vec::from_iter(nodes.iter().chain(objects).map(Value::to_string));
+    let snapshot = cluster(&objects).await.0.snapshot();
+    let mut words = Vec::new();
+    for action in decide(&super::CONTROLLER, &snapshot, "all", &settings).actions {
+        match action {
+            Action::UpdateStatus { name, object, .. } => {
+                words.push(format!("{}:", name.name));
+                let ingress = object["status"]["loadBalancer"]["ingress"].as_array();
+                let ips = ingress
+                    .into_iter()
+                    .flatten()
+                    .map(|it| it["ip"].as_str().unwrap());
+                words.extend(ips.map(|ip| ip.replace("192.0.2.", "")));
+            }
+            Action::Emit(event) if event.warning => words.push(event.reason),
+            _ => {}
+        }
+    }
+    words.join(" ")
+}
+
+#[tokio::test]
+async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
+    let plain = |name, port| service(name, port, json!({}));
+    let at = |ip: &str| service("a", 80, json!({"loadBalancerIP": ip}));
+    let local = || service("a", 80, json!({"externalTrafficPolicy": "Local"}));
+    let held = |name| holding(plain(name, 80), "NodeAddresses", "192.0.2.1", "192.0.2.1");
+    let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+        "metadata": {"namespace": "ns", "name": "a", "labels": {"kubernetes.io/service-name": "a"}},
+        "endpoints": [{"addresses": ["10.42.0.2"], "nodeName": "n2"}]});
+    let ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+        "metadata": {"namespace": "ns", "name": "i"}, "spec": {"ingressClassName": "caravel"}});
+    #[rustfmt::skip] // a table
+    let cases = [
+        (vec![plain("a", 80)], "a: 1 2"),
+        (vec![plain("a", 81)], "a: 1 PortInUse"),
+        (vec![plain("a", 22)], "a: PortInUse"),
+        (vec![plain("a", 30000)], "a: PortInUse"),
+        (vec![plain("a", 80), plain("b", 80)], "a: 1 2 b: PortInUse"),
+        (vec![plain("a", 80), held("b")], "a: PortInUse b: 1 2"),
+        (vec![plain("a", 80), ingress.clone()], "a: PortInUse"),
+        (vec![held("a"), ingress], "a: 1 2"),
+        (vec![local()], "a: 1 2"),
+        (vec![local(), slice], "a: 2"),
+        (vec![at("192.0.2.2")], "a: 2"),
+        (vec![at("192.0.2.3")], "a: InvalidAddress"),
+        (vec![at("two")], "a: InvalidAddress"),
+        (vec![service("a", 80, json!({"ipFamilies": ["IPv6"]}))], "a: NoNodes"),
+    ];
+    for (objects, expected) in cases {
+        assert_eq!(outcome(Some(""), &objects).await, expected, "{objects:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_pool_gives_each_service_its_own_address() {
+    let plain = |name| service(name, 22, json!({}));
+    let at = |name, port, last: u8| {
+        service(
+            name,
+            port,
+            json!({"loadBalancerIP": format!("192.0.2.{last}")}),
+        )
+    };
+    let held = |name, ip| holding(plain(name), "PoolAddress", ip, ip);
+    #[rustfmt::skip] // a table
+    let cases = [
+        (vec![plain("a"), plain("b"), plain("c")], "a: 10 b: 11 c: PoolExhausted"),
+        (vec![plain("a"), held("b", "192.0.2.10")], "a: 11"),
+        (vec![plain("a"), at("b", 80, 10)], "a: 11 b: 10"),
+        (vec![at("a", 80, 10), held("b", "192.0.2.10")], "a: AddressInUse"),
+        (vec![at("a", 80, 10), at("b", 81, 10), at("c", 81, 10)], "a: 10 b: 10 c: AddressInUse"),
+        (vec![at("a", 80, 9)], "a: AddressInUse"),
+        (vec![at("a", 80, 77)], "a: InvalidAddress"),
+        (vec![at("a", 80, 1)], "a: 1"),
+        (vec![held("a", "192.0.2.77")], "a: 10"),
+    ];
+    for (objects, expected) in cases {
+        let found = outcome(Some("192.0.2.9-192.0.2.11"), &objects).await;
+        assert_eq!(found, expected, "{objects:?}");
+    }
+}
+
+#[tokio::test]
+async fn services_of_other_controllers_are_left_to_them() {
+    let plain = || service("a", 80, json!({}));
+    let class = |class: &str| service("a", 80, json!({"loadBalancerClass": class}));
+    let held = |has| holding(plain(), "NodeAddresses", "192.0.2.1", has);
+    let mut foreign = plain();
+    foreign["status"] = json!({"loadBalancer": {"ingress": [{"hostname": "example.com"}]}});
+    let metallb = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": super::METALLB}, "spec": {"group": "metallb.io", "scope": "Namespaced", "versions": [],
+            "names": {"plural": "ipaddresspools", "kind": "IPAddressPool"}}});
+    #[rustfmt::skip] // a table
+    let cases = [
+        (Some(""), vec![class("example.com/other")], ""),
+        (Some(""), vec![foreign], ""),
+        (Some(""), vec![held("192.0.2.17")], "a: 17"),
+        (Some(""), vec![plain(), metallb.clone()], ""),
+        (Some(""), vec![held("192.0.2.1"), metallb.clone()], "a:"),
+        (Some(""), vec![class("caravel.io/load-balancer"), metallb], "a: 1 2"),
+        (None, vec![plain()], ""),
+        (None, vec![held("192.0.2.1")], "a:"),
+    ];
+    for (pool, objects, expected) in cases {
+        assert_eq!(outcome(pool, &objects).await, expected, "{objects:?}");
+    }
+}

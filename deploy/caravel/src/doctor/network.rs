@@ -1,0 +1,140 @@
+//! `caravel doctor --network`: runs a server and a client pod on every Ready node, in a namespace that it removes again.
+//!
+//! Clients report through their termination message, which arrives even where the kubelet's port is blocked.
+
+mod pods;
+mod verdicts;
+
+use super::findings::{Finding, Severity};
+use anyhow::Context as _;
+use caravel_client::{Api, Kubeconfig, connect};
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service, ServiceAccount};
+use kube::api::{DeleteParams, ListParams, PostParams};
+use serde_json::{from_value, json};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use verdicts::{Observed, finding};
+
+const START: Duration = Duration::from_secs(60);
+const RUN: Duration = Duration::from_secs(240);
+const REQUEST: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(300);
+
+pub async fn findings(kubeconfig: &Kubeconfig, image: &str) -> Vec<Finding> {
+    let tested = async {
+        let client = connect::connect(&kubeconfig.config()).await?;
+        let namespaces = Api::<Namespace>::all(client.clone());
+        let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
+        let namespace =
+            from_value(json!({"metadata": {"generateName": "caravel-doctor-", "labels": labels}}))?;
+        let namespace = namespaces
+            .create(&PostParams::default(), &namespace)
+            .await?;
+        let name = namespace.metadata.name.unwrap_or_default();
+        eprintln!("testing the network from pods in the namespace {name}");
+        let observed = tokio::select! {
+            observed = tokio::time::timeout(START + RUN + START, Box::pin(observe(&client, &name, image))) => {
+                observed.context("the API server stopped answering").flatten()
+            }
+            () = crate::tasks::terminated() => Err(anyhow::anyhow!("it was interrupted")),
+        };
+        let deleted =
+            tokio::time::timeout(REQUEST, namespaces.delete(&name, &DeleteParams::default())).await;
+        if !matches!(deleted, Ok(Ok(()))) {
+            eprintln!("remove it with: kubectl delete namespace {name}");
+        }
+        observed
+    };
+    match tested.await {
+        Ok(observed) => verdicts::findings(&observed),
+        Err(error) => {
+            let message = format!("the network was not tested: {error:#}");
+            vec![finding(
+                Severity::Problem,
+                "network-untested",
+                "cluster",
+                message,
+                "fix that, and run it again".into(),
+            )]
+        }
+    }
+}
+
+async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow::Result<Observed> {
+    let mut nodes = Api::<Node>::all(client.clone())
+        .list(&ListParams::default())
+        .await?
+        .items;
+    nodes.retain(caravel_net::node::is_ready);
+    let names = Vec::from_iter(nodes.iter().filter_map(|it| it.metadata.name.clone()));
+    let (api, post) = (
+        Api::<Pod>::namespaced(client.clone(), namespace),
+        PostParams::default(),
+    );
+    let accounts = Api::<ServiceAccount>::namespaced(client.clone(), namespace);
+    while accounts.get_opt("default").await?.is_none() {
+        tokio::time::sleep(POLL).await;
+    }
+    let service = Api::<Service>::namespaced(client.clone(), namespace)
+        .create(&post, &from_value(pods::service())?)
+        .await?;
+    for node in &names {
+        api.create(&post, &from_value(pods::server(node, image))?)
+            .await?;
+    }
+    let servers = settled(&api, "server", START, pods::is_serving).await?;
+    let serving = Vec::from_iter(servers.iter().filter(|it| pods::is_serving(it.1)));
+    let targets = pods::targets(&serving, &nodes, &service);
+    for (node, _) in &serving {
+        api.create(&post, &from_value(pods::client(node, image, &targets))?)
+            .await?;
+    }
+    let clients = settled(&api, "client", RUN, |it| pods::report(it).is_some());
+    let kubelet = async |node: &String| {
+        let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz"))
+            .body(Vec::new())
+            .ok()?;
+        let answered = tokio::time::timeout(REQUEST, client.request_text(request)).await;
+        (!matches!(answered, Ok(Ok(_)))).then(|| node.clone())
+    };
+    let silent = futures::stream::iter(&names)
+        .map(kubelet)
+        .buffered(32)
+        .collect::<Vec<_>>();
+    let (clients, silent) = tokio::join!(clients, silent);
+    let clients = clients?;
+    let waiting = servers.iter().filter(|it| !pods::is_serving(it.1));
+    let stuck = waiting.chain(clients.iter().filter(|it| pods::report(it.1).is_none()));
+    Ok(Observed {
+        stuck: stuck
+            .map(|(node, pod)| (node.clone(), pods::obstacle(pod)))
+            .collect(),
+        reports: (clients.iter())
+            .filter_map(|(node, pod)| Some((node.clone(), pods::report(pod)?)))
+            .collect(),
+        silent: silent.into_iter().flatten().collect(),
+        nodes: names.into_iter().zip(nodes).collect(),
+    })
+}
+
+/// The pods of a role by node, once each is `done` or cannot start, or after `patience`.
+async fn settled(
+    api: &Api<Pod>,
+    role: &str,
+    patience: Duration,
+    done: fn(&Pod) -> bool,
+) -> kube::Result<BTreeMap<String, Pod>> {
+    let (end, params) = (
+        Instant::now() + patience,
+        ListParams::default().labels(&format!("role={role}")),
+    );
+    loop {
+        let all = api.list(&params).await?.items;
+        if Instant::now() >= end || all.iter().all(|it| done(it) || pods::has_failed(it)) {
+            let by_node = |pod: Pod| Some((pod.spec.as_ref()?.node_name.clone()?, pod));
+            return Ok(all.into_iter().filter_map(by_node).collect());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

@@ -1,0 +1,121 @@
+//! The objects of the network test, and what their status says. Pure.
+
+use caravel_net::{Family, host_port, node};
+use k8s_openapi::api::core::v1::{ContainerState, Node, Pod, Service};
+use serde_json::{Value, json};
+
+const PORT: u16 = 8080;
+const SERVER: &str =
+    "cd /tmp && echo ok > small && head -c 200000 /dev/zero > large && exec httpd -f -p 8080";
+
+pub(super) fn service() -> Value {
+    json!({"metadata": {"name": "probe"}, "spec": {"type": "NodePort", "ipFamilyPolicy": "PreferDualStack", "selector": {"role": "server"},
+        "externalTrafficPolicy": "Local", "internalTrafficPolicy": "Local", "ports": [{"port": 80, "targetPort": PORT}]}})
+}
+
+/// It exits by itself if the namespace is left behind.
+fn pod(role: &str, node: &str, image: &str, command: Vec<&str>) -> Value {
+    json!({"metadata": {"generateName": format!("{role}-"), "labels": {"role": role}}, "spec": {"nodeName": node, "restartPolicy": "Never",
+        "activeDeadlineSeconds": 600, "terminationGracePeriodSeconds": 0, "automountServiceAccountToken": false, "enableServiceLinks": false,
+        "tolerations": [{"operator": "Exists"}], "containers": [{"name": role, "image": image, "imagePullPolicy": "IfNotPresent", "command": command}]}})
+}
+
+pub(super) fn server(node: &str, image: &str) -> Value {
+    let mut pod = pod("server", node, image, vec!["sh", "-c", SERVER]);
+    pod["spec"]["containers"][0]["readinessProbe"] =
+        json!({"tcpSocket": {"port": PORT}, "periodSeconds": 1});
+    pod
+}
+
+pub(super) fn client(node: &str, image: &str, targets: &[String]) -> Value {
+    // In a command, `$$` stands for `$`.
+    let script = include_str!("probe.ash").replace('$', "$$");
+    let command = ["sh", "-c", &script, "probe"].into_iter();
+    pod(
+        "client",
+        node,
+        image,
+        command.chain(targets.iter().map(String::as_str)).collect(),
+    )
+}
+
+/// The arguments of `probe.ash`. The Service's endpoints are local ones, so that a broken pair of nodes does not fail it too.
+pub(super) fn targets(
+    servers: &[(&String, &Pod)],
+    nodes: &[Node],
+    service: &Service,
+) -> Vec<String> {
+    let spec = service.spec.clone().unwrap_or_default();
+    let node_port = spec.ports.iter().flatten().find_map(|it| it.node_port);
+    let mut targets = vec!["dns - probe".to_owned()];
+    targets.extend(
+        spec.cluster_ips
+            .iter()
+            .flatten()
+            .map(|ip| format!("service - {}", host_port(ip, 80))),
+    );
+    for (name, pod) in servers {
+        let own = nodes
+            .iter()
+            .filter(|it| it.metadata.name.as_ref() == Some(name));
+        let addresses = Vec::from_iter(own.flat_map(|it| node::addresses(it, "InternalIP")));
+        let ips = pod.status.iter().flat_map(|it| &it.pod_ips).flatten();
+        for ip in ips.filter_map(|it| it.ip.parse::<std::net::IpAddr>().ok()) {
+            let same = Family::of(ip).find(addresses.iter().copied());
+            let host = same.or(addresses.first().copied()).unwrap_or(ip);
+            targets.push(format!(
+                "pod {name} {} {host}",
+                host_port(&ip.to_string(), PORT)
+            ));
+            targets.extend(same.zip(node_port).map(|it| {
+                format!(
+                    "nodeport {name} {}",
+                    std::net::SocketAddr::new(it.0, it.1 as u16)
+                )
+            }));
+        }
+    }
+    targets
+}
+
+fn state(pod: &Pod) -> Option<&ContainerState> {
+    pod.status
+        .as_ref()?
+        .container_statuses
+        .as_ref()?
+        .first()?
+        .state
+        .as_ref()
+}
+
+pub(super) fn is_serving(pod: &Pod) -> bool {
+    let statuses = pod.status.iter().flat_map(|it| &it.container_statuses);
+    statuses.flatten().any(|it| it.ready)
+}
+
+pub(super) fn report(pod: &Pod) -> Option<String> {
+    let message = state(pod)?.terminated.as_ref()?.message.clone();
+    message.filter(|it| it.trim_end().ends_with("done"))
+}
+
+pub(super) fn has_failed(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
+    let waiting = state(pod).and_then(|it| it.waiting.as_ref()?.reason.as_deref());
+    matches!(phase, Some("Failed" | "Succeeded"))
+        || waiting.is_some_and(|it| it != "ContainerCreating")
+}
+
+/// Why a pod has not done its part.
+pub(super) fn obstacle(pod: &Pod) -> String {
+    let waiting = state(pod)
+        .and_then(|it| it.waiting.clone())
+        .and_then(|it| it.message.or(it.reason));
+    let ended = state(pod)
+        .and_then(|it| it.terminated.as_ref())
+        .map(|it| format!("it exited with code {}", it.exit_code));
+    let refused = pod.status.as_ref().and_then(|it| it.message.clone());
+    waiting
+        .or(refused)
+        .or(ended)
+        .unwrap_or_else(|| "it did not finish in time".to_owned())
+}

@@ -1,0 +1,204 @@
+//! From the clients' reports to findings that name the blocked port or the MTU. Pure.
+
+use crate::doctor::findings::{Finding, Severity};
+use caravel_net::Family;
+use caravel_net::node::{Path, Site};
+use k8s_openapi::api::core::v1::Node;
+use std::collections::BTreeMap;
+
+/// Pairs that one finding names.
+const NAMED: usize = 6;
+
+/// Everything is by node name.
+#[derive(Default)]
+pub(super) struct Observed {
+    pub nodes: BTreeMap<String, Node>,
+    /// The lines of `probe.ash`.
+    pub reports: BTreeMap<String, String>,
+    /// Why a node's pod did not run.
+    pub stuck: BTreeMap<String, String>,
+    /// Nodes whose kubelet port the server does not reach.
+    pub silent: Vec<String>,
+}
+
+pub(super) fn finding(
+    severity: Severity,
+    code: &'static str,
+    subject: &str,
+    message: String,
+    remedy: String,
+) -> Finding {
+    let subject = subject.to_owned();
+    Finding {
+        severity,
+        code,
+        subject,
+        message,
+        remedy,
+    }
+}
+
+/// A code, what fails, and a remedy.
+type Verdict = (&'static str, String, String);
+
+pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
+    let mut failures = BTreeMap::<Verdict, Vec<String>>::new();
+    let mut add = |verdict, place: String| failures.entry(verdict).or_default().push(place);
+    for (node, why) in &observed.stuck {
+        let remedy = "see `kubectl describe node`; without a registry, name an imported busybox image with --image";
+        add(
+            (
+                "network-untested",
+                format!("the test pod did not run ({why})"),
+                remedy.into(),
+            ),
+            format!("on {node}"),
+        );
+    }
+    for (name, node) in observed
+        .nodes
+        .iter()
+        .filter(|it| observed.silent.contains(it.0))
+    {
+        let port = (node.status.as_ref()).and_then(|it| {
+            Some(
+                it.daemon_endpoints
+                    .as_ref()?
+                    .kubelet_endpoint
+                    .as_ref()?
+                    .port,
+            )
+        });
+        let what = format!("TCP port {} is blocked", port.unwrap_or(10250));
+        add(
+            (
+                "network-port",
+                what,
+                "allow it from the servers: logs, exec, metrics and webhooks need it".into(),
+            ),
+            format!("on {name}"),
+        );
+    }
+    for (from, report) in &observed.reports {
+        for line in report.lines() {
+            if let [kind, to, detail] = Vec::from_iter(line.split(' '))[..]
+                && let Some(verdict) = verdict(observed, kind, (from, to), detail)
+            {
+                add(
+                    verdict,
+                    if to == "-" {
+                        format!("on {from}")
+                    } else {
+                        format!("from {from} to {to}")
+                    },
+                );
+            }
+        }
+    }
+    let problem = |((code, what, remedy), mut places): (Verdict, Vec<String>)| {
+        places.sort();
+        places.dedup();
+        let more = places.len().saturating_sub(NAMED);
+        places.truncate(NAMED);
+        places.extend((more > 0).then(|| format!("and {more} more")));
+        finding(
+            Severity::Problem,
+            code,
+            "network",
+            format!("{what} {}", places.join(", ")),
+            remedy,
+        )
+    };
+    let mut found: Vec<Finding> = failures.into_iter().map(problem).collect();
+    if found.is_empty() {
+        let message = format!(
+            "pods on {} node(s) reach each other, DNS, a Service and its node port",
+            observed.reports.len()
+        );
+        found.push(finding(
+            Severity::Notice,
+            "network",
+            "network",
+            message,
+            "nothing to do".into(),
+        ));
+    }
+    found
+}
+
+fn verdict(
+    observed: &Observed,
+    kind: &str,
+    (from, to): (&str, &str),
+    detail: &str,
+) -> Option<Verdict> {
+    let site = |name| observed.nodes.get(name).map(Site::of).unwrap_or_default();
+    let path = (detail.parse().ok()).and_then(|ip| site(from).path_to(&site(to), Family::of(ip)));
+    let (code, what, remedy) = match (kind, path) {
+        ("pod" | "node", _) if from == to => ("network-pods", "pods of one node do not reach each other".into(), "allow forwarding on the pods' bridge in the machine's firewall".into()),
+        ("node", _) => ("network-nodes", "neither the node nor its pods answer".into(), "check the routes and firewalls between these machines, and their --node-ip".into()),
+        ("pod", Some(Path::Tunnel(_))) => ("network-port", "UDP port 8472 (VXLAN) is blocked".into(), "allow it between the nodes in both directions, or the port of --vxlan-port if you set one".into()),
+        ("pod", _) => ("network-pods", "packets with pod IPs are dropped".into(), "allow forwarding of the cluster CIDR in the machines' firewalls; if the network checks source addresses, set `overlay: always` on the nodes".into()),
+        ("mtu", _) => match detail.split_once('/')? {
+            ("", mtu) => ("network-mtu", format!("packets of the pods' MTU {mtu} are lost"), "set a lower `mtu` on all nodes".into()),
+            (fits, mtu) => ("network-mtu", format!("pods have the MTU {mtu}, but only {fits} bytes get through"), format!("set `mtu: {fits}` on all nodes, or raise the MTU of the links between them")),
+        },
+        ("dns", _) => ("network-dns", "cluster DNS (port 53) does not answer".into(), "allow UDP and TCP port 53 from the pods' bridge in the machine's firewall, and stop other programs that bind port 53 on all addresses".into()),
+        ("service", _) => ("network-service", "a Service's cluster IP does not answer".into(), "see `nft list table ip caravel` and the node's log".into()),
+        ("nodeport", _) => ("network-port", format!("the node port TCP {} is blocked", detail.rsplit(':').next()?), "allow the range of --service-node-port-range to the nodes".into()),
+        _ => return None,
+    };
+    Some((code, what, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_named_by_the_path_that_it_was_on() {
+        let node = |(name, segment): (&str, u8)| {
+            let node = serde_json::json!({"metadata": {"annotations": {caravel_net::node::SEGMENTS: format!("10.0.{segment}.0/24")}},
+                "status": {"addresses": [{"type": "InternalIP", "address": format!("10.0.{segment}.1")}]}});
+            (name.to_owned(), serde_json::from_value(node).unwrap())
+        };
+        for (report, expected) in [
+            ("done", "pods on 1 node(s) reach each other"),
+            (
+                "pod c 10.42.2.2\ndone",
+                "UDP port 8472 (VXLAN) is blocked from a to c",
+            ),
+            (
+                "pod b 10.42.1.2\ndone",
+                "packets with pod IPs are dropped from a to b",
+            ),
+            (
+                "node b 10.42.1.2\nnode c 10.42.2.2\ndone",
+                "neither the node nor its pods answer from a to b, from a to c",
+            ),
+            (
+                "mtu c 1350/1450\ndone",
+                "pods have the MTU 1450, but only 1350 bytes get through from a to c",
+            ),
+            (
+                "nodeport b [fd00::1]:30001\ndone",
+                "the node port TCP 30001 is blocked from a to b",
+            ),
+            (
+                "dns - probe\ndone",
+                "cluster DNS (port 53) does not answer on a",
+            ),
+        ] {
+            let observed = Observed {
+                nodes: [("a", 0), ("b", 0), ("c", 1)].map(node).into(),
+                reports: [("a".to_owned(), report.to_owned())].into(),
+                ..Observed::default()
+            };
+            let found = findings(&observed);
+            assert!(
+                found.len() == 1 && found[0].message.starts_with(expected),
+                "{found:?}"
+            );
+        }
+    }
+}

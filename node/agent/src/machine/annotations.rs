@@ -1,0 +1,45 @@
+//! Keeps the annotations on the Node by which other nodes and the leader know its place in the network.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use kube::api::{Patch, PatchParams};
+use kube::runtime::reflector::{ObjectRef, Store};
+
+use crate::world::World;
+
+/// Finds what somebody else has changed, and repeats a failed write. It costs no request.
+const PERIOD: Duration = Duration::from_secs(5);
+
+/// Never returns.
+pub(crate) async fn keep(world: Arc<World>, nodes: Store<Node>) {
+    let (name, mut changes) = (&world.config.name, world.annotations.subscribe());
+    let mut was_changed = false;
+    loop {
+        let wanted = changes.borrow_and_update().clone();
+        if let Some(node) = nodes.get(&ObjectRef::new(name)) {
+            let has = |key: &str| node.metadata.annotations.as_ref()?.get(key);
+            let differs = wanted.iter().any(|(key, value)| has(key) != value.as_ref());
+            // The watch may not show the last write yet, which this one takes back.
+            if differs || was_changed {
+                let patch = serde_json::json!({"metadata": {"annotations": wanted}});
+                let (api, params) = (
+                    caravel_client::Api::<Node>::all(world.api.client()),
+                    PatchParams::default(),
+                );
+                let written = world
+                    .api
+                    .request(api.patch(name, &params, &Patch::Merge(&patch)))
+                    .await;
+                if let Err(error) = written {
+                    tracing::warn!(%error, "the node's annotations are not written");
+                }
+            }
+            was_changed = differs;
+        }
+        was_changed &= tokio::time::timeout(PERIOD, changes.changed())
+            .await
+            .is_ok();
+    }
+}

@@ -1,0 +1,119 @@
+//! Three machines on a simulated segment, in steps of 50 ms.
+
+use super::*;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Condition {
+    Well,
+    Poor,
+    /// Runs, and neither sends nor receives.
+    Unplugged,
+    /// Does not run.
+    Frozen,
+}
+
+struct Segment {
+    now: Instant,
+    steps: u32,
+    machines: Vec<(Election, Condition)>,
+}
+
+impl Segment {
+    fn new(seed: u64) -> Self {
+        let now = Instant::now();
+        let machine = |id: u64| {
+            (
+                Election::new(id, seed.wrapping_mul(id * 37 + 1) % 977, now),
+                Condition::Well,
+            )
+        };
+        let machines = (0..3).map(machine).collect();
+        Self {
+            now,
+            steps: 0,
+            machines,
+        }
+    }
+
+    /// The owners that clients can reach after `ms`, and the most that there were at a time.
+    fn run(&mut self, ms: u32) -> (Vec<usize>, usize) {
+        let fitness = |it| {
+            if it == Condition::Poor {
+                Fitness::Poor
+            } else {
+                Fitness::Good
+            }
+        };
+        let is_online = |it| matches!(it, Condition::Well | Condition::Poor);
+        let (mut owners, mut most) = (Vec::new(), 0);
+        for _ in 0..ms / 50 {
+            (self.now, self.steps) = (self.now + Duration::from_millis(50), self.steps + 1);
+            let mut sent = Vec::new();
+            for (election, condition) in self
+                .machines
+                .iter_mut()
+                .filter(|it| it.1 != Condition::Frozen)
+            {
+                let is_due = election.tick(self.now).advertise || self.steps.is_multiple_of(6);
+                let claim = election.claim(fitness(*condition));
+                sent.extend(
+                    claim
+                        .filter(|_| is_due && is_online(*condition))
+                        .map(|it| (election.id, it)),
+                );
+            }
+            for (election, condition) in self.machines.iter_mut().filter(|it| is_online(it.1)) {
+                let id = election.id;
+                for (sender, claim) in sent.iter().filter(|it| it.0 != id) {
+                    election.hear(*sender, *claim, fitness(*condition), self.now);
+                }
+            }
+            let all = self.machines.iter().enumerate();
+            owners = all
+                .filter(|(_, it)| it.0.is_owner() && is_online(it.1))
+                .map(|it| it.0)
+                .collect();
+            most = most.max(owners.len());
+        }
+        (owners, most)
+    }
+}
+
+#[test]
+fn an_address_has_one_owner_within_two_seconds_of_any_fault() {
+    for seed in 0..200 {
+        for fault in [Condition::Poor, Condition::Unplugged, Condition::Frozen] {
+            let mut segment = Segment::new(seed);
+            let (first, most) = segment.run(2000);
+            assert_eq!((first.len(), most), (1, 1), "seed {seed}");
+            assert_eq!(segment.run(5000), (first.clone(), 1), "seed {seed}");
+            segment.machines[first[0]].1 = fault;
+            let (second, most) = segment.run(2000);
+            assert!(
+                second.len() == 1 && second != first && most == 1,
+                "seed {seed}"
+            );
+            segment.machines[first[0]].1 = Condition::Well;
+            let (third, _) = segment.run(400);
+            assert_eq!(third.len(), 1, "seed {seed}");
+            assert!(
+                third == second || fault == Condition::Unplugged,
+                "seed {seed}"
+            );
+            assert_eq!(segment.run(5000), (third, 1), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn an_address_stays_where_it_is_when_all_are_poor() {
+    for seed in 0..200 {
+        let mut segment = Segment::new(seed);
+        let before = segment.run(2000);
+        segment
+            .machines
+            .iter_mut()
+            .for_each(|it| it.1 = Condition::Poor);
+        assert_eq!(segment.run(5000), before, "seed {seed}");
+    }
+}

@@ -1,0 +1,188 @@
+//! Ethernet frames: ARP (RFC 826 and 5227), neighbour discovery (RFC 4861), and the election's advertisements (ADR 23). Pure.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::election::Claim;
+
+pub(super) type Mac = [u8; 6];
+
+pub(super) const ARP: u16 = 0x0806;
+pub(super) const IPV6: u16 = 0x86dd;
+/// IEEE 802's first EtherType for local use.
+pub(super) const ADVERTISEMENT: u16 = 0x88b5;
+pub(super) const SOLICITATION: u8 = 135;
+
+const BROADCAST: Mac = [0xff; 6];
+/// Ethernet and IPv4, and the lengths of their addresses.
+const ARP_HEAD: [u8; 6] = [0, 1, 8, 0, 6, 4];
+const MAGIC: &[u8] = b"caravel1";
+/// A frame of so many fits the smallest MTU of IPv6.
+const CLAIMS: usize = 64;
+const CLAIM_CODES: [Claim; 4] = [Claim::Released, Claim::Poor, Claim::Claiming, Claim::Held];
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Heard {
+    /// A host asks where `target` is.
+    Request { target: IpAddr, from: (Mac, IpAddr) },
+    Claims {
+        sender: u64,
+        claims: Vec<(IpAddr, Claim)>,
+    },
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}
+
+pub(super) fn parse(frame: &[u8]) -> Option<Heard> {
+    let body = frame.get(14..)?;
+    match u16::from_be_bytes(field(frame, 12)?) {
+        ARP if field(body, 0)? == ARP_HEAD && field(body, 6)? == [0, 1] => {
+            let (from, target) = (field::<4>(body, 14)?, field::<4>(body, 24)?);
+            let (is_announcement, from) = (from == target, (field(body, 8)?, from.into()));
+            (!is_announcement).then_some(Heard::Request {
+                target: target.into(),
+                from,
+            })
+        }
+        // A hop limit of 255 shows that no router has passed it on.
+        IPV6 if field(body, 6)? == [58, 255] && field(body, 40)? == [SOLICITATION, 0] => {
+            Some(Heard::Request {
+                target: field::<16>(body, 48)?.into(),
+                from: (field(frame, 6)?, field::<16>(body, 8)?.into()),
+            })
+        }
+        ADVERTISEMENT => {
+            let body = body.strip_prefix(MAGIC)?;
+            let claim = |index: usize| {
+                let code = CLAIM_CODES.get(usize::from(*body.get(9 + index * 17)?))?;
+                let address = IpAddr::from(field::<16>(body, 10 + index * 17)?);
+                Some((address.to_canonical(), *code))
+            };
+            Some(Heard::Claims {
+                sender: u64::from_be_bytes(field(body, 0)?),
+                claims: (0..usize::from(*body.get(8)?)).filter_map(claim).collect(),
+            })
+        }
+        _ => None,
+    }
+}
+
+fn frame(to: Mac, from: Mac, kind: u16, body: &[&[u8]]) -> Vec<u8> {
+    let mut frame = [&to[..], &from, &kind.to_be_bytes(), &body.concat()].concat();
+    // Ethernet's shortest frame.
+    frame.resize(frame.len().max(60), 0);
+    frame
+}
+
+pub(super) fn claims(own: Mac, sender: u64, claims: &[(IpAddr, Claim)]) -> Vec<Vec<u8>> {
+    let entry = |(address, claim): &(IpAddr, Claim)| {
+        let octets = match address {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+            IpAddr::V6(ip) => ip.octets(),
+        };
+        std::iter::once(*claim as u8).chain(octets)
+    };
+    let one = |some: &[(IpAddr, Claim)]| {
+        let entries: Vec<u8> = some.iter().flat_map(entry).collect();
+        let body = [MAGIC, &sender.to_be_bytes(), &[some.len() as u8], &entries];
+        frame(BROADCAST, own, ADVERTISEMENT, &body)
+    };
+    claims.chunks(CLAIMS).map(one).collect()
+}
+
+/// Says that `address` is at `own`: to the host that asked, or to all.
+pub(super) fn location(own: Mac, address: IpAddr, asker: Option<(Mac, IpAddr)>) -> Vec<u8> {
+    match (address, asker) {
+        (IpAddr::V4(ip), Some((mac, IpAddr::V4(to)))) => arp(mac, 2, (own, ip), (mac, to)),
+        (IpAddr::V4(ip), _) => arp(BROADCAST, 1, (own, ip), ([0; 6], ip)),
+        (IpAddr::V6(ip), Some((mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
+            neighbour_advertisement((own, ip), (mac, to), true)
+        }
+        (IpAddr::V6(ip), _) => {
+            let all_nodes = (
+                [0x33, 0x33, 0, 0, 0, 1],
+                Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1),
+            );
+            neighbour_advertisement((own, ip), all_nodes, false)
+        }
+    }
+}
+
+fn arp(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> Vec<u8> {
+    let (from_ip, to_ip) = (sender.1.octets(), target.1.octets());
+    let body = [
+        &ARP_HEAD[..],
+        &[0, operation],
+        &sender.0,
+        &from_ip,
+        &target.0,
+        &to_ip,
+    ];
+    frame(to, sender.0, ARP, &body)
+}
+
+fn neighbour_advertisement(
+    from: (Mac, Ipv6Addr),
+    to: (Mac, Ipv6Addr),
+    is_solicited: bool,
+) -> Vec<u8> {
+    let (source, destination) = (from.1.octets(), to.1.octets());
+    // With the override flag, which makes hosts replace the entry that they have.
+    let flags = if is_solicited { 0x60 } else { 0x20 };
+    let mut icmp = [
+        &[136, 0, 0, 0, flags, 0, 0, 0][..],
+        &source,
+        &[2, 1],
+        &from.0,
+    ]
+    .concat();
+    let summed = [&source[..], &destination, &[0, 32, 0, 58], &icmp].concat();
+    let words = summed.as_chunks::<2>().0.iter();
+    let sum: u32 = words.map(|it| u32::from(u16::from_be_bytes(*it))).sum();
+    let sum = (sum & 0xffff) + (sum >> 16);
+    icmp[2..4].copy_from_slice(&(!((sum + (sum >> 16)) as u16)).to_be_bytes());
+    let body = [
+        &[0x60, 0, 0, 0, 0, 32, 58, 255][..],
+        &source,
+        &destination,
+        &icmp,
+    ];
+    frame(to.0, from.0, IPV6, &body)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: Mac = [2, 0, 0, 0, 0, 1];
+
+    #[test]
+    fn claims_survive_the_wire_and_short_frames_do_not_panic() {
+        let address = |n: u8| {
+            [IpAddr::from([192, 0, 2, n]), IpAddr::from([n | 0x80; 16])][usize::from(n % 2)]
+        };
+        let sent: Vec<_> = (0..100)
+            .map(|n| (address(n), CLAIM_CODES[usize::from(n % 4)]))
+            .collect();
+        let mut received = Vec::new();
+        for frame in claims(OWN, 7, &sent) {
+            let Some(Heard::Claims { sender: 7, claims }) = parse(&frame) else {
+                panic!("{frame:?}")
+            };
+            received.extend(claims);
+            (0..frame.len()).for_each(|length| drop(parse(&frame[..length])));
+        }
+        assert_eq!(received, sent);
+    }
+
+    #[test]
+    fn a_request_is_heard_and_an_announcement_is_not_one() {
+        let (asker, target) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 9));
+        let heard = parse(&arp(BROADCAST, 1, (OWN, asker), ([0; 6], target)));
+        let (target, from) = (target.into(), (OWN, asker.into()));
+        assert_eq!(heard, Some(Heard::Request { target, from }));
+        assert_eq!(parse(&location(OWN, target, None)), None);
+        assert_eq!(parse(&location(OWN, target, Some(from))), None);
+    }
+}

@@ -1,0 +1,297 @@
+//! Runs the elections of this machine's addresses on their links, and answers for those that it owns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::{IpAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use futures::future::{OptionFuture, select_all};
+use tokio::sync::watch;
+
+use super::election::{Claim, Election, Fitness, INTERVAL};
+use super::frames::{self, Heard, Mac};
+use super::wire::{self, Wire};
+use crate::Monitor;
+use crate::links::{Interface, LinkError, Links};
+
+const TICK: Duration = Duration::from_millis(50);
+/// After a netlink event, and without one.
+const SETTLE: Duration = Duration::from_millis(100);
+const PERIOD: Duration = Duration::from_secs(10);
+/// The kernel removes the address of a killed or frozen owner after this many seconds.
+const LEASE_SECONDS: u32 = 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    /// Packet rules pass the traffic on. No link has the address, so none of the machine's programs is reachable on it.
+    Forwarded,
+    /// The owner has the address on its link.
+    Local,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Wanted {
+    /// What this machine stands for. An address that is on none of its segments goes to the link that has the second address.
+    pub addresses: BTreeMap<IpAddr, Option<IpAddr>>,
+    pub fitness: Fitness,
+}
+
+struct Entry {
+    link: (u32, Mac),
+    election: Election,
+    is_leased: bool,
+    _group: Option<UdpSocket>,
+}
+
+struct Speaker {
+    id: u64,
+    delivery: Delivery,
+    links: Links,
+    entries: BTreeMap<IpAddr, Entry>,
+    /// By link and EtherType.
+    wires: BTreeMap<(u32, u16), Wire>,
+    next_advertisement: Instant,
+}
+
+/// Until `stop`; then it releases its addresses. `name` is unique among the candidates, and `owned` follows what this machine owns.
+///
+/// # Errors
+/// When netlink cannot be opened.
+pub async fn announce(
+    name: &str,
+    delivery: Delivery,
+    mut wanted: watch::Receiver<Wanted>,
+    owned: &watch::Sender<BTreeSet<IpAddr>>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), LinkError> {
+    let mut speaker = Speaker {
+        id: hash(name),
+        delivery,
+        links: Links::open()?,
+        entries: BTreeMap::new(),
+        wires: BTreeMap::new(),
+        next_advertisement: Instant::now(),
+    };
+    let (mut stop, mut monitor) = (std::pin::pin!(stop), None);
+    let (mut survey_at, mut tick_at) = (Instant::now(), Instant::now());
+    loop {
+        if survey_at <= Instant::now() {
+            let addresses = wanted.borrow_and_update().addresses.clone();
+            let is_needed = !addresses.is_empty();
+            monitor = monitor
+                .filter(|_| is_needed)
+                .or_else(|| is_needed.then(Monitor::links)?.ok());
+            speaker.place(&addresses).await;
+            survey_at = Instant::now() + PERIOD;
+        }
+        let fitness = wanted.borrow().fitness;
+        speaker.listen(fitness);
+        if tick_at <= Instant::now() {
+            speaker.tick(fitness, owned).await;
+            tick_at = Instant::now() + TICK;
+        }
+        let is_idle = speaker.entries.is_empty() && owned.borrow().is_empty();
+        let readable: Vec<_> = speaker
+            .wires
+            .values()
+            .map(|it| Box::pin(it.readable()))
+            .collect();
+        let readable = OptionFuture::from((!readable.is_empty()).then(|| select_all(readable)));
+        tokio::select! {
+            () = &mut stop => break,
+            Ok(()) = wanted.changed() => survey_at = Instant::now(),
+            Some(()) = OptionFuture::from(monitor.as_ref().map(Monitor::changed)) => {
+                survey_at = survey_at.min(Instant::now() + SETTLE);
+            }
+            Some(_) = readable => {}
+            () = tokio::time::sleep_until(if is_idle { survey_at } else { tick_at }.into()) => {}
+        }
+    }
+    speaker.place(&BTreeMap::new()).await;
+    Ok(())
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// The running link of the narrowest segment that has the address.
+fn link_for(all: &[Interface], address: IpAddr, fallback: Option<IpAddr>) -> Option<(u32, Mac)> {
+    let segments = all
+        .iter()
+        .flat_map(|link| link.segments.iter().map(move |it| (link, it)));
+    let nearest = segments
+        .filter(|it| it.1.contains(&address))
+        .max_by_key(|it| it.1.prefix_len());
+    let link = (nearest.map(|it| it.0)).or_else(|| {
+        all.iter()
+            .find(|it| fallback.is_some_and(|own| it.has(own)))
+    })?;
+    link.mac
+        .filter(|_| link.is_running)
+        .map(|mac| (link.index, mac))
+}
+
+impl Speaker {
+    /// Makes the entries and sockets those of `addresses`.
+    async fn place(&mut self, addresses: &BTreeMap<IpAddr, Option<IpAddr>>) {
+        let all = match addresses.is_empty() {
+            true => Vec::new(),
+            false => match self.links.interfaces().await {
+                Ok(all) => all,
+                Err(error) => return tracing::warn!(%error, "cannot list the links"),
+            },
+        };
+        let placed = addresses
+            .iter()
+            .filter_map(|(ip, other)| Some((*ip, link_for(&all, *ip, *other)?)));
+        let placed: BTreeMap<IpAddr, (u32, Mac)> = placed.collect();
+        let leaving = self
+            .entries
+            .extract_if(.., |ip, it| placed.get(ip) != Some(&it.link));
+        let mut released = BTreeMap::<_, Vec<_>>::new();
+        for (address, mut entry) in Vec::from_iter(leaving) {
+            entry.end_lease(&self.links, address).await;
+            if entry.election.is_owner() {
+                released
+                    .entry(entry.link)
+                    .or_default()
+                    .push((address, Claim::Released));
+            }
+        }
+        self.advertise(released);
+        let mut needed = BTreeSet::new();
+        for (address, link) in placed {
+            let question = if address.is_ipv4() {
+                frames::ARP
+            } else {
+                frames::IPV6
+            };
+            let answers = self.delivery == Delivery::Forwarded;
+            let kinds = [Some(frames::ADVERTISEMENT), answers.then_some(question)];
+            let keys = kinds.into_iter().flatten().map(|kind| (link.0, kind));
+            needed.extend(keys.clone());
+            if let Err(error) = self.enter(address, link, keys) {
+                tracing::warn!(%address, %error, "cannot announce the address");
+            }
+        }
+        self.wires.retain(|key, _| needed.contains(key));
+    }
+
+    fn enter(
+        &mut self,
+        address: IpAddr,
+        link: (u32, Mac),
+        wires: impl Iterator<Item = (u32, u16)>,
+    ) -> std::io::Result<()> {
+        if self.entries.contains_key(&address) {
+            return Ok(());
+        }
+        for key in wires {
+            if let std::collections::btree_map::Entry::Vacant(slot) = self.wires.entry(key) {
+                slot.insert(Wire::open(key.0, key.1)?);
+            }
+        }
+        let group = match address {
+            IpAddr::V4(_) => None,
+            IpAddr::V6(address) => Some(wire::join_solicited_group(link.0, address)?),
+        };
+        let entry = Entry {
+            link,
+            election: Election::new(self.id, hash((self.id, address)), Instant::now()),
+            is_leased: false,
+            _group: group,
+        };
+        self.entries.insert(address, entry);
+        Ok(())
+    }
+
+    fn listen(&mut self, fitness: Fitness) {
+        let now = Instant::now();
+        for ((link, _), wire) in &self.wires {
+            for heard in wire.receive() {
+                match heard {
+                    Heard::Request { target, from } => {
+                        let entry = self.entries.get(&target).filter(|it| it.link.0 == *link);
+                        if let Some(entry) = entry.filter(|it| it.election.is_owner()) {
+                            wire.send(&frames::location(entry.link.1, target, Some(from)));
+                        }
+                    }
+                    // A machine may have two links on one segment.
+                    Heard::Claims { sender, .. } if sender == self.id => {}
+                    Heard::Claims { sender, claims } => {
+                        for (address, claim) in claims {
+                            if let Some(entry) = self
+                                .entries
+                                .get_mut(&address)
+                                .filter(|it| it.link.0 == *link)
+                            {
+                                entry.election.hear(sender, claim, fitness, now);
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    async fn tick(&mut self, fitness: Fitness, owned: &watch::Sender<BTreeSet<IpAddr>>) {
+        let now = Instant::now();
+        let is_due = self.next_advertisement <= now;
+        if is_due {
+            self.next_advertisement = now + INTERVAL;
+        }
+        let mut claims = BTreeMap::<_, Vec<_>>::new();
+        for (&address, entry) in &mut self.entries {
+            let (step, (link, mac)) = (entry.election.tick(now), entry.link);
+            match entry.election.claim(fitness) {
+                None => entry.end_lease(&self.links, address).await,
+                Some(claim) if is_due || step.advertise => {
+                    claims.entry(entry.link).or_default().push((address, claim))
+                }
+                Some(_) => {}
+            }
+            if self.delivery == Delivery::Local
+                && entry.election.is_owner()
+                && (is_due || step.announce)
+            {
+                entry.is_leased = true;
+                if let Err(error) = self.links.lease_address(link, address, LEASE_SECONDS).await {
+                    tracing::warn!(%error, "cannot hold the address");
+                }
+            }
+            if let Some(wire) = self
+                .wires
+                .get(&(link, frames::ADVERTISEMENT))
+                .filter(|_| step.announce)
+            {
+                wire.send(&frames::location(mac, address, None));
+            }
+        }
+        self.advertise(claims);
+        let own = self.entries.iter().filter(|it| it.1.election.is_owner());
+        let own: BTreeSet<IpAddr> = own.map(|it| *it.0).collect();
+        owned.send_if_modified(|known| std::mem::replace(known, own.clone()) != own);
+    }
+
+    fn advertise(&self, claims: BTreeMap<(u32, Mac), Vec<(IpAddr, Claim)>>) {
+        for ((link, mac), claims) in claims {
+            if let Some(wire) = self.wires.get(&(link, frames::ADVERTISEMENT)) {
+                frames::claims(mac, self.id, &claims)
+                    .iter()
+                    .for_each(|frame| wire.send(frame));
+            }
+        }
+    }
+}
+
+impl Entry {
+    async fn end_lease(&mut self, links: &Links, address: IpAddr) {
+        if std::mem::take(&mut self.is_leased) {
+            // If this fails, the lease expires.
+            let _ = (links.remove_addresses(self.link.0, |it| it == address.into())).await;
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! A packet socket for one EtherType on one link. It sees frames before any firewall does.
+
+use std::io::{self, Read as _};
+use std::net::{Ipv6Addr, UdpSocket};
+use std::os::fd::AsRawFd as _;
+
+use socket2::{Domain, SockFilter, Socket, Type};
+use tokio::io::unix::AsyncFd;
+
+use super::frames::{self, Heard};
+
+/// Frames that are read at a time, so that a flood does not hold up advertisements.
+const BATCH: usize = 256;
+const FRAME: usize = 1514;
+
+pub(super) struct Wire(AsyncFd<Socket>);
+
+impl Wire {
+    #[allow(unsafe_code)]
+    pub fn open(link: u32, kind: u16) -> io::Result<Self> {
+        // Without a protocol it receives nothing until it has its filter and its link.
+        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
+        socket.attach_filter(&filter(kind))?;
+        let address = libc::sockaddr_ll {
+            sll_family: libc::AF_PACKET as u16,
+            sll_protocol: kind.to_be(),
+            sll_ifindex: link.cast_signed(),
+            sll_hatype: 0,
+            sll_pkttype: 0,
+            sll_halen: 0,
+            sll_addr: [0; 8],
+        };
+        let (pointer, length) = ((&raw const address).cast(), size_of_val(&address) as u32);
+        // SAFETY: the pointer and the length are those of `address`, which outlives the call.
+        if unsafe { libc::bind(socket.as_raw_fd(), pointer, length) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        // SAFETY: a Socket is the same open descriptor for as long as it lives.
+        Ok(Self(unsafe { AsyncFd::register(socket) }?))
+    }
+
+    /// Sends a frame of any EtherType. One that is lost is repeated in time.
+    pub fn send(&self, frame: &[u8]) {
+        let _ = self.0.get_ref().send(frame);
+    }
+
+    pub async fn readable(&self) {
+        match self.0.readable().await {
+            Ok(mut ready) => ready.clear_ready(),
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// What has arrived, without waiting.
+    pub fn receive(&self) -> Vec<Heard> {
+        let mut buffer = [0; FRAME];
+        let next = || {
+            let length = self.0.get_ref().read(&mut buffer).ok()?;
+            Some(frames::parse(&buffer[..length]))
+        };
+        std::iter::from_fn(next).take(BATCH).flatten().collect()
+    }
+}
+
+/// Drops frames for other hosts or other VLANs, and of IPv6 everything but neighbour solicitations.
+fn filter(kind: u16) -> Vec<SockFilter> {
+    const LOAD_BYTE: u16 = 0x30;
+    const JUMP_IF: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    let packet_type = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
+    let mut checks = vec![(packet_type, libc::PACKET_OTHERHOST, false)];
+    if kind == frames::IPV6 {
+        checks.extend([(20, 58, true), (54, frames::SOLICITATION, true)]);
+    }
+    let check = |(offset, value, must_equal): (u32, u8, bool)| {
+        [
+            SockFilter::new(LOAD_BYTE, 0, 0, offset),
+            SockFilter::new(
+                JUMP_IF,
+                must_equal.into(),
+                (!must_equal).into(),
+                value.into(),
+            ),
+            SockFilter::new(RETURN, 0, 0, 0),
+        ]
+    };
+    let accept = SockFilter::new(RETURN, 0, 0, FRAME as u32);
+    checks.into_iter().flat_map(check).chain([accept]).collect()
+}
+
+/// While the socket is open, the link and its switch pass the solicitations for `address`.
+pub(super) fn join_solicited_group(link: u32, address: Ipv6Addr) -> io::Result<UdpSocket> {
+    let prefix = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0).to_bits();
+    let socket = UdpSocket::from(Socket::new(Domain::IPV6, Type::DGRAM, None)?);
+    socket.join_multicast_v6(&(prefix | address.to_bits() & 0xff_ffff).into(), link)?;
+    Ok(socket)
+}

@@ -1,0 +1,137 @@
+//! Reads and writes routes, in both IP families.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use caravel_net::Family;
+use futures::TryStreamExt;
+use ipnet::IpNet;
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope,
+    RouteType,
+};
+
+use super::{Doing, LinkError, Links, exists};
+use crate::routes::{PROTOCOL, Route};
+
+/// A unicast route of the main table, other than a default route.
+pub(super) struct Found {
+    pub to: IpNet,
+    pub via: Option<IpAddr>,
+    pub link: Option<u32>,
+    is_ours: bool,
+}
+
+impl Links {
+    pub(super) async fn routes(&self) -> Result<Vec<Found>, LinkError> {
+        let mut found = Vec::new();
+        for family in Family::BOTH {
+            let mut all = self.handle.route().get(blank(family)).execute();
+            while let Some(route) = all.try_next().await.doing(|| "list routes".into())? {
+                // A kernel without IPv6 answers for that family with all the others.
+                found.extend(read(&route).filter(|it| family.has(it.to.addr())));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether `range` is routed to the link.
+    pub(crate) async fn has_route(&self, range: IpNet, link: u32) -> Result<bool, LinkError> {
+        let routes = self.routes().await?;
+        Ok(routes
+            .iter()
+            .any(|it| it.to == range && it.link == Some(link)))
+    }
+
+    /// Our own routes to other nodes' pods.
+    pub async fn peer_routes(&self) -> Result<BTreeSet<Route>, LinkError> {
+        let ours = self.routes().await?.into_iter().filter(|it| it.is_ours);
+        let route = |it: Found| it.via.map(|via| Route { cidr: it.to, via });
+        Ok(ours.filter_map(route).collect())
+    }
+
+    /// Adds or replaces the route to another node's pods. `tunnel` is the index of the VXLAN link, if there is one.
+    pub async fn put_route(&self, route: &Route, tunnel: Option<u32>) -> Result<(), LinkError> {
+        let mut message = of_peer(route);
+        if let Some(link) = tunnel.filter(|_| route.is_tunnelled()) {
+            message.attributes.push(RouteAttribute::Oif(link));
+            message.header.flags = RouteFlags::Onlink;
+        }
+        let put = self.handle.route().add(message).replace().execute().await;
+        put.doing(|| format!("route {} by {}", route.cidr, route.via))
+    }
+
+    /// Removes one of our routes; one that is not there is no error.
+    pub async fn remove_route(&self, route: &Route) -> Result<(), LinkError> {
+        let gone = self.handle.route().del(of_peer(route)).execute().await;
+        exists(gone, libc::ESRCH).doing(|| format!("remove route {}", route.cidr))
+    }
+
+    /// Inside a pod: the gateway is on the link, and everything else is behind it.
+    pub(super) async fn route_by(&self, link: u32, gateway: IpAddr) -> Result<(), LinkError> {
+        let mut on_link = to(gateway.into());
+        on_link.header.scope = RouteScope::Link;
+        let mut default = blank(Family::of(gateway));
+        (default.attributes).push(RouteAttribute::Gateway(gateway.into()));
+        for mut route in [on_link, default] {
+            route.attributes.push(RouteAttribute::Oif(link));
+            exists(self.handle.route().add(route).execute().await, libc::EEXIST)
+                .doing(|| format!("route by gateway {gateway}"))?;
+        }
+        Ok(())
+    }
+}
+
+fn blank(family: Family) -> RouteMessage {
+    let mut route = RouteMessageBuilder::<IpAddr>::new().build();
+    route.header.address_family = match family {
+        Family::V4 => AddressFamily::Inet,
+        Family::V6 => AddressFamily::Inet6,
+    };
+    route
+}
+
+fn to(range: IpNet) -> RouteMessage {
+    let mut route = blank(Family::of(range.addr()));
+    route.header.destination_prefix_length = range.prefix_len();
+    (route.attributes).push(RouteAttribute::Destination(range.network().into()));
+    route
+}
+
+fn of_peer(route: &Route) -> RouteMessage {
+    let mut message = to(route.cidr);
+    message.header.protocol = RouteProtocol::Other(PROTOCOL);
+    (message.attributes).push(RouteAttribute::Gateway(route.via.into()));
+    message
+}
+
+fn read(route: &RouteMessage) -> Option<Found> {
+    let header = &route.header;
+    if header.table != RouteHeader::RT_TABLE_MAIN || header.kind != RouteType::Unicast {
+        return None;
+    }
+    let ip = |address: &RouteAddress| match address {
+        RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
+        RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
+        _ => None,
+    };
+    let (mut to, mut via, mut link) = (None, None, None);
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Destination(address) => to = ip(address),
+            RouteAttribute::Gateway(address) => via = ip(address),
+            RouteAttribute::Oif(index) => link = Some(*index),
+            // An IPv4 route by an IPv6 router.
+            RouteAttribute::Via(_) => return None,
+            _ => {}
+        }
+    }
+    Some(Found {
+        to: IpNet::new(to?, header.destination_prefix_length).ok()?,
+        via,
+        link,
+        is_ours: header.protocol == RouteProtocol::Other(PROTOCOL),
+    })
+}

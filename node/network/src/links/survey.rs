@@ -1,0 +1,93 @@
+//! The machine's own network interfaces, with their addresses and the ranges that they reach without a router.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use futures::TryStreamExt;
+use ipnet::IpNet;
+use rtnetlink::packet_route::address::{AddressHeaderFlags, AddressScope};
+use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType};
+
+use super::drift::address_of;
+use super::{Doing, LinkError, Links};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Interface {
+    pub index: u32,
+    pub mtu: u32,
+    /// Only of a link that has neighbours: Ethernet, and not WireGuard or PPP.
+    pub mac: Option<[u8; 6]>,
+    /// Up, and with a carrier.
+    pub is_running: bool,
+    /// Those of global scope that last.
+    pub addresses: Vec<IpAddr>,
+    /// Temporary, deprecated or leased ones.
+    pub transient: Vec<IpAddr>,
+    /// Empty without `mac`.
+    pub segments: Vec<IpNet>,
+}
+
+impl Interface {
+    pub fn has(&self, address: IpAddr) -> bool {
+        self.addresses.contains(&address) || self.transient.contains(&address)
+    }
+
+    pub fn is_neighbour_of(&self, address: IpAddr) -> bool {
+        self.segments.iter().any(|it| it.contains(&address))
+    }
+}
+
+impl Links {
+    pub async fn interfaces(&self) -> Result<Vec<Interface>, LinkError> {
+        let mut all = BTreeMap::new();
+        let mut links = self.handle.link().get().execute();
+        while let Some(link) = links.try_next().await.doing(|| "list links".into())? {
+            let (index, flags) = (link.header.index, link.header.flags);
+            let has_neighbours = link.header.link_layer_type == LinkLayerType::Ether
+                && !flags.contains(LinkFlags::Noarp);
+            let mut found = Interface {
+                index,
+                is_running: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
+                ..Interface::default()
+            };
+            for attribute in link.attributes {
+                match attribute {
+                    LinkAttribute::Mtu(mtu) => found.mtu = mtu,
+                    LinkAttribute::Address(mac) if has_neighbours => {
+                        found.mac = mac.try_into().ok()
+                    }
+                    _ => {}
+                }
+            }
+            all.insert(index, found);
+        }
+        let mut addresses = self.handle.address().get().execute();
+        while let Some(it) = addresses
+            .try_next()
+            .await
+            .doing(|| "list addresses".into())?
+        {
+            let (Some(link), Some(address)) = (all.get_mut(&it.header.index), address_of(&it))
+            else {
+                continue;
+            };
+            let has = |flag| it.header.flags.contains(flag);
+            // For IPv6, the flag `Secondary` marks privacy addresses.
+            let is_temporary = address.addr().is_ipv6() && has(AddressHeaderFlags::Secondary);
+            if is_temporary || has(AddressHeaderFlags::Deprecated) {
+                link.transient.push(address.addr());
+            } else if it.header.scope == AddressScope::Universe {
+                link.addresses.push(address.addr());
+            }
+        }
+        for route in self.routes().await?.iter().filter(|it| it.via.is_none()) {
+            let is_link_local =
+                matches!(route.to.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local());
+            let link = route.link.and_then(|index| all.get_mut(&index));
+            if let Some(link) = link.filter(|it| it.mac.is_some() && !is_link_local) {
+                link.segments.push(route.to);
+            }
+        }
+        Ok(all.into_values().collect())
+    }
+}

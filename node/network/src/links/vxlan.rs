@@ -1,0 +1,149 @@
+//! Keeps the VXLAN link, and the neighbour and forwarding entries that say where each other node is.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use caravel_net::Cidrs;
+use futures::TryStreamExt;
+use rtnetlink::LinkVxlan;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+
+use super::{Doing, LinkError, Links, exists};
+use crate::ipam::gateway;
+use crate::tunnel::{LINK, Remote, Tunnel, VNI, mac};
+
+/// Whether it is a forwarding entry, its MAC address and its IP address.
+type Entry = (bool, Vec<u8>, IpAddr);
+
+impl Links {
+    /// Returns the link's index. A link with other settings is replaced, because the kernel cannot change them.
+    pub(crate) async fn ensure_tunnel(
+        &self,
+        tunnel: &Tunnel,
+        ranges: Cidrs,
+        mtu: u32,
+    ) -> Result<u32, LinkError> {
+        let link = LinkVxlan::new(LINK, VNI).port(tunnel.port).learning(false);
+        let link = match tunnel.address {
+            IpAddr::V4(_) if !tunnel.is_local => link,
+            IpAddr::V4(address) => link.local(address),
+            IpAddr::V6(address) => link.local6(address),
+        };
+        let wanted = link.address(mac(ranges).to_vec()).down().build();
+        let mut found = self
+            .handle
+            .link()
+            .get()
+            .match_name(LINK.to_owned())
+            .execute();
+        let found = found.try_next().await.ok().flatten();
+        if found.is_none_or(|found| identity(&found) != identity(&wanted)) {
+            self.remove(LINK).await?;
+            let created = self.handle.link().add(wanted).execute().await;
+            created.doing(|| format!("create the VXLAN link {LINK}"))?;
+        }
+        let index = self.raise(LINK, mtu).await.map_err(|error| match error {
+            LinkError::Netlink { doing, source } => LinkError::Netlink {
+                doing: format!("{doing} on UDP port {}", tunnel.port),
+                source,
+            },
+            other => other,
+        })?;
+        // The source of what this node sends or masquerades, so that the replies take the tunnel too.
+        for range in ranges.iter() {
+            self.add_address(index, gateway(range).into()).await?;
+        }
+        Ok(index)
+    }
+
+    /// Makes the link's entries exactly those of `remotes`. Returns the errors of those that the kernel refused.
+    pub(crate) async fn set_remotes(
+        &self,
+        link: u32,
+        remotes: &BTreeSet<Remote>,
+    ) -> Result<Vec<LinkError>, LinkError> {
+        let entries = |it: &Remote| {
+            [
+                (true, it.mac.to_vec(), it.address),
+                (false, it.mac.to_vec(), it.next_hop),
+            ]
+        };
+        let mut missing: BTreeSet<Entry> = remotes.iter().flat_map(entries).collect();
+        let (neighbours, mut refused) = (self.handle.neighbours(), Vec::new());
+        for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
+            let listed = neighbours.get().set_address_family(family).execute();
+            let all: Vec<_> = (listed.try_collect().await).doing(|| "list neighbours".into())?;
+            for found in all.into_iter().filter(|it| it.header.ifindex == link) {
+                if entry(&found).is_some_and(|it| !missing.remove(&it)) {
+                    let removed = exists(neighbours.del(found).execute().await, libc::ENOENT);
+                    refused.extend(removed.doing(|| format!("remove an entry of {LINK}")).err());
+                }
+            }
+        }
+        for (forwards, mac, address) in missing {
+            let add = match forwards {
+                true => (neighbours.add_bridge(link, &mac).destination(address))
+                    .flags(NeighbourFlags::Own),
+                false => neighbours.add(link, address).link_layer_address(&mac),
+            };
+            let added = add.replace().execute().await;
+            refused.extend(added.doing(|| format!("add {address} to {LINK}")).err());
+        }
+        Ok(refused)
+    }
+}
+
+/// The settings that cannot be changed.
+fn identity(link: &LinkMessage) -> BTreeSet<String> {
+    let mut settings = BTreeSet::new();
+    for attribute in &link.attributes {
+        let infos = match attribute {
+            LinkAttribute::Address(mac) => {
+                settings.insert(format!("{mac:?}"));
+                continue;
+            }
+            LinkAttribute::LinkInfo(infos) => infos,
+            _ => continue,
+        };
+        for info in infos {
+            if let LinkInfo::Data(InfoData::Vxlan(all)) = info {
+                use InfoVxlan::{Id, Local, Local6, Port};
+                let fixed = all
+                    .iter()
+                    .filter(|it| matches!(it, Id(_) | Port(_) | Local(_) | Local6(_)));
+                settings.extend(fixed.map(|it| format!("{it:?}")));
+            }
+        }
+    }
+    settings
+}
+
+/// `None` for the kernel's own entries, such as those of multicast groups.
+fn entry(message: &NeighbourMessage) -> Option<Entry> {
+    let (mut mac, mut address) = (None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            NeighbourAttribute::LinkLayerAddress(found) => mac = Some(found.clone()),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => {
+                address = Some((*ip).into())
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => {
+                address = Some((*ip).into())
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
+                let four = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
+                address = four
+                    .or(<[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from))
+                    .ok();
+            }
+            _ => {}
+        }
+    }
+    let forwards = message.header.family == AddressFamily::Bridge;
+    let is_ours = forwards || message.header.state == NeighbourState::Permanent;
+    is_ours.then_some((forwards, mac?, address?))
+}

@@ -1,0 +1,86 @@
+//! The ports on which the machine's own programs listen, from the socket tables of the current network namespace.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::net::IpAddr;
+
+use caravel_net::Port;
+
+/// Each table, its protocol, and the state of a socket that takes new peers.
+const TABLES: [(&str, &str, &str); 4] = [
+    ("tcp", "TCP", "0A"),
+    ("tcp6", "TCP", "0A"),
+    ("udp", "UDP", "07"),
+    ("udp6", "UDP", "07"),
+];
+
+/// The ports that are open on one of `addresses`, or on all, by a socket whose inode is not `ignored`.
+pub fn ports(addresses: &[IpAddr], ignored: &BTreeSet<u64>) -> BTreeSet<Port> {
+    let mut ports = BTreeSet::new();
+    for (table, protocol, open) in TABLES {
+        // A kernel without IPv6 lacks two of them.
+        let Ok(file) = std::fs::File::open(format!("/proc/thread-self/net/{table}")) else {
+            continue;
+        };
+        for line in BufReader::new(file).lines().map_while(Result::ok).skip(1) {
+            match parse(&line) {
+                // Listeners come first, and a busy machine has many connections after them.
+                Some((_, _, state, _)) if state != open && protocol == "TCP" => break,
+                Some((ip, number, state, inode)) if state == open && !ignored.contains(&inode) => {
+                    let is_hit = ip.is_unspecified() || addresses.contains(&ip);
+                    ports.extend(is_hit.then_some(Port { protocol, number }));
+                }
+                _ => {}
+            }
+        }
+    }
+    ports
+}
+
+/// A socket's address, port, state and inode. The address is written as 32-bit words in the machine's byte order.
+fn parse(line: &str) -> Option<(IpAddr, u16, &str, u64)> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let (address, port) = fields.get(1)?.split_once(':')?;
+    let word = |at: usize| {
+        Some(
+            u32::from_str_radix(address.get(at..at + 8)?, 16)
+                .ok()?
+                .to_ne_bytes(),
+        )
+    };
+    let ip = match address.len() {
+        8 => IpAddr::from(word(0)?),
+        _ => {
+            let words = [word(0)?, word(8)?, word(16)?, word(24)?];
+            IpAddr::from(<[u8; 16]>::try_from(words.as_flattened()).ok()?)
+        }
+    };
+    let (port, inode) = (
+        u16::from_str_radix(port, 16).ok()?,
+        fields.get(9)?.parse().ok()?,
+    );
+    Some((ip.to_canonical(), port, *fields.get(3)?, inode))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{TcpListener, UdpSocket};
+
+    #[test]
+    fn a_socket_counts_on_its_own_address_only() {
+        let (own, other) = (IpAddr::from([127, 0, 0, 91]), IpAddr::from([127, 0, 0, 92]));
+        let (tcp, udp) = (
+            TcpListener::bind((own, 0)).unwrap(),
+            UdpSocket::bind((own, 0)).unwrap(),
+        );
+        let (tcp_port, udp_port) = (
+            tcp.local_addr().unwrap().port(),
+            udp.local_addr().unwrap().port(),
+        );
+        for port in [Port::tcp(tcp_port), Port::udp(udp_port)] {
+            assert!(ports(&[own], &BTreeSet::new()).contains(&port));
+            assert!(!ports(&[other], &BTreeSet::new()).contains(&port));
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! The frame of a family's table: its maps, its base chains and the chains that they use. Pure.
+
+use caravel_net::Family;
+
+use super::machine::Machine;
+use crate::syntax::Syntax as _;
+
+/// Traffic that leaves the pods' range, that comes to a Service from outside it, or that a pod sends to itself by way of a Service,
+/// is masqueraded, as upstream does. The mark for that is cleared again, or the tunnel's outer packet would inherit it.
+/// The DNS address is a local one, on which no host port or node port may take over the node's DNS server or API balancer.
+pub(super) fn base(machine: &Machine, family: Family) -> String {
+    let Some(cluster) = machine.cluster_cidr.of(family).map(|it| it.trunc()) else {
+        return String::new();
+    };
+    let (ip, addr, dns) = (family.ip(), family.addr(), machine.dns_ip);
+    let t = format!("{ip} caravel");
+    let (loopback, multicast) = match family {
+        Family::V4 => ("127.0.0.0/8", "224.0.0.0/4"),
+        Family::V6 => ("::1", "ff00::/8"),
+    };
+    let spare_dns = match family.has(dns) {
+        true => format!("add rule {t} dispatch {ip} daddr {dns} return\n"),
+        false => String::new(),
+    };
+    // Dropped, not rejected: the Service may be new, and the client's next packet gets through.
+    let drop =
+        |range| format!("add rule {t} refuse {ip} daddr {range} fib daddr type != local drop\n");
+    let ranges = machine.ranges.iter().filter(|it| family.has(it.addr()));
+    let unallocated: String = ranges.map(drop).collect();
+    let mut base = format!(
+        "\
+add map {t} services {{ type inet_proto . {addr} . inet_service : verdict; }}
+add map {t} hostports {{ type inet_proto . {addr} . inet_service : verdict; }}
+add map {t} anyhostports {{ type inet_proto . inet_service : verdict; }}
+add map {t} nodeports {{ type inet_proto . inet_service : verdict; }}
+add map {t} refused {{ type inet_proto . {addr} . inet_service : verdict; }}
+add map {t} refusedports {{ type inet_proto . inet_service : verdict; }}
+add set {t} clusterips {{ type {addr}; }}
+add set {t} virtualips {{ type {addr}; }}
+add set {t} hairpins {{ type {addr} . {addr}; }}
+add chain {t} to-masquerade
+add rule {t} to-masquerade meta mark set meta mark or 0x4000
+add chain {t} no-endpoint
+add rule {t} no-endpoint reject
+add chain {t} dispatch
+add rule {t} dispatch {ip} saddr != {cluster} {ip} daddr @clusterips jump to-masquerade
+add rule {t} dispatch meta l4proto . {ip} daddr . th dport vmap @services
+{spare_dns}add rule {t} dispatch fib daddr type != local return
+add rule {t} dispatch meta l4proto . {ip} daddr . th dport vmap @hostports
+add rule {t} dispatch {ip} daddr {loopback} return
+add rule {t} dispatch meta l4proto . th dport vmap @anyhostports
+add rule {t} dispatch meta l4proto . th dport vmap @nodeports
+add chain {t} prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
+add rule {t} prerouting jump dispatch
+add chain {t} output {{ type nat hook output priority -110; policy accept; }}
+add rule {t} output jump dispatch
+add chain {t} postrouting {{ type nat hook postrouting priority srcnat; policy accept; }}
+add rule {t} postrouting meta mark & 0x4000 == 0x4000 meta mark set meta mark xor 0x4000 masquerade fully-random
+add rule {t} postrouting ct status dnat {ip} saddr . {ip} daddr @hairpins masquerade fully-random
+add rule {t} postrouting {ip} saddr {cluster} {ip} daddr != {cluster} {ip} daddr != {multicast} fib saddr type != local masquerade fully-random
+add chain {t} refuse
+add rule {t} refuse meta l4proto . {ip} daddr . th dport vmap @refused
+add rule {t} refuse fib daddr type local meta l4proto . th dport vmap @refusedports
+add rule {t} refuse {ip} daddr @virtualips goto no-endpoint
+{unallocated}add chain {t} forward {{ type filter hook forward priority filter - 10; policy accept; }}
+add rule {t} forward ct state new jump refuse
+add chain {t} input {{ type filter hook input priority filter - 10; policy accept; }}
+add rule {t} input ct state new jump refuse
+add chain {t} localout {{ type filter hook output priority filter - 10; policy accept; }}
+add rule {t} localout ct state new jump refuse
+"
+    );
+    // Host ports on loopback need `route_localnet` on the bridge; `martians` does the check that this disables.
+    if family == Family::V4 {
+        base += &format!(
+            "\
+add rule {t} postrouting ip saddr {loopback} ip daddr {cluster} ct status dnat masquerade fully-random
+add chain {t} martians {{ type filter hook prerouting priority raw; policy accept; }}
+add rule {t} martians iif != lo ip saddr {loopback} drop
+add rule {t} martians iif != lo ip daddr {loopback} drop
+"
+        );
+    }
+    base
+}

@@ -1,0 +1,54 @@
+//! The addresses at which this node translates for a Service. Pure.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use caravel_net::balancer::{self, Mode};
+use caravel_net::{Family, Port};
+use k8s_openapi::api::core::v1::Service;
+
+use super::machine::Machine;
+
+/// In the order in which they win an address and port that several Services name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    Cluster,
+    Balancer,
+    External,
+}
+
+/// Empty for a Service without a cluster IP of the family, and for DNS, which the machine answers on that very address.
+pub(super) fn addresses(
+    service: &Service,
+    machine: &Machine,
+    family: Family,
+) -> BTreeMap<IpAddr, Role> {
+    let spec = (service.spec.as_ref()).filter(|it| it.type_.as_deref() != Some("ExternalName"));
+    let written = spec
+        .iter()
+        .flat_map(|it| it.cluster_ip.iter().chain(it.cluster_ips.iter().flatten()));
+    let cluster_ip = family.find(written.filter_map(|it| it.parse().ok()));
+    let Some(cluster_ip) = cluster_ip.filter(|it| *it != machine.dns_ip) else {
+        return BTreeMap::new();
+    };
+    let mut balanced: Vec<IpAddr> = balancer::addresses(service).collect();
+    if Mode::of(service) == Some(Mode::Nodes) {
+        // Only a node itself knows which of its ports are free, so the others pass its address untranslated.
+        let is_listed = machine.addresses.iter().any(|it| balanced.contains(it));
+        let is_free = Port::of_service(service).all(|it| !machine.ports_in_use.contains(&it));
+        balanced = Vec::from_iter(
+            machine
+                .addresses
+                .iter()
+                .copied()
+                .filter(|_| is_listed && is_free),
+        );
+    }
+    let external = spec.iter().flat_map(|it| it.external_ips.iter().flatten());
+    // The last role of an address counts. An external IP is not subject to source ranges.
+    let all = (balanced.into_iter().map(|ip| (ip, Role::Balancer)))
+        .chain(external.filter_map(|it| Some((it.parse().ok()?, Role::External))))
+        .chain([(cluster_ip, Role::Cluster)]);
+    all.filter(|it| family.has(it.0) && it.0 != machine.dns_ip)
+        .collect()
+}

@@ -1,0 +1,55 @@
+//! The rules for ports of pods that are opened on the machine itself. Pure.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use caravel_net::{Family, Port};
+
+use super::machine::Machine;
+use super::picker::{label, translate};
+use super::ruleset::{RuleSet, Shared};
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HostPort {
+    /// Only on this address of the machine; on all of the pod's family if none.
+    pub host_ip: Option<IpAddr>,
+    /// On the machine.
+    pub port: Port,
+    pub pod: SocketAddr,
+}
+
+pub(super) fn compile(ports: &[HostPort], machine: &Machine, family: Family) -> RuleSet {
+    let mut rules = RuleSet::default();
+    for HostPort { host_ip, port, pod } in ports {
+        if !family.has(pod.ip()) || host_ip.is_some_and(|ip| !family.has(ip)) {
+            continue;
+        }
+        let (protocol, number) = (port.protocol.to_lowercase(), port.number);
+        let chain = format!("host/{protocol}/{number}/{}", label(*pod));
+        if protocol == "udp" {
+            let to = SocketAddr::new(host_ip.unwrap_or(family.unspecified()), number);
+            rules.udp.insert(to, [*pod].into());
+        }
+        rules.shared.insert(Shared::Hairpin(pod.ip()));
+        rules
+            .chains
+            .insert(chain.clone(), vec![translate(&protocol, *pod)]);
+        if host_ip.is_none() {
+            rules.element(
+                "anyhostports",
+                format!("{protocol} . {number}"),
+                format!("goto {chain}"),
+            );
+        }
+        // `anyhostports` leaves out loopback. Only IPv4 can route from there, and no pod may take over the port on which the node
+        // reaches the API servers.
+        let ip = host_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        if !ip.is_loopback() || family == Family::V4 && number != machine.api.port() {
+            rules.element(
+                "hostports",
+                format!("{protocol} . {ip} . {number}"),
+                format!("goto {chain}"),
+            );
+        }
+    }
+    rules
+}

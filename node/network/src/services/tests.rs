@@ -1,0 +1,294 @@
+//! Services in, rules out; and one suite for the fake firewall and the kernel's.
+
+use std::sync::Arc;
+
+use caravel_net::Port;
+use serde_json::{Value, json};
+
+use super::{FakeFirewall, Firewall, HostPort, Machine, Nft, ServiceProxy};
+
+fn machine() -> Machine {
+    Machine {
+        node: "one".into(),
+        zone: None,
+        addresses: vec!["192.0.2.1".parse().unwrap()],
+        ports_in_use: [Port::tcp(81)].into(),
+        ranges: ["10.43.0.0/16", "fd43::/112"]
+            .map(|it| it.parse().unwrap())
+            .into(),
+        cluster_cidr: "10.42.0.0/16,fd42::/56".parse().unwrap(),
+        dns_ip: "10.43.0.10".parse().unwrap(),
+        api: "10.43.0.10:6444".parse().unwrap(),
+    }
+}
+
+/// `more` adds to the spec, or replaces parts of it.
+fn service(name: &str, more: Value) -> Value {
+    let mut spec = json!({"clusterIP": "10.43.0.5", "ports": [{"port": 80}]});
+    spec.as_object_mut()
+        .unwrap()
+        .extend(more.as_object().cloned().unwrap());
+    json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec})
+}
+
+fn balancer(reason: &str, ips: &[&str], more: Value) -> Value {
+    let mut service = service("a", more);
+    service["spec"]["type"] = json!("LoadBalancer");
+    let ingress = Vec::from_iter(ips.iter().map(|ip| json!({"ip": ip})));
+    service["status"] = json!({"loadBalancer": {"ingress": ingress}, "conditions": [{"type": "caravel.io/LoadBalancer",
+        "status": "True", "reason": reason, "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
+    service
+}
+
+/// An address in 10.42.1.0/24 or fd42:0:0:1::/64 is on this node. With a `-` it terminates and still serves.
+fn slice(service: &str, addresses: &[&str]) -> Value {
+    let endpoint = |written: &&str| {
+        let ip = written.trim_start_matches('-');
+        let node = if ip.contains(".1.") || ip.contains(":1:") {
+            "one"
+        } else {
+            "two"
+        };
+        json!({"addresses": [ip], "nodeName": node, "conditions": {"ready": ip == *written, "serving": true, "terminating": ip != *written}})
+    };
+    json!({"metadata": {"namespace": "ns", "labels": {"kubernetes.io/service-name": service}},
+        "addressType": if addresses.concat().contains(':') { "IPv6" } else { "IPv4" },
+        "ports": [{"name": "", "port": 8080}], "endpoints": Vec::from_iter(addresses.iter().map(endpoint))})
+}
+
+fn sync(
+    proxy: &mut ServiceProxy<impl Firewall>,
+    objects: &[Value],
+    host_ports: &[HostPort],
+) -> bool {
+    fn all<T: k8s_openapi::serde::de::DeserializeOwned>(
+        objects: &[Value],
+        field: &str,
+    ) -> Vec<Arc<T>> {
+        let chosen = objects.iter().filter(|it| it.get(field).is_some());
+        chosen
+            .map(|it| Arc::new(serde_json::from_value(it.clone()).unwrap()))
+            .collect()
+    }
+    proxy
+        .catalog
+        .observe(all(objects, "spec"), all(objects, "addressType"));
+    proxy.sync(&machine(), host_ports).unwrap()
+}
+
+/// What the tables hold beyond their frames, without the pickers' chains and the cluster IPs.
+fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
+    let [frame, full] = [(&[][..], &[][..]), (objects, host_ports)].map(|(objects, ports)| {
+        let mut proxy = ServiceProxy::new(FakeFirewall::default());
+        sync(&mut proxy, objects, ports);
+        proxy.firewall.tables
+    });
+    let mut lines = Vec::new();
+    for (family, table) in &full {
+        for (map, elements) in table.maps.iter().filter(|it| !it.0.ends_with("ips")) {
+            lines.extend(
+                elements
+                    .iter()
+                    .map(|(key, value)| format!("{map}: {key} {value}").trim_end().to_owned()),
+            );
+        }
+        let is_own =
+            |name: &String| !frame[family].chains.contains_key(name) && !name.starts_with("pick");
+        for (chain, rules) in table.chains.iter().filter(|it| is_own(it.0)) {
+            lines.push(format!("{chain}: {}", rules.join("; ")));
+        }
+    }
+    lines.join("\n")
+}
+
+fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
+    let plain = || service("a", json!({}));
+    let far = || slice("a", &["10.42.2.2"]);
+    let labelled = |mut object: Value, label: &str| {
+        object["metadata"]["labels"][label] = json!("");
+        object
+    };
+    let mut api = service(
+        "kubernetes",
+        json!({"ports": [{"name": "https", "port": 443}]}),
+    );
+    api["metadata"]["namespace"] = json!("default");
+    let node_port = json!([{"port": 80, "nodePort": 30080}]);
+    let refused = "refused: tcp . 10.43.0.5 . 80 goto no-endpoint";
+    let to_far = "pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080\nservices: tcp . 10.43.0.5 . 80 goto pick/1";
+    #[rustfmt::skip] // a table
+    let cases = vec![
+        ("no endpoint is refused", vec![plain()], refused),
+        ("a cluster IP needs no chain", vec![plain(), far()], to_far),
+        ("only ending endpoints serve on", vec![plain(), slice("a", &["-10.42.2.2"])], to_far),
+        ("ready endpoints come first", vec![plain(), slice("a", &["10.42.2.2", "-10.42.2.3"])], to_far),
+        ("headless has no rules", vec![service("a", json!({"clusterIP": "None"})), far()], ""),
+        ("an external name has no rules", vec![service("a", json!({"type": "ExternalName"}))], ""),
+        ("DNS is answered here", vec![service("a", json!({"clusterIP": "10.43.0.10"}))], ""),
+        ("another proxy's", vec![labelled(plain(), "service.kubernetes.io/service-proxy-name"), far()], ""),
+        ("a headless slice", vec![plain(), labelled(far(), "service.kubernetes.io/headless")], refused),
+        ("the API is reached by this machine's own way", vec![api], "\
+pick/1: tcp . 10.43.0.5 . 443 . 0 10.43.0.10 . 6444
+services: tcp . 10.43.0.5 . 443 goto pick/1"),
+        ("a node port, and the way back of a pod's call to itself",
+            vec![service("a", json!({"ports": node_port, "trafficDistribution": "PreferSameNode"})), slice("a", &["10.42.1.2", "10.42.2.2"])], "\
+hairpins: 10.42.1.2 . 10.42.1.2
+nodeports: tcp . 30080 goto port/ns/a/tcp/80
+pick-port/1: tcp . 30080 . 0 10.42.1.2 . 8080
+pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.1.2 . 8080
+services: tcp . 10.43.0.5 . 80 goto pick/1
+port/ns/a/tcp/80: jump to-masquerade; goto pick-port/1"),
+        ("the policy Local leads only pods and the node to a remote endpoint",
+            vec![service("a", json!({"ports": node_port, "externalTrafficPolicy": "Local", "internalTrafficPolicy": "Local"})), far()], "\
+nodeports: tcp . 30080 goto port/ns/a/tcp/80
+pick-port/1: tcp . 30080 . 0 10.42.2.2 . 8080
+refused: tcp . 10.43.0.5 . 80 goto no-endpoint
+refusedports: tcp . 30080 goto no-endpoint
+port/ns/a/tcp/80: ip saddr 10.42.0.0/16 goto pick-port/1; fib saddr type local jump to-masquerade; fib saddr type local goto pick-port/1"),
+        ("each family has its own endpoints",
+            vec![service("a", json!({"clusterIPs": ["10.43.0.5", "fd43::5"]})), slice("a", &["fd42::2", "fd42::3"])], "\
+refused: tcp . 10.43.0.5 . 80 goto no-endpoint
+pick/2: tcp . fd43::5 . 80 . 0 fd42::2 . 8080
+pick/2: tcp . fd43::5 . 80 . 1 fd42::3 . 8080
+services: tcp . fd43::5 . 80 goto pick/2"),
+        ("session affinity remembers the client",
+            vec![service("a", json!({"clusterIP": "fd43::5", "sessionAffinity": "ClientIP"})), slice("a", &["fd42::2"])], "\
+services: tcp . fd43::5 . 80 goto sticky/ns/a/tcp/80
+ep/ns/a/tcp/80/fd42..2/8080: update @aff/ns/a/tcp/80/fd42..2/8080/10800 { ip6 saddr }; meta l4proto tcp dnat to [fd42::2]:8080
+sticky/ns/a/tcp/80: ip6 saddr @aff/ns/a/tcp/80/fd42..2/8080/10800 goto ep/ns/a/tcp/80/fd42..2/8080; numgen random mod 1 vmap { 0 : goto ep/ns/a/tcp/80/fd42..2/8080 }"),
+        ("source ranges guard a pool's address",
+            vec![balancer("PoolAddress", &["192.0.2.9"], json!({"loadBalancerSourceRanges": [" 198.51.100.7/24", "fd00::/8"]})), far()], "\
+pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080
+pick/1: tcp . 192.0.2.9 . 80 . 0 10.42.2.2 . 8080
+services: tcp . 10.43.0.5 . 80 goto pick/1
+services: tcp . 192.0.2.9 . 80 goto fw/ns/a/tcp/80
+ext/ns/a/tcp/80: jump to-masquerade; goto pick/1
+fw/ns/a/tcp/80: ip saddr 198.51.100.0/24 goto ext/ns/a/tcp/80; drop"),
+        ("of the nodes' addresses only its own", vec![balancer("NodeAddresses", &["192.0.2.1", "192.0.2.2"], json!({}))], "\
+refused: tcp . 10.43.0.5 . 80 goto no-endpoint
+refused: tcp . 192.0.2.1 . 80 goto no-endpoint
+services: tcp . 192.0.2.1 . 80 goto ext/ns/a/tcp/80
+ext/ns/a/tcp/80: "),
+        ("a node that is not listed", vec![balancer("NodeAddresses", &["192.0.2.2"], json!({}))], refused),
+        ("a port of the machine", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 81}]}))],
+            "refused: tcp . 10.43.0.5 . 81 goto no-endpoint"),
+        ("an external IP does not take a cluster IP",
+            vec![plain(), far(), service("0", json!({"clusterIP": "10.43.0.6", "externalIPs": ["10.43.0.5", "10.43.0.10"]}))], "\
+pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080
+refused: tcp . 10.43.0.6 . 80 goto no-endpoint
+services: tcp . 10.43.0.5 . 80 goto pick/1"),
+    ];
+    cases
+}
+
+fn host_ports() -> [HostPort; 2] {
+    let (host_ip, port) = (None, Port::tcp(8081));
+    ["10.42.1.9:80", "[fd42::9]:80"].map(|pod| HostPort {
+        host_ip,
+        port,
+        pod: pod.parse().unwrap(),
+    })
+}
+
+#[test]
+fn services_become_rules() {
+    for (what, objects, expected) in cases() {
+        assert_eq!(text(&objects, &[]), expected, "{what}");
+    }
+}
+
+#[test]
+fn a_host_port_is_open_in_both_families() {
+    let expected = "\
+anyhostports: tcp . 8081 goto host/tcp/8081/10.42.1.9/80
+hairpins: 10.42.1.9 . 10.42.1.9
+hostports: tcp . 127.0.0.1 . 8081 goto host/tcp/8081/10.42.1.9/80
+host/tcp/8081/10.42.1.9/80: meta l4proto tcp dnat to 10.42.1.9:80
+anyhostports: tcp . 8081 goto host/tcp/8081/fd42..9/80
+hairpins: fd42::9 . fd42::9
+host/tcp/8081/fd42..9/80: meta l4proto tcp dnat to [fd42::9]:80";
+    assert_eq!(text(&[], &host_ports()), expected);
+}
+
+#[test]
+fn the_kernel_accepts_each_case_after_the_one_before() {
+    if !nix::unistd::geteuid().is_root() {
+        return;
+    }
+    let in_namespace = std::thread::spawn(|| {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+        let mut proxy = ServiceProxy::new(Nft);
+        assert!(!proxy.check(machine().cluster_cidr).unwrap());
+        for (index, (_, objects, _)) in cases().iter().enumerate() {
+            sync(&mut proxy, objects, &host_ports()[..index % 3]);
+            assert!(!sync(&mut proxy, objects, &host_ports()[..index % 3]));
+        }
+        assert!(proxy.check(machine().cluster_cidr).unwrap());
+    });
+    in_namespace.join().unwrap();
+}
+
+/// Services that compete for addresses and share pickers change one at a time, and so does the machine.
+#[test]
+fn changes_lead_to_the_same_tables_as_a_fresh_start() {
+    let mut seed = 1u64;
+    let mut draw = |below: usize| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (seed >> 33) as usize % below
+    };
+    let (mut services, mut slices) = (vec![None; 4], vec![None; 4]);
+    let (mut proxy, mut machine) = (ServiceProxy::new(FakeFirewall::default()), machine());
+    for step in 0..1000 {
+        let n = draw(4);
+        let name = format!("s{n}");
+        match draw(6) {
+            0 => services[n] = None,
+            1 => machine.ports_in_use = [Port::tcp(80 + draw(2) as u16)].into(),
+            2 | 3 => {
+                let (policy, affinity) =
+                    (["Local", "Cluster"][draw(2)], ["None", "ClientIP"][draw(2)]);
+                let spec = json!({"clusterIP": format!("10.43.1.{n}"), "externalIPs": [format!("10.43.1.{}", draw(6))],
+                    "externalTrafficPolicy": policy, "sessionAffinity": affinity, "ports": [{"port": 80, "nodePort": 30000 + n}]});
+                let mut object = balancer(
+                    ["PoolAddress", "NodeAddresses"][draw(2)],
+                    &["192.0.2.1"],
+                    spec,
+                );
+                object["metadata"]["name"] = json!(name);
+                services[n] = Some(Arc::new(serde_json::from_value(object).unwrap()));
+            }
+            _ => {
+                let object = slice(&name, &["10.42.2.2", "10.42.1.2", "10.42.1.3"][draw(4)..]);
+                slices[n] = Some(Arc::new(serde_json::from_value(object).unwrap()));
+            }
+        }
+        let (mut fresh, ports) = (
+            ServiceProxy::new(FakeFirewall::default()),
+            &host_ports()[..draw(3)],
+        );
+        for proxy in [&mut proxy, &mut fresh] {
+            proxy.catalog.observe(
+                services.iter().flatten().cloned().collect(),
+                slices.iter().flatten().cloned().collect(),
+            );
+            proxy.sync(&machine, ports).unwrap();
+        }
+        assert_eq!(proxy.firewall, fresh.firewall, "step {step}");
+    }
+}
+
+#[test]
+fn a_flushed_table_comes_back_and_health_checks_count_local_endpoints() {
+    let spec = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 31000});
+    let objects = [
+        balancer("PoolAddress", &[], spec),
+        slice("a", &["10.42.1.2", "-10.42.1.3", "10.42.2.2"]),
+    ];
+    let mut proxy = ServiceProxy::new(FakeFirewall::default());
+    assert!(sync(&mut proxy, &objects, &[]));
+    let before = std::mem::take(&mut proxy.firewall);
+    assert!(!proxy.check(machine().cluster_cidr).unwrap());
+    assert!(sync(&mut proxy, &objects, &[]));
+    assert_eq!(proxy.firewall, before);
+    assert_eq!(proxy.catalog.health_checks("one")[&31000].ready, 1);
+}

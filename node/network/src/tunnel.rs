@@ -1,0 +1,84 @@
+//! The VXLAN link to nodes on other segments: its addressing, its overhead, and the rules that guard its port. Pure.
+//!
+//! Nothing is learnt or flooded. Every node derives every other's next hop and MAC address from that node's pod range.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use caravel_net::{Cidrs, Family, number};
+
+use crate::services::RuleDiff;
+use crate::syntax::{Syntax as _, removal};
+
+/// The name of the link, and of the table that guards it.
+pub const LINK: &str = "caravel-vxlan";
+pub(crate) const VNI: u32 = 67;
+
+/// This node's end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tunnel {
+    /// The address that the other nodes send to.
+    pub address: IpAddr,
+    /// False behind NAT, where no link has that address.
+    pub is_local: bool,
+    pub port: u16,
+}
+
+/// Another node's end, for one of its pod ranges.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Remote {
+    pub next_hop: IpAddr,
+    pub mac: [u8; 6],
+    pub address: IpAddr,
+}
+
+impl Tunnel {
+    /// The outer IP and UDP headers, VXLAN's, and the inner Ethernet header, in bytes.
+    pub fn overhead(&self) -> u32 {
+        match self.address {
+            IpAddr::V4(_) => 50,
+            IpAddr::V6(_) => 70,
+        }
+    }
+}
+
+/// Four bytes that differ between the nodes of a cluster.
+pub(crate) fn node_bytes(address: IpAddr) -> [u8; 4] {
+    let shift = if address.is_ipv4() { 0 } else { 64 };
+    ((number(address) >> shift) as u32).to_be_bytes()
+}
+
+pub(crate) fn mac(ranges: Cidrs) -> [u8; 6] {
+    let [a, b, c, d] = node_bytes(ranges.primary().network());
+    [0x02, 0xcc, a, b, c, d]
+}
+
+/// VXLAN has no authentication, and what it carries may have any source address. So only the other nodes may send to the port, and
+/// no node passes on a packet for it that would leave with the node's own address.
+pub fn guard(tunnel: Option<&Tunnel>, remotes: &BTreeSet<Remote>, bridge: &str) -> RuleDiff {
+    let mut script = removal(&format!("inet {LINK}"));
+    let Some(Tunnel { address, port, .. }) = tunnel.filter(|_| !remotes.is_empty()) else {
+        return RuleDiff { script };
+    };
+    let (ip, addr) = (Family::of(*address).ip(), Family::of(*address).addr());
+    let nodes: BTreeSet<String> = remotes.iter().map(|it| it.address.to_string()).collect();
+    let nodes = Vec::from_iter(nodes).join(", ");
+    script += &format!(
+        "\
+table inet {LINK} {{
+  set nodes {{ type {addr}; elements = {{ {nodes} }}; }}
+  chain input {{
+    type filter hook input priority filter - 10;
+    udp dport {port} iifname != {{ \"{bridge}\", \"{LINK}\" }} {ip} saddr @nodes accept
+    udp dport {port} drop
+  }}
+  chain forward {{
+    type filter hook forward priority filter - 10;
+    udp dport {port} {ip} daddr @nodes iifname {{ \"{bridge}\", \"{LINK}\" }} drop
+    udp dport {port} {ip} daddr @nodes ct status dnat drop
+  }}
+}}
+"
+    );
+    RuleDiff { script }
+}

@@ -1,0 +1,76 @@
+//! How the leader tells the nodes what it has assigned to a LoadBalancer Service: by its addresses and one condition.
+
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+
+use crate::family::Family;
+
+/// The `loadBalancerClass` of the built-in load balancer.
+pub const CLASS: &str = "caravel.io/load-balancer";
+/// The type of the condition on each Service that it manages.
+pub const CONDITION: &str = "caravel.io/LoadBalancer";
+
+/// The reason of the condition while it is true.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Each listed node serves the Service on its own address.
+    Nodes,
+    /// One node announces each address, and every node translates it.
+    Pool,
+}
+
+impl Mode {
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::Nodes => "NodeAddresses",
+            Self::Pool => "PoolAddress",
+        }
+    }
+
+    /// `None` for a Service that is pending, or that another controller manages.
+    pub fn of(service: &Service) -> Option<Self> {
+        let reason = &condition(service)?.reason;
+        let mut modes = [Self::Nodes, Self::Pool].into_iter();
+        modes.find(|it| it.reason() == reason)
+    }
+}
+
+pub fn is_balanced(service: &Service) -> bool {
+    service.spec.as_ref().and_then(|it| it.type_.as_deref()) == Some("LoadBalancer")
+}
+
+/// Whether traffic from outside stays on the node where it enters.
+pub fn is_local(service: &Service) -> bool {
+    let spec = service.spec.as_ref();
+    spec.and_then(|it| it.external_traffic_policy.as_deref()) == Some("Local")
+}
+
+pub fn condition(service: &Service) -> Option<&Condition> {
+    let conditions = service.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|it| it.type_ == CONDITION)
+}
+
+pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {
+    let status = service.status.as_ref();
+    let balancer = status.and_then(|it| it.load_balancer.as_ref());
+    (balancer.and_then(|it| it.ingress.as_deref())).unwrap_or_default()
+}
+
+/// The addresses in the status that packets still carry when they reach a node.
+pub fn addresses(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
+    let all = ingress(service).iter().filter(|_| is_balanced(service));
+    let direct = all.filter(|it| it.ip_mode.as_deref() != Some("Proxy"));
+    direct.filter_map(|it| it.ip.as_ref()?.parse().ok())
+}
+
+/// The primary family first. A Service that names none is IPv4.
+pub fn families(service: &Service) -> Vec<Family> {
+    let named = service.spec.iter().flat_map(|it| &it.ip_families).flatten();
+    let families: Vec<Family> = named.filter_map(|it| Family::named(it)).collect();
+    match families.is_empty() {
+        true => vec![Family::V4],
+        false => families,
+    }
+}

@@ -1,0 +1,14 @@
+//! The network facts that servers, nodes and tools must read in the same way: IP families, a cluster's ranges, what a node publishes
+//! of its place in the network, and the marks of the built-in load balancer. Pure.
+
+pub mod balancer;
+mod cidrs;
+mod family;
+pub mod node;
+mod pool;
+mod port;
+
+pub use cidrs::{Cidrs, nth};
+pub use family::{Family, host_port, number};
+pub use pool::Pool;
+pub use port::Port;

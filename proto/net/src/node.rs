@@ -1,0 +1,171 @@
+//! A node's place in the network, as its Node object says. The node writes these fields itself, so every list has a limit.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Node;
+
+use crate::cidrs::Cidrs;
+use crate::family::Family;
+use crate::port::Port;
+
+/// The ranges that the node reaches without a router. Absent on nodes of a release without VXLAN.
+pub const SEGMENTS: &str = "network.caravel.io/segments";
+/// `always` if the node uses VXLAN towards its neighbours too.
+pub const OVERLAY: &str = "network.caravel.io/overlay";
+/// The ports of load balancers and Ingresses that programs or host ports on the machine use.
+pub const PORTS_IN_USE: &str = "network.caravel.io/ports-in-use";
+
+pub const MAX_SEGMENTS: usize = 16;
+pub const MAX_PORTS: usize = 1024;
+
+const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+fn annotation<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+    Some(node.metadata.annotations.as_ref()?.get(key)?)
+}
+
+pub fn segments(node: &Node) -> Option<Vec<IpNet>> {
+    let written = annotation(node, SEGMENTS)?.split(',').take(MAX_SEGMENTS);
+    Some(written.filter_map(|it| it.parse().ok()).collect())
+}
+
+pub fn is_on_segment_of(node: &Node, address: IpAddr) -> bool {
+    let segments = segments(node).unwrap_or_default();
+    segments.iter().any(|it| it.contains(&address))
+}
+
+pub fn ports_in_use(node: &Node) -> BTreeSet<Port> {
+    let written = annotation(node, PORTS_IN_USE).unwrap_or_default();
+    (written.split(',').take(MAX_PORTS).filter_map(Port::parse)).collect()
+}
+
+/// Whether the node opts out of load balancers.
+pub fn is_excluded(node: &Node) -> bool {
+    (node.metadata.labels.as_ref()).is_some_and(|all| all.contains_key(EXCLUDED))
+}
+
+pub fn is_ready(node: &Node) -> bool {
+    let conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
+    (conditions.into_iter()).any(|it| it.type_ == "Ready" && it.status == "True")
+}
+
+/// The first address of a type (`InternalIP`) in each family, IPv4 first.
+pub fn addresses(node: &Node, kind: &str) -> Vec<IpAddr> {
+    let first = |family: Family| {
+        let all = node.status.iter().flat_map(|it| &it.addresses).flatten();
+        let of_kind = all.filter(|it| it.type_ == kind);
+        family.find(of_kind.filter_map(|it| it.address.parse().ok()))
+    };
+    Family::BOTH.into_iter().filter_map(first).collect()
+}
+
+/// Where clients outside the cluster reach the node.
+pub fn public_address(node: &Node, family: Family) -> Option<IpAddr> {
+    let of_kind = |kind| family.find(addresses(node, kind));
+    of_kind("ExternalIP").or_else(|| of_kind("InternalIP"))
+}
+
+pub fn pod_ranges(node: &Node) -> Option<Cidrs> {
+    let spec = node.spec.as_ref()?;
+    let written = match spec.pod_cidrs.as_deref() {
+        None | Some([]) => spec.pod_cidr.as_slice(),
+        Some(all) => all,
+    };
+    let ranges = written.iter().filter_map(|it| it.parse::<IpNet>().ok());
+    Cidrs::new(&Vec::from_iter(ranges.map(|it| it.trunc()))).ok()
+}
+
+/// What decides how two nodes reach each other's pods.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Site {
+    pub addresses: Vec<IpAddr>,
+    /// `None` for a node that has no VXLAN.
+    pub segments: Option<Vec<IpNet>>,
+    pub always_tunnels: bool,
+}
+
+/// How packets get to another node's pods, with that node's address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Path {
+    Direct(IpAddr),
+    Tunnel(IpAddr),
+}
+
+impl Site {
+    pub fn of(node: &Node) -> Self {
+        Self {
+            addresses: addresses(node, "InternalIP"),
+            segments: segments(node),
+            always_tunnels: annotation(node, OVERLAY) == Some("always"),
+        }
+    }
+
+    /// The node's end of its tunnels: its IPv4 address if it has one.
+    pub fn tunnel_address(&self) -> Option<IpAddr> {
+        self.addresses.iter().min().copied()
+    }
+
+    /// The path for pod traffic of one family. Both nodes come to the same kind of path, or both to none.
+    pub fn path_to(&self, peer: &Self, family: Family) -> Option<Path> {
+        let address = |site: &Self| family.find(site.addresses.iter().copied());
+        if self.segments.is_none() || peer.segments.is_none() {
+            return address(peer).map(Path::Direct);
+        }
+        let sees = |from: &Self, to: &Self| {
+            let mut segments = from.segments.iter().flatten();
+            !from.always_tunnels
+                && address(to).is_some_and(|to| segments.any(|it| it.contains(&to)))
+        };
+        if sees(self, peer) && sees(peer, self) {
+            return address(peer).map(Path::Direct);
+        }
+        let (own, other) = self.tunnel_address().zip(peer.tunnel_address())?;
+        (own.is_ipv4() == other.is_ipv4()).then_some(Path::Tunnel(other))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Addresses, then segments; `old` has no VXLAN.
+    fn site(text: &str) -> Site {
+        let words = || text.split(' ');
+        let segments = words().filter_map(|it| it.parse().ok()).collect();
+        Site {
+            addresses: words().filter_map(|it| it.parse().ok()).collect(),
+            segments: (!text.contains("old")).then_some(segments),
+            always_tunnels: text.contains("always"),
+        }
+    }
+
+    #[test]
+    fn both_nodes_choose_the_same_path() {
+        let own = site("10.0.0.1 fd00::1 10.0.0.0/24 fd00::/64");
+        for (peer, family, expected) in [
+            ("10.0.0.2 10.0.0.0/24", Family::V4, "Some(Direct(10.0.0.2))"),
+            ("10.0.1.2 10.0.1.0/24", Family::V4, "Some(Tunnel(10.0.1.2))"),
+            ("10.0.1.2 10.0.0.0/16", Family::V4, "Some(Tunnel(10.0.1.2))"),
+            ("10.0.0.2", Family::V4, "Some(Tunnel(10.0.0.2))"),
+            (
+                "10.0.0.2 10.0.0.0/24 always",
+                Family::V4,
+                "Some(Tunnel(10.0.0.2))",
+            ),
+            ("10.0.1.2 old", Family::V4, "Some(Direct(10.0.1.2))"),
+            ("10.0.0.2 10.0.0.0/24", Family::V6, "Some(Tunnel(10.0.0.2))"),
+            ("fd00::2 fd00::/64", Family::V6, "Some(Direct(fd00::2))"),
+            ("fd01::2 fd01::/64", Family::V6, "None"),
+        ] {
+            let (there, back) = (
+                own.path_to(&site(peer), family),
+                site(peer).path_to(&own, family),
+            );
+            assert_eq!(format!("{there:?}"), expected, "{peer}");
+            let kind = |path: Option<Path>| path.as_ref().map(std::mem::discriminant);
+            assert_eq!(kind(there), kind(back), "{peer}");
+        }
+    }
+}
