@@ -1,0 +1,89 @@
+# shellcheck shell=bash
+# shellcheck disable=SC2154 # `run` has the variables
+# The rows of Ingress, pod traffic and Services. Part of `run`. TRAEFIK names Traefik's program; without it, micromamba installs it.
+
+on_host() { "$program" lab exec --dir "$lab" "$1" -- "${@:2}"; }
+daemon_on() { on_host "$1" setsid -f "${@:2}" > /dev/null 2>&1; } # it ends with the lab
+network_lab() { # OPTION...
+  "$program" lab down --dir "$lab" > /dev/null 2>&1
+  "$program" lab up --isolated --dir "$lab" --images "$IMAGES" "$@" > "$work/up.log" 2>&1 || { tail "$work/up.log"; return 1; }
+  eval "$("$program" lab env --dir "$lab")"
+  until kubectl get serviceaccount default > /dev/null 2>&1; do sleep 0.2; done
+}
+node_ip() { kubectl get node "$1" -o jsonpath='{.status.addresses[0].address}'; }
+
+bench_ingress() {
+  local pod node name url traefik=${TRAEFIK:-/var/tmp/caravel-traefik/bin/traefik}
+  section 'Ingress: 64 connections over HTTP/1.1 to one nginx pod; client, proxy and pod share the cores'
+  [[ -x $traefik ]] || micromamba create -y -q -p "${traefik%/bin/*}" -c conda-forge traefik > /dev/null || return
+  network_lab --nodes 1 || return
+  echo 'server { access_log off; keepalive_requests 1000000; location / { return 200 ok; } }' > "$work/web.conf"
+  kubectl create configmap web --from-file="$work/web.conf" > /dev/null
+  kubectl run web --image=nginx:1.23 --port=80 --expose --override-type=strategic --overrides='{"spec": {"volumes": [{"name": "c", "configMap": {"name": "web"}}],
+    "containers": [{"name": "web", "resources": {"requests": {"cpu": "1"}}, "volumeMounts": [{"name": "c", "mountPath": "/etc/nginx/conf.d"}]}]}}' > /dev/null
+  kubectl create ingress web --rule='/*=web:80' > /dev/null
+  kubectl wait --for=condition=Ready pod/web --timeout=60s > /dev/null
+  pod=$(kubectl get pod web -o jsonpath='{.status.podIP}') node=$(node_ip node-1)
+  cat > "$work/proxy.conf" << END
+worker_processes $(nproc); pid $work/proxy.pid; events { }
+http { access_log off; keepalive_requests 1000000; upstream pod { server $pod; keepalive 128; keepalive_requests 1000000; }
+  server { listen 8001 reuseport; location / { proxy_pass http://pod; proxy_http_version 1.1; proxy_set_header Connection "";
+    proxy_set_header Host \$host; proxy_set_header X-Forwarded-For \$remote_addr; proxy_set_header X-Real-IP \$remote_addr;
+    proxy_set_header X-Forwarded-Host \$host; proxy_set_header X-Forwarded-Proto \$scheme; proxy_set_header X-Forwarded-Port \$server_port; } } }
+END
+  echo "http: {routers: {r: {rule: 'PathPrefix(\`/\`)', service: s}}, services: {s: {loadBalancer: {servers: [{url: 'http://$pod'}]}}}}" > "$work/traefik-routes.yaml"
+  daemon_on node-1 nginx -e /dev/null -c "$work/proxy.conf"
+  daemon_on node-1 "$traefik" --entrypoints.web.address=:8002 --providers.file.filename="$work/traefik-routes.yaml" --global.checknewversion=false
+  echo 'done = function(s, l) print(string.format("{\"per_s\":%.0f,\"p99_ms\":%.2f,\"errors\":%d}", s.requests / s.duration * 1e6, l:percentile(99) / 1e3, s.errors.status)) end' > "$work/wrk.lua"
+  for _ in $(rounds); do
+    for name in ours:80 nginx:8001 Traefik:8002; do
+      url=http://$node:${name#*:}/
+      on_host server-1 curl -fsS --noproxy '*' --retry 20 --retry-all-errors --retry-delay 1 -o /dev/null "$url" 2> /dev/null || return
+      on_host server-1 wrk -t 1 -c 64 -d 5 -s "$work/wrk.lua" "$url" | grep '"errors":0' >> "$work/proxy-${name%:*}"
+    done
+  done
+  beside 'requests per s' "$work/proxy-ours" "$work/proxy-nginx" per_s '' nginx '>= 1.0 x'
+  beside '' "$work/proxy-ours" "$work/proxy-Traefik" per_s '' Traefik '>= 2.0 x'
+  for name in nginx Traefik; do beside 'p99, ms' "$work/proxy-ours" "$work/proxy-$name" p99_ms '' $name -; done
+}
+
+bench_traffic() {
+  local n
+  section 'Pod to pod: one TCP stream, beside the same between their nodes'
+  network_lab --nodes 3 --segments 2 || return
+  for n in 1 2 3; do
+    kubectl run "on-$n" --image=busybox:1.36 --overrides="{\"spec\": {\"nodeName\": \"node-$n\"}}" -- sleep "360$n" > /dev/null
+  done
+  kubectl wait --for=condition=Ready pod --all --timeout=60s > /dev/null
+  netns() { echo "--net=/proc/$(pgrep -nfx "sleep 360$1")/ns/net"; }
+  stream() { # FILE ADDRESS [COMMAND THAT ENTERS THE POD...]
+    on_host node-1 "${@:3}" iperf3 -c "$2" -t 3 -f g | awk '/receiver/ { print "{\"gbit\":" $7 "}" }' >> "$work/$1"
+  }
+  for n in 2 3; do
+    daemon_on "node-$n" iperf3 -s
+    daemon_on "node-$n" nsenter "$(netns $n)" iperf3 -s
+  done
+  sleep 1
+  for _ in $(rounds); do
+    for n in 2 3; do
+      stream "link-$n" "$(node_ip "node-$n")"
+      stream "pods-$n" "$(kubectl get pod "on-$n" -o jsonpath='{.status.podIP}')" nsenter "$(netns 1)"
+    done
+  done
+  beside 'routed, Gbit/s' "$work/pods-3" "$work/link-3" gbit '' link '>= 0.9 x'
+  beside 'VXLAN, Gbit/s' "$work/pods-2" "$work/link-2" gbit '' link -
+}
+
+bench_services() {
+  section 'Services of 10 endpoints: 10,000 beside 100'
+  network_lab --nodes 1 || return
+  kubectl proxy --unix-socket "$work/api" > /dev/null &
+  children+=($!)
+  until [[ -S $work/api ]]; do sleep 0.1; done
+  on_host node-1 python3 "$top/tests/bench/services.py" "$work/api" "$(node_ip node-1)" 100 10000 > "$work/services" || return
+  head -n 1 "$work/services" > "$work/services-few"
+  tail -n 1 "$work/services" > "$work/services-many"
+  beside 'a changed endpoint is in the kernel, ms' "$work/services-many" "$work/services-few" change_ms '' 'with 100' '<= 50 ms'
+  beside 'a new connection, µs' "$work/services-many" "$work/services-few" connect_us '' 'with 100' '1.0 x'
+  row 'the node daemon with 10,000, resident MiB' "$(resident "$(lab_processes node)")" - - -
+}
