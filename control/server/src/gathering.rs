@@ -71,7 +71,7 @@ impl Gathering {
     /// The nodes' pages that every round reads, each for whom it is.
     fn readings(&self) -> Vec<Arc<dyn Reading>> {
         let mut readings: Vec<Arc<dyn Reading>> = vec![self.usages.clone()];
-        let cluster = Arc::new(inventory::Stored(self.store.clone()));
+        let cluster = Arc::new(inventory::Stored(self.store.clone(), Default::default()));
         if let Some(series) = PodSeries::of(&self.adapter, cluster) {
             readings.push(Arc::new(series));
         }

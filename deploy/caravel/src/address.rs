@@ -81,6 +81,24 @@ pub async fn moved(
     }
 }
 
+/// Waits until the link of `address` has an address of the other family, and that is not `current` any more.
+pub async fn second_moved(address: IpAddr, current: Option<IpAddr>) {
+    loop {
+        tokio::time::sleep(2 * SETTLE).await;
+        let is_lost = match current {
+            Some(current) => lasting(current, true).await != Some(current),
+            None => true,
+        };
+        if is_lost
+            && let Some(new) = lasting(address, false)
+                .await
+                .filter(|it| Some(*it) != current)
+        {
+            return tracing::warn!(%new, "the machine's second address has changed");
+        }
+    }
+}
+
 async fn is_gone(address: IpAddr) -> bool {
     match Links::open() {
         Ok(links) => matches!(links.is_local(address).await, Ok(false)),

@@ -481,6 +481,8 @@ pub enum Overlay {
     Auto,
     /// Also between neighbours, for networks that drop packets with pod IPs.
     Always,
+    /// Never: every node must reach the others' pods by a direct route.
+    Never,
 }
 
 #[derive(Args, Debug, Clone)]

@@ -279,12 +279,9 @@ async fn wait(daemon: &Command, part: Part) -> anyhow::Result<()> {
 
 async fn answers(args: crate::cli::ServerArgs) -> bool {
     match server::config(args) {
-        Ok(config) => up::ready(
-            &config.kubeconfig_path(),
-            &config.shared_url().unwrap_or_else(|| config.local_url()),
-        )
-        .await
-        .is_ok(),
+        Ok(config) => up::ready(&config.kubeconfig_path(), &config.local_url())
+            .await
+            .is_ok(),
         Err(_) => false,
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::address::{lasting, own_address};
 use crate::balancer::DRAIN;
-use crate::cli::{NodeArgs, NodeSettings};
+use crate::cli::{NodeArgs, NodeSettings, Overlay};
 use crate::joining::{Identity, Joining, identity};
 use crate::renewal::Renewal;
 use crate::resident::Resident;
@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use caravel_agent::{Drain, ImageThresholds, NodeConfig, Sysctls};
 use caravel_auth::join::JoinToken;
 use caravel_client::{Config, Credential};
-use caravel_net::Family;
+use caravel_net::{Cidrs, Family};
 use k8s_openapi::api::core::v1::Taint;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
@@ -94,11 +94,16 @@ pub async fn join_and_run(
             identity = renewal.at_start(identity) => identity,
             () = shutdown.cancelled() => return Ok(()),
         };
+        let ranges = identity.cluster_cidr.parse::<Cidrs>().ok();
+        let detects = settings.node_ip.len() < 2
+            && ranges.is_some_and(|it| it.of(Family::of(address).other()).is_some());
+        let second_ip = (settings.node_ip.get(1).copied())
+            .or(lasting(address, false).await.filter(|_| detects));
         let again = shutdown.child_token();
         let running = run_as(
             &settings,
             &name,
-            address,
+            (address, second_ip),
             &identity,
             servers,
             &drain,
@@ -107,6 +112,7 @@ pub async fn join_and_run(
         let mut running = Box::pin(running);
         let next = async {
             let next = tokio::select! {
+                () = crate::address::second_moved(address, second_ip), if detects => (identity.clone(), address),
                 new = renewal.when_due(&identity) => (new, address),
                 new = crate::address::moved(address, first, towards), if settings.node_ip.is_empty() => (identity.clone(), new),
             };
@@ -133,7 +139,7 @@ pub async fn join_and_run(
 async fn run_as(
     settings: &NodeSettings,
     name: &str,
-    address: IpAddr,
+    (address, second_ip): (IpAddr, Option<IpAddr>),
     identity: &Identity,
     servers: &[String],
     drain: &Drain,
@@ -142,13 +148,8 @@ async fn run_as(
     let tls = settings.node_data_dir.join("tls");
     let way = SocketAddr::from(([127, 0, 0, 1], settings.balancer_port));
     let (settings, name, identity) = (settings.clone(), name.to_owned(), identity.clone());
-    let given = settings.node_ip.get(1).copied();
     let mut config = config(settings, name, address, identity, servers, drain.clone())?;
-    let is_needed = config
-        .cluster_cidr
-        .of(Family::of(address).other())
-        .is_some();
-    config.second_ip = given.or(lasting(address, false).await.filter(|_| is_needed));
+    config.second_ip = second_ip;
     if config.node_ips().any(|it| it.is_ipv6()) {
         config.listen.set_ip(Family::V6.unspecified());
     }
@@ -304,7 +305,7 @@ fn config(
         bridge: settings.bridge,
         mtu: settings.mtu,
         vxlan_port: settings.vxlan_port,
-        always_tunnels: settings.overlay == crate::cli::Overlay::Always,
+        tunnels: (settings.overlay != Overlay::Auto).then_some(settings.overlay == Overlay::Always),
         resolv_conf: settings.resolv_conf,
         listen: SocketAddr::from(([0, 0, 0, 0], settings.kubelet_port)),
         serving_cert: identity.server_cert,

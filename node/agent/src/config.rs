@@ -52,8 +52,8 @@ pub struct NodeConfig {
     /// The most; the node's link and its tunnel may need less.
     pub mtu: u32,
     pub vxlan_port: u16,
-    /// VXLAN towards neighbours too.
-    pub always_tunnels: bool,
+    /// VXLAN towards all nodes, or towards none. `None` decides for each.
+    pub tunnels: Option<bool>,
     /// The machine's resolver file, for `dnsPolicy: Default`.
     pub resolv_conf: PathBuf,
 

@@ -62,7 +62,11 @@ pub(crate) async fn forward(
 }
 
 async fn over_udp(question: &[u8], upstream: SocketAddr) -> io::Result<Message> {
-    let socket = UdpSocket::bind(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0)).await?;
+    let any = match upstream {
+        SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        SocketAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(upstream).await?;
     socket.send(question).await?;
     let mut buffer = vec![0; 4096];

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use nix::errno::Errno;
 use nix::sys::socket::{
@@ -9,10 +10,33 @@ use nix::sys::socket::{
 };
 use tokio::io::unix::AsyncFd;
 
+/// How many nftables transactions this process has begun, and ended.
+static BEGUN: AtomicU64 = AtomicU64::new(0);
+static ENDED: AtomicU64 = AtomicU64::new(0);
+
+/// A large transaction overflows every subscription. If that counted as a change, the daemon's reconcilers would rebuild each other's
+/// tables without end. What another process does meanwhile is left to their timers.
+pub(crate) struct OwnTransaction(());
+
+impl OwnTransaction {
+    pub fn begin() -> Self {
+        BEGUN.fetch_add(1, SeqCst);
+        Self(())
+    }
+}
+
+impl Drop for OwnTransaction {
+    fn drop(&mut self) {
+        ENDED.fetch_add(1, SeqCst);
+    }
+}
+
 /// A subscription in the network namespace in which it was opened.
 pub struct Monitor {
     socket: AsyncFd<OwnedFd>,
     is_relevant: fn(&[u8]) -> bool,
+    /// For nftables: the own transactions that had ended before the last drain.
+    drained: Option<AtomicU64>,
 }
 
 impl Monitor {
@@ -69,6 +93,8 @@ impl Monitor {
         Ok(Self {
             socket,
             is_relevant,
+            drained: (protocol == SockProtocol::NetlinkNetFilter)
+                .then(|| ENDED.load(SeqCst).into()),
         })
     }
 
@@ -90,11 +116,12 @@ impl Monitor {
     pub fn drain(&self) -> bool {
         let mut buffer = [0; 16 * 1024];
         let mut changed = false;
+        let drained = (self.drained.as_ref()).map(|it| it.swap(ENDED.load(SeqCst), SeqCst));
         loop {
             match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 Ok(length) => changed |= (self.is_relevant)(&buffer[..length]),
                 // Notifications were dropped.
-                Err(Errno::ENOBUFS) => changed = true,
+                Err(Errno::ENOBUFS) => changed |= drained.is_none_or(|it| it == BEGUN.load(SeqCst)),
                 Err(Errno::EINTR) => {}
                 Err(_) => return changed,
             }

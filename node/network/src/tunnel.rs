@@ -57,19 +57,30 @@ pub(crate) fn mac(ranges: Cidrs) -> [u8; 6] {
 /// no node passes on a packet for it that would leave with the node's own address.
 pub fn guard(tunnel: Option<&Tunnel>, remotes: &BTreeSet<Remote>, bridge: &str) -> RuleDiff {
     let mut script = removal(&format!("inet {LINK}"));
-    let Some(Tunnel { address, port, .. }) = tunnel.filter(|_| !remotes.is_empty()) else {
+    let Some(Tunnel {
+        address,
+        port,
+        is_local,
+    }) = tunnel.filter(|_| !remotes.is_empty())
+    else {
         return RuleDiff { script };
     };
     let (ip, addr) = (Family::of(*address).ip(), Family::of(*address).addr());
     let nodes: BTreeSet<String> = remotes.iter().map(|it| it.address.to_string()).collect();
     let nodes = Vec::from_iter(nodes).join(", ");
+    let to_own = if *is_local {
+        format!("{ip} daddr {address} ")
+    } else {
+        String::new()
+    };
     script += &format!(
         "\
 table inet {LINK} {{
   set nodes {{ type {addr}; elements = {{ {nodes} }}; }}
   chain input {{
     type filter hook input priority filter - 10;
-    udp dport {port} iifname != {{ \"{bridge}\", \"{LINK}\" }} {ip} saddr @nodes accept
+    udp dport {port} ct status dnat drop
+    udp dport {port} iifname != {{ \"{bridge}\", \"{LINK}\" }} {ip} saddr @nodes {to_own}accept
     udp dport {port} drop
   }}
   chain forward {{

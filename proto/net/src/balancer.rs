@@ -1,16 +1,22 @@
 //! How the leader tells the nodes what it has assigned to a LoadBalancer Service: by its addresses and one condition.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::family::Family;
+use crate::port::Port;
 
 /// The `loadBalancerClass` of the built-in load balancer.
 pub const CLASS: &str = "caravel.io/load-balancer";
 /// The type of the condition on each Service that it manages.
 pub const CONDITION: &str = "caravel.io/LoadBalancer";
+
+/// The condition's message has its addresses, then optionally these two parts, in this order.
+pub const PORTS: &str = " Ports: ";
+pub const WARNING: &str = " Warning: ";
 
 /// The reason of the condition while it is true.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +56,19 @@ pub fn is_local(service: &Service) -> bool {
 pub fn condition(service: &Service) -> Option<&Condition> {
     let conditions = service.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|it| it.type_ == CONDITION)
+}
+
+/// The ports that the Service was granted on the nodes' addresses. An edit of its spec does not add to them.
+pub fn granted_ports(service: &Service) -> BTreeSet<Port> {
+    let facts = condition(service).and_then(|it| it.message.split(WARNING).next());
+    let written = facts
+        .and_then(|it| it.split_once(PORTS))
+        .map_or("", |it| it.1);
+    written
+        .trim_end_matches('.')
+        .split(", ")
+        .filter_map(Port::parse)
+        .collect()
 }
 
 pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {

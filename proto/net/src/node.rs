@@ -12,7 +12,7 @@ use crate::port::Port;
 
 /// The ranges that the node reaches without a router. Absent on nodes of a release without VXLAN.
 pub const SEGMENTS: &str = "network.caravel.io/segments";
-/// `always` if the node uses VXLAN towards its neighbours too.
+/// `always` if the node uses VXLAN towards its neighbours too, `never` if towards nobody.
 pub const OVERLAY: &str = "network.caravel.io/overlay";
 /// The ports of load balancers and Ingresses that programs or host ports on the machine use.
 pub const PORTS_IN_USE: &str = "network.caravel.io/ports-in-use";
@@ -97,7 +97,7 @@ impl Site {
     pub fn of(node: &Node) -> Self {
         Self {
             addresses: addresses(node, "InternalIP"),
-            segments: segments(node),
+            segments: segments(node).filter(|_| annotation(node, OVERLAY) != Some("never")),
             always_tunnels: annotation(node, OVERLAY) == Some("always"),
         }
     }

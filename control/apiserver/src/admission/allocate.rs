@@ -38,6 +38,17 @@ fn ports_of(service: &Service) -> Vec<u16> {
     ports
 }
 
+/// Whether a change takes or frees a cluster IP or a node port.
+pub(crate) fn is_allocation(change: &Change) -> bool {
+    let samples = [port_key(0), ip_key([0; 4].into())];
+    let is_ours = |key: &Key| {
+        samples
+            .iter()
+            .any(|it| it.kind_prefix() == key.kind_prefix())
+    };
+    matches!(change, Change::Put { key, .. } | Change::Delete { key, .. } if is_ours(key))
+}
+
 /// What a deleted object gives back.
 pub(crate) fn released(old: &dyn Object) -> Vec<Change> {
     let Some(service) = old.typed::<Service>() else {

@@ -223,6 +223,10 @@ impl Writer<'_> {
                         object,
                     }));
                 }
+                // The update that ends a Service allocates nothing for it.
+                if old.typed::<k8s_openapi::api::core::v1::Service>().is_some() {
+                    admission.changes.retain(|it| !allocate::is_allocation(it));
+                }
                 admission.changes.extend(allocate::released(&*old));
                 Ok(Some(Change::Delete { key, expect }))
             })

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use caravel_api::{Kind, ObjectName, time};
 use caravel_ingress_rules::{Backend, Port, Table, certificate, is_ours, secret_names};
-use caravel_net::balancer::Mode;
+use caravel_net::balancer::granted_ports;
 use caravel_store::{Snapshot, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Secret, Service};
@@ -55,10 +55,9 @@ fn if_backend(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// A port of the proxy that a LoadBalancer Service had first.
 fn taken_port(cluster: &Snapshot) -> Option<String> {
     let services = cluster.all::<Service>(None).flatten();
-    let mut on_nodes = services.filter(|it| Mode::of(it) == Some(Mode::Nodes));
-    let port = on_nodes.find_map(|it| {
-        caravel_net::Port::of_service(&it).find(|port| super::ingress::PORTS.contains(port))
-    })?;
+    let port = services
+        .flat_map(|it| granted_ports(&it))
+        .find(|port| super::ingress::PORTS.contains(port))?;
     Some(format!(
         "a Service of type LoadBalancer has port {port} on the nodes' addresses, and gets its traffic"
     ))

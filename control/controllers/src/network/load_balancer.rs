@@ -52,7 +52,7 @@ fn versions<'a>(changed: &Changed<'a>) -> impl Iterator<Item = Arc<Service>> + u
 }
 
 fn is_relevant(service: &Service) -> bool {
-    balancer::is_balanced(service) || balancer::condition(service).is_some()
+    balancer::is_balanced(service) || status::is_managed(service)
 }
 
 fn if_node_differs(changed: &Changed<'_>) -> Vec<ObjectName> {
@@ -97,7 +97,11 @@ fn reconcile(
             balancer::is_balanced(&service) && service.metadata.deletion_timestamp.is_none();
         if !is_ours || !is_wanted || settings.load_balancer.is_none() {
             foreign.extend(balancer::addresses(&service));
-            writes.push((name_of(&*service), status::release(&service)));
+            let mut actions = status::release(&service);
+            if has_metallb && class.is_none() && is_wanted && settings.load_balancer.is_some() {
+                actions.extend(status::left_to_metallb(&service, now));
+            }
+            writes.push((name_of(&*service), actions));
         } else if let Some(at) = status::contested_until(&service).filter(|at| *at > now) {
             plan.again(time::after(at, 1));
         } else {
@@ -118,6 +122,11 @@ fn reconcile(
         foreign.extend(servers.map(|it| it.address.ip()));
         let (from_pool, others): (Vec<_>, Vec<_>) =
             (requests.iter()).partition(|it| pool::serves(config, &nodes, it));
+        foreign.extend(
+            others
+                .iter()
+                .flat_map(|it| balancer::addresses(&it.service)),
+        );
         let assigned = pool::assign(config, &nodes, foreign, &from_pool)
             .into_iter()
             .chain(on_nodes::assign(config, &nodes, has_ingress, &others));

@@ -199,8 +199,8 @@ impl Strategy for Service {
         let Some(spec) = &self.spec else {
             return warnings;
         };
-        if spec.load_balancer_ip.is_some() {
-            warnings.push("spec.loadBalancerIP is ignored by many load balancers; its use is deprecated since v1.24".to_owned());
+        if spec.load_balancer_ip.is_some() && addresses::is_headless(spec) {
+            warnings.push("spec.loadBalancerIP is ignored for headless services".to_owned());
         }
         if spec.cluster_ip.as_deref() == Some("None")
             && spec.session_affinity.as_deref() == Some("ClientIP")

@@ -5,9 +5,14 @@ use caravel_api::{Kind, Meta, ObjectName};
 use caravel_store::Store;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::networking::v1::Ingress;
+use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-pub(super) struct Stored(pub Store);
+/// Every node of a round needs the same list of namespaces.
+const FRESH: Duration = Duration::from_secs(1);
+
+pub(super) struct Stored(pub Store, pub Mutex<Option<(Instant, Vec<String>)>>);
 
 impl Inventory for Stored {
     fn pods_on(&self, node: &str) -> Vec<Arc<Meta>> {
@@ -19,6 +24,9 @@ impl Inventory for Stored {
     }
 
     fn ingress_namespaces(&self) -> Vec<String> {
+        if let Some((_, known)) = self.1.lock().as_ref().filter(|it| it.0.elapsed() < FRESH) {
+            return known.clone();
+        }
         let snapshot = self.0.snapshot();
         let all = snapshot.all::<Ingress>(None).flatten();
         let ours = all.filter(|it| caravel_ingress_rules::is_ours(it));
@@ -26,6 +34,7 @@ impl Inventory for Stored {
             .filter_map(|it| it.metadata.namespace.clone())
             .collect();
         namespaces.dedup();
+        *self.1.lock() = Some((Instant::now(), namespaces.clone()));
         namespaces
     }
 

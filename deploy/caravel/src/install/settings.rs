@@ -51,6 +51,7 @@ pub fn of_flags(command: &str, flags: &[&String]) -> anyhow::Result<Mapping> {
         let value = match arg.get_action() {
             ArgAction::SetTrue => Value::Bool(given.get_flag(id)),
             ArgAction::Append => Value::Array(values),
+            _ if values.len() > 1 => Value::Array(values),
             _ => values.pop().unwrap_or_default(),
         };
         settings.insert(long.into(), value);

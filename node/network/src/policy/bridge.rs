@@ -80,7 +80,10 @@ pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
     }
     // A pod advertises only its own address. nft 1.0.6 has no name for that field of the message.
     let advert = |(port, ip): &(String, IpAddr)| {
-        format!("iifname {port} @th,64,128 {:#x} accept", number(*ip))
+        format!(
+            "iifname {port} ip6 saddr {{ {ip}, fe80::/10 }} @th,64,128 {:#x} accept",
+            number(*ip)
+        )
     };
     let adverts = all.iter().filter(|it| it.1.is_ipv6()).map(advert);
     table.chain("adverts", adverts.chain(["drop".to_owned()]).collect());

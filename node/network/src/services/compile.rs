@@ -1,6 +1,8 @@
 //! From one Service and its EndpointSlices to the rules that it needs in the table of one IP family. Pure.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use caravel_api::storage::annotation;
 use caravel_net::balancer::{self, Mode};
@@ -31,6 +33,8 @@ struct Builder<'a> {
     id: String,
     protocol: String,
     endpoints: Vec<Endpoint>,
+    /// Their addresses, for UDP.
+    udp: Option<Arc<BTreeSet<SocketAddr>>>,
     most: usize,
 }
 
@@ -60,6 +64,7 @@ pub(super) fn compile(
             rules.shared.insert(Shared::Virtual(ip));
         }
     }
+    let sources = add_sources(&mut rules, key, service, family);
     let ports = spec.ports.as_deref().unwrap_or_default();
     let most = MAX_ELEMENTS / (ports.len() * (addresses.len() + 1)).max(1);
     for written in ports {
@@ -89,6 +94,8 @@ pub(super) fn compile(
             spec,
             pods,
             id: format!("{key}/{protocol}/{}", port.number),
+            udp: (protocol == "udp")
+                .then(|| Arc::new(endpoints.iter().map(|it| it.address).collect())),
             protocol,
             endpoints,
             most: most.clamp(1, MAX_ENDPOINTS),
@@ -97,19 +104,25 @@ pub(super) fn compile(
             let to = SocketAddr::new(ip, port.number);
             match role {
                 Role::Cluster => builder.internal(to),
-                Role::External => builder.external(to, &[]),
-                Role::Balancer => builder.external(to, &source_ranges(service)),
+                Role::External => builder.external(to, None),
+                Role::Balancer => builder.external(to, sources.as_deref()),
             }
         }
         let node_port = written.node_port.and_then(|it| u16::try_from(it).ok());
         if let Some(number) = node_port.filter(|it| *it > 0) {
-            builder.external(SocketAddr::new(family.unspecified(), number), &[]);
+            builder.external(SocketAddr::new(family.unspecified(), number), None);
         }
     }
     rules
 }
 
-fn source_ranges(service: &Service) -> Vec<&str> {
+/// Adds the chain that drops all sources but those that the Service names, if it names any, and returns its name.
+fn add_sources(
+    rules: &mut RuleSet,
+    key: &str,
+    service: &Service,
+    family: Family,
+) -> Option<String> {
     let spec = service.spec.iter();
     let field = spec.flat_map(|it| it.load_balancer_source_ranges.iter().flatten());
     let mut ranges: Vec<&str> = field.map(String::as_str).collect();
@@ -117,16 +130,23 @@ fn source_ranges(service: &Service) -> Vec<&str> {
         let annotated = annotation(&service.metadata, SOURCE_RANGES).unwrap_or_default();
         ranges.extend(annotated.split(',').filter(|it| !it.trim().is_empty()));
     }
-    ranges
+    ranges.first()?;
+    let ranges = ranges
+        .iter()
+        .filter_map(|it| it.trim().parse::<IpNet>().ok());
+    let allow = |range: IpNet| format!("{} saddr {} return", family.ip(), range.trunc());
+    let body = ranges.filter(|it| family.has(it.addr())).map(allow);
+    let name = format!("sources/{key}");
+    rules
+        .chains
+        .insert(name.clone(), body.chain(["drop".to_owned()]).collect());
+    Some(name)
 }
 
 impl Builder<'_> {
     /// The key of a destination in the maps. The unspecified address stands for a node port.
     fn key(&mut self, to: SocketAddr) -> String {
-        if self.protocol == "udp" {
-            let all = self.endpoints.iter().map(|it| it.address);
-            self.rules.udp.insert(to, all.collect());
-        }
+        self.rules.udp.extend(self.udp.clone().map(|all| (to, all)));
         match to.ip().is_unspecified() {
             true => format!("{} . {}", self.protocol, to.port()),
             false => format!("{} . {} . {}", self.protocol, to.ip(), to.port()),
@@ -174,7 +194,7 @@ impl Builder<'_> {
         }
     }
 
-    fn external(&mut self, to: SocketAddr, sources: &[&str]) {
+    fn external(&mut self, to: SocketAddr, sources: Option<&str>) {
         let (key, by_port) = (self.key(to), to.ip().is_unspecified());
         let (map, refused, kind) = match by_port {
             true => ("nodeports", "refusedports", "port"),
@@ -202,13 +222,8 @@ impl Builder<'_> {
         body.extend(outside);
         let mut chain = format!("{kind}/{}", self.id);
         self.rules.chains.insert(chain.clone(), body);
-        if !sources.is_empty() {
-            let ranges = sources
-                .iter()
-                .filter_map(|it| it.trim().parse::<IpNet>().ok());
-            let allow = |range: IpNet| format!("{ip} saddr {} goto {chain}", range.trunc());
-            let body = ranges.filter(|it| family.has(it.addr())).map(allow);
-            let body = body.chain(["drop".to_owned()]).collect();
+        if let Some(sources) = sources {
+            let body = vec![format!("jump {sources}"), format!("goto {chain}")];
             chain = format!("fw/{}", self.id);
             self.rules.chains.insert(chain.clone(), body);
         }

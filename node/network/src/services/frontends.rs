@@ -9,6 +9,9 @@ use k8s_openapi::api::core::v1::Service;
 
 use super::machine::Machine;
 
+/// Of one Service, counting each port of each address. Its cluster IP and its load balancer come first.
+const MAX_DESTINATIONS: usize = 20_000;
+
 /// In the order in which they win an address and port that several Services name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
@@ -35,7 +38,9 @@ pub(super) fn addresses(
     if Mode::of(service) == Some(Mode::Nodes) {
         // Only a node itself knows which of its ports are free, so the others pass its address untranslated.
         let is_listed = machine.addresses.iter().any(|it| balanced.contains(it));
-        let is_free = Port::of_service(service).all(|it| !machine.ports_in_use.contains(&it));
+        let granted = balancer::granted_ports(service);
+        let is_free = Port::of_service(service)
+            .all(|it| granted.contains(&it) && !machine.ports_in_use.contains(&it));
         balanced = Vec::from_iter(
             machine
                 .addresses
@@ -45,10 +50,12 @@ pub(super) fn addresses(
         );
     }
     let external = spec.iter().flat_map(|it| it.external_ips.iter().flatten());
-    // The last role of an address counts. An external IP is not subject to source ranges.
-    let all = (balanced.into_iter().map(|ip| (ip, Role::Balancer)))
+    let others = (balanced.into_iter().map(|ip| (ip, Role::Balancer)))
         .chain(external.filter_map(|it| Some((it.parse().ok()?, Role::External))))
-        .chain([(cluster_ip, Role::Cluster)]);
-    all.filter(|it| family.has(it.0) && it.0 != machine.dns_ip)
-        .collect()
+        .filter(|(ip, _)| {
+            family.has(*ip) && *ip != machine.dns_ip && !ip.is_unspecified() && !ip.is_loopback()
+        })
+        .take(MAX_DESTINATIONS / Port::of_service(service).count().max(1));
+    // The last role of an address counts. An external IP is not subject to source ranges.
+    others.chain([(cluster_ip, Role::Cluster)]).collect()
 }

@@ -27,7 +27,7 @@ pub(super) fn compile(ports: &[HostPort], machine: &Machine, family: Family) -> 
         let chain = format!("host/{protocol}/{number}/{}", label(*pod));
         if protocol == "udp" {
             let to = SocketAddr::new(host_ip.unwrap_or(family.unspecified()), number);
-            rules.udp.insert(to, [*pod].into());
+            rules.udp.insert(to, std::sync::Arc::new([*pod].into()));
         }
         rules.shared.insert(Shared::Hairpin(pod.ip()));
         rules

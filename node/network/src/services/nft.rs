@@ -17,6 +17,7 @@ impl Firewall for Nft {
         if change.is_empty() {
             return Ok(());
         }
+        let _own = crate::monitor::OwnTransaction::begin();
         let mut child = Command::new("nft")
             .args(["-f", "-"])
             .stdin(Stdio::piped())

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use super::picker::Picker;
 
 /// The endpoints of each UDP destination. A node port has the unspecified address.
-pub type UdpRoutes = BTreeMap<SocketAddr, BTreeSet<SocketAddr>>;
+pub type UdpRoutes = BTreeMap<SocketAddr, Arc<BTreeSet<SocketAddr>>>;
 
 /// What many Services may need, and the table has once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

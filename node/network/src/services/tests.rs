@@ -36,7 +36,7 @@ fn balancer(reason: &str, ips: &[&str], more: Value) -> Value {
     service["spec"]["type"] = json!("LoadBalancer");
     let ingress = Vec::from_iter(ips.iter().map(|ip| json!({"ip": ip})));
     service["status"] = json!({"loadBalancer": {"ingress": ingress}, "conditions": [{"type": "caravel.io/LoadBalancer",
-        "status": "True", "reason": reason, "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
+        "status": "True", "reason": reason, "message": "Addresses: 192.0.2.1. Ports: TCP/80, TCP/81.", "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
     service
 }
 
@@ -163,13 +163,17 @@ pick/1: tcp . 192.0.2.9 . 80 . 0 10.42.2.2 . 8080
 services: tcp . 10.43.0.5 . 80 goto pick/1
 services: tcp . 192.0.2.9 . 80 goto fw/ns/a/tcp/80
 ext/ns/a/tcp/80: jump to-masquerade; goto pick/1
-fw/ns/a/tcp/80: ip saddr 198.51.100.0/24 goto ext/ns/a/tcp/80; drop"),
+fw/ns/a/tcp/80: jump sources/ns/a; goto ext/ns/a/tcp/80
+sources/ns/a: ip saddr 198.51.100.0/24 return; drop"),
         ("of the nodes' addresses only its own", vec![balancer("NodeAddresses", &["192.0.2.1", "192.0.2.2"], json!({}))], "\
 refused: tcp . 10.43.0.5 . 80 goto no-endpoint
 refused: tcp . 192.0.2.1 . 80 goto no-endpoint
 services: tcp . 192.0.2.1 . 80 goto ext/ns/a/tcp/80
 ext/ns/a/tcp/80: "),
         ("a node that is not listed", vec![balancer("NodeAddresses", &["192.0.2.2"], json!({}))], refused),
+        ("a port that was not granted", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 22}]}))],
+            "refused: tcp . 10.43.0.5 . 22 goto no-endpoint"),
+        ("an address that is every address", vec![balancer("Other", &["0.0.0.0"], json!({}))], refused),
         ("a port of the machine", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 81}]}))],
             "refused: tcp . 10.43.0.5 . 81 goto no-endpoint"),
         ("an external IP does not take a cluster IP",

@@ -34,7 +34,7 @@ pub(super) fn complete(
     let ips = spec.cluster_ips.as_deref().unwrap_or_default();
     let families = spec.ip_families.get_or_insert_default();
     for (count, what) in [(ips.len(), "cluster IPs"), (families.len(), "IP families")] {
-        if policy == SINGLE && count == 2 {
+        if policy == SINGLE && count == 2 && !is_manual {
             return Err(bad_policy(&format!(
                 "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
             )));

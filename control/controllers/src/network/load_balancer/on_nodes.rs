@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use caravel_net::balancer::Mode;
+use caravel_net::balancer::{Mode, granted_ports};
 use caravel_net::{Family, Port, node};
 use k8s_openapi::api::core::v1::Node;
 
@@ -22,38 +22,50 @@ pub(super) fn assign(
     has_ingress: bool,
     requests: &[&Request],
 ) -> Vec<Outcome> {
-    let usable = (nodes.iter()).filter(|it| node::is_ready(it) && !node::is_excluded(it));
+    // A node of an older release would take a port without looking whether it is free.
+    let usable = (nodes.iter())
+        .filter(|it| node::is_ready(it) && !node::is_excluded(it) && node::segments(it).is_some());
     let usable: Vec<_> = usable.map(|it| (&**it, node::ports_in_use(it))).collect();
-    let is_new = |request: &Request| Mode::of(&request.service) != Some(Mode::Nodes);
-    let mut order: Vec<_> = requests.iter().enumerate().collect();
-    order.sort_by_key(|(_, request)| is_new(request));
+    let claims = |request: &Request, port: Port| {
+        Vec::from_iter(request.families.iter().map(|it| (*it, port)))
+    };
     let mut taken = BTreeSet::<(Family, Port)>::new();
+    let mut granted = Vec::new();
+    for request in requests {
+        let mut held = &granted_ports(&request.service) & &request.ports;
+        held.retain(|port| claims(request, *port).iter().all(|it| !taken.contains(it)));
+        taken.extend(held.iter().flat_map(|port| claims(request, *port)));
+        granted.push(held);
+    }
     let mut outcomes = Vec::new();
-    for (index, request) in order {
-        let claims = || {
-            let families = request.families.iter();
-            families.flat_map(|family| request.ports.iter().map(|port| (*family, *port)))
-        };
-        let user = |claim: (Family, Port)| {
-            let of_ingress = has_ingress && is_new(request) && ingress::PORTS.contains(&claim.1);
-            let user = reserved_for(config, request, claim.1)
-                .or(of_ingress.then_some("the built-in Ingress controller"))
-                .or(taken.contains(&claim).then_some("another Service"))?;
+    for (request, held) in requests.iter().zip(granted) {
+        let user = |port: &Port| {
+            let is_taken = claims(request, *port).iter().any(|it| taken.contains(it));
+            let user = reserved_for(config, request, *port)
+                .or((has_ingress && ingress::PORTS.contains(port))
+                    .then_some("the built-in Ingress controller"))
+                .or(is_taken.then_some("another Service"))?;
             Some(format!(
-                "port {} of the nodes is used by {user}. {ADVICE}",
-                claim.1
+                "port {port} of the nodes is used by {user}. {ADVICE}"
             ))
         };
-        let outcome = match (claims().find_map(user), &request.requested) {
+        let mut outcome = match (
+            request.ports.difference(&held).find_map(user),
+            &request.requested,
+        ) {
             (Some(why), _) => Outcome::pending(Mode::Nodes, "PortInUse", why),
             (None, Err(why)) => Outcome::pending(Mode::Nodes, "InvalidAddress", why.clone()),
             (None, Ok(_)) => publish(request, &usable),
         };
-        taken.extend(claims().filter(|_| !outcome.addresses.is_empty()));
-        outcomes.push((index, outcome));
+        outcome.ports = if outcome.addresses.is_empty() {
+            held
+        } else {
+            request.ports.clone()
+        };
+        taken.extend(outcome.ports.iter().flat_map(|port| claims(request, *port)));
+        outcomes.push(outcome);
     }
-    outcomes.sort_by_key(|it| it.0);
-    outcomes.into_iter().map(|it| it.1).collect()
+    outcomes
 }
 
 fn reserved_for(config: &LoadBalancer, request: &Request, port: Port) -> Option<&'static str> {
@@ -124,6 +136,7 @@ fn publish(request: &Request, nodes: &[(&Node, BTreeSet<Port>)]) -> Outcome {
     Outcome {
         mode: Mode::Nodes,
         addresses,
+        ports: BTreeSet::new(),
         problem,
     }
 }

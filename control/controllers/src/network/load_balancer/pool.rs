@@ -16,7 +16,9 @@ pub(super) fn serves(config: &LoadBalancer, nodes: &[Arc<Node>], request: &Reque
     let is_of_node = |address: &IpAddr| {
         let has_it =
             |it: &Arc<Node>| node::public_address(it, Family::of(*address)) == Some(*address);
-        nodes.iter().any(has_it)
+        let is_held = Mode::of(&request.service) == Some(Mode::Pool)
+            && balancer::addresses(&request.service).any(|it| it == *address);
+        !is_held && nodes.iter().any(has_it)
     };
     (config.pools.iter()).any(|pool| request.families.contains(&pool.family()))
         && !request.requested.iter().flatten().any(is_of_node)
@@ -54,6 +56,7 @@ pub(super) fn assign(
         });
         outcomes.push(Outcome {
             mode: Mode::Pool,
+            ports: BTreeSet::new(),
             addresses: held
                 .filter(|it| allocator.take(request, *it).is_ok())
                 .collect(),
@@ -62,6 +65,11 @@ pub(super) fn assign(
     }
     // Only now: a node must not take a Service's address away by reporting it as its own.
     allocator.reserved.extend(of_nodes.chain(foreign));
+    // An address that is being given up is free once no status has it.
+    let listed = requests
+        .iter()
+        .flat_map(|it| balancer::addresses(&it.service));
+    (allocator.reserved).extend(listed.filter(|it| !allocator.holders.contains_key(it)));
     for only_requested in [true, false] {
         for (request, outcome) in requests.iter().zip(&mut outcomes) {
             for &family in request

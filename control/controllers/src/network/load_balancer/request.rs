@@ -36,6 +36,8 @@ pub(super) struct Request {
 pub(super) struct Outcome {
     pub mode: Mode,
     pub addresses: Vec<IpAddr>,
+    /// Its ports on the nodes' addresses. It keeps them while no node can serve it.
+    pub ports: BTreeSet<Port>,
     /// The reason and message of a warning.
     pub problem: Option<(&'static str, String)>,
 }
@@ -45,6 +47,7 @@ impl Outcome {
         Self {
             mode,
             addresses: Vec::new(),
+            ports: BTreeSet::new(),
             problem: Some((reason, message)),
         }
     }

@@ -1,8 +1,9 @@
 //! Writes an outcome to a Service. The condition's message begins with the addresses that were written, which shows whether another
 //! controller has replaced them since. Pure.
 
+use caravel_api::storage::annotation;
 use caravel_api::time;
-use caravel_net::balancer::{self, CONDITION, Mode};
+use caravel_net::balancer::{self, CLASS, CONDITION, Mode, PORTS, WARNING};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -13,6 +14,8 @@ use crate::events::EventRecord;
 
 pub(super) const IDENTITY: &str = "service-controller";
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
+/// Says whose the finalizer is where the status is lost, as after a restore.
+const MANAGED: &str = "caravel.io/load-balancer-managed";
 /// Between two writes of addresses that something else keeps clearing.
 const CONTEST_SECONDS: i64 = 10;
 
@@ -30,6 +33,21 @@ fn is_as_written(service: &Service) -> bool {
     let described = describe(balancer::ingress(service));
     let rest = balancer::condition(service).and_then(|it| it.message.strip_prefix(&described));
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+}
+
+pub(super) fn is_managed(service: &Service) -> bool {
+    balancer::condition(service).is_some() || annotation(&service.metadata, MANAGED).is_some()
+}
+
+/// Explains a Service that is new, or was ours, and has no address from MetalLB yet.
+pub(super) fn left_to_metallb(service: &Service, now: Timestamp) -> Option<Action> {
+    let created = service.metadata.creation_timestamp.as_ref()?.0;
+    let message = format!(
+        "MetalLB's CRDs are installed, so this Service is left to it. For the built-in load balancer, set loadBalancerClass: {CLASS}"
+    );
+    let event = EventRecord::normal(reference(service), IDENTITY, "LeftToMetalLB", message);
+    ((now < time::after(created, CONTEST_SECONDS) || is_managed(service)) && !is_foreign(service))
+        .then_some(Action::Emit(event))
 }
 
 /// Whether the Service has addresses that another controller wrote.
@@ -58,6 +76,10 @@ fn stripped(service: &Service, ingress: Option<Vec<LoadBalancerIngress>>) -> Ser
         let balancer = status.load_balancer.get_or_insert_default();
         balancer.ingress = Some(ingress).filter(|it| !it.is_empty());
     }
+    new.metadata
+        .annotations
+        .iter_mut()
+        .for_each(|all| drop(all.remove(MANAGED)));
     let finalizers = new.metadata.finalizers.iter_mut();
     finalizers.for_each(|all| all.retain(|it| it != FINALIZER));
     new
@@ -65,7 +87,7 @@ fn stripped(service: &Service, ingress: Option<Vec<LoadBalancerIngress>>) -> Ser
 
 /// Gives up a Service that this controller has managed.
 pub(super) fn release(service: &Service) -> Vec<Action> {
-    if balancer::condition(service).is_none() {
+    if !is_managed(service) {
         return Vec::new();
     }
     let new = stripped(service, (!is_foreign(service)).then(Vec::new));
@@ -86,8 +108,12 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
         Some((reason, _)) if ingress.is_empty() => ("False", *reason),
         _ => ("True", outcome.mode.reason()),
     };
+    if !outcome.ports.is_empty() {
+        let ports = Vec::from_iter(outcome.ports.iter().map(ToString::to_string));
+        message = format!("{message}{PORTS}{}.", ports.join(", "));
+    }
     if let Some((_, why)) = &outcome.problem {
-        message = format!("{message} Warning: {why}");
+        message = format!("{message}{WARNING}{why}");
     }
     let old = balancer::condition(service);
     let is_same = old.is_some_and(|it| it.reason == reason && it.message == message);
@@ -114,6 +140,8 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
     });
     let mut new = stripped(service, Some(ingress));
     (new.metadata.finalizers.get_or_insert_default()).push(FINALIZER.to_owned());
+    (new.metadata.annotations.get_or_insert_default())
+        .insert(MANAGED.to_owned(), "true".to_owned());
     let conditions = &mut new.status.get_or_insert_default().conditions;
     conditions.get_or_insert_default().push(Condition {
         type_: CONDITION.to_owned(),

@@ -8,7 +8,8 @@ use crate::settings::{LoadBalancer, Settings};
 use crate::testing::{cluster, decide};
 
 fn node(number: u8, ready: &str, in_use: &str) -> Value {
-    let annotations = json!({"network.caravel.io/ports-in-use": in_use});
+    let annotations =
+        json!({"network.caravel.io/ports-in-use": in_use, "network.caravel.io/segments": ""});
     json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": format!("n{number}"), "annotations": annotations},
         "status": {"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{number}")}],
             "conditions": [{"type": "Ready", "status": ready}]}})
@@ -24,9 +25,14 @@ fn service(name: &str, port: u16, more: Value) -> Value {
 
 /// With the address `has`, where this controller wrote `wrote`.
 fn holding(mut service: Value, reason: &str, wrote: &str, has: &str) -> Value {
+    let ports = if reason == "NodeAddresses" {
+        " Ports: TCP/80."
+    } else {
+        ""
+    };
     service["metadata"]["finalizers"] = json!(["service.kubernetes.io/load-balancer-cleanup"]);
     service["status"] = json!({"loadBalancer": {"ingress": [{"ip": has}]}, "conditions": [{"type": "caravel.io/LoadBalancer",
-        "status": "True", "reason": reason, "message": format!("Addresses: {wrote}."), "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
+        "status": "True", "reason": reason, "message": format!("Addresses: {wrote}.{ports}"), "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
     service
 }
 
@@ -88,7 +94,8 @@ async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
         (vec![plain("a", 80), plain("b", 80)], "a: 1 2 b: PortInUse"),
         (vec![plain("a", 80), held("b")], "a: PortInUse b: 1 2"),
         (vec![plain("a", 80), ingress.clone()], "a: PortInUse"),
-        (vec![held("a"), ingress], "a: 1 2"),
+        (vec![held("a"), ingress.clone()], "a: 1 2"),
+        (vec![holding(plain("a", 443), "NodeAddresses", "192.0.2.1", "192.0.2.1"), ingress], "a: PortInUse"),
         (vec![local()], "a: 1 2"),
         (vec![local(), slice], "a: 2"),
         (vec![at("192.0.2.2")], "a: 2"),
@@ -123,6 +130,7 @@ async fn a_pool_gives_each_service_its_own_address() {
         (vec![at("a", 80, 77)], "a: InvalidAddress"),
         (vec![at("a", 80, 1)], "a: 1"),
         (vec![held("a", "192.0.2.77")], "a: 10"),
+        (vec![plain("a"), holding(at("b", 80, 11), "PoolAddress", "192.0.2.10", "192.0.2.10")], "a: PoolExhausted b: 11"),
     ];
     for (objects, expected) in cases {
         let found = outcome(Some("192.0.2.9-192.0.2.11"), &objects).await;
@@ -135,6 +143,8 @@ async fn services_of_other_controllers_are_left_to_them() {
     let plain = || service("a", 80, json!({}));
     let class = |class: &str| service("a", 80, json!({"loadBalancerClass": class}));
     let held = |has| holding(plain(), "NodeAddresses", "192.0.2.1", has);
+    let mut restored = plain();
+    restored["metadata"]["annotations"] = json!({"caravel.io/load-balancer-managed": "true"});
     let mut foreign = plain();
     foreign["status"] = json!({"loadBalancer": {"ingress": [{"hostname": "example.com"}]}});
     let metallb = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
@@ -149,6 +159,7 @@ async fn services_of_other_controllers_are_left_to_them() {
         (Some(""), vec![held("192.0.2.1"), metallb.clone()], "a:"),
         (Some(""), vec![class("caravel.io/load-balancer"), metallb], "a: 1 2"),
         (None, vec![plain()], ""),
+        (None, vec![restored], "a:"),
         (None, vec![held("192.0.2.1")], "a:"),
     ];
     for (pool, objects, expected) in cases {

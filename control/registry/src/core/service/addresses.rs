@@ -68,7 +68,9 @@ pub fn carry(new: &mut ServiceSpec, old: &ServiceSpec) {
         new.ip_family_policy.clone_from(&old.ip_family_policy);
     }
     // The policy alone releases the secondary family.
-    if new.ip_family_policy.as_deref() == Some("SingleStack") {
+    if new.ip_family_policy.as_deref() == Some("SingleStack")
+        && new.ip_family_policy != old.ip_family_policy
+    {
         for (new, old) in [
             (&mut new.cluster_ips, &old.cluster_ips),
             (&mut new.ip_families, &old.ip_families),

@@ -121,7 +121,8 @@ impl Reconciler {
 
     async fn repair(&mut self, wanted: &Wanted, own: Option<&Node>) -> Result<(), NetworkError> {
         let config = &self.world.config;
-        let (ranges, site) = (wanted.ranges, self.uplink.site.clone());
+        let (ranges, mut site) = (wanted.ranges, self.uplink.site.clone());
+        site.segments.take_if(|_| config.tunnels == Some(false));
         let plan = routes::plan(
             &PeerNode { ranges, site },
             &wanted.peers,

@@ -119,6 +119,7 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
 /// `None` until everything is known: the previous daemon's rules stay until the new ones can be as complete.
 fn machine(world: &World, cluster: &Cluster) -> Option<Machine> {
     let has_slices = cluster.slices.wait_until_ready().now_or_never().is_some();
+    cluster.nodes.wait_until_ready().now_or_never()?.ok()?;
     let known = *world.services_known.borrow() && world.pods_known.load(Ordering::Acquire);
     let own = cluster
         .nodes

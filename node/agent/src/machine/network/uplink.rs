@@ -42,7 +42,10 @@ impl Uplink {
         world.annotate(node::SEGMENTS, Some(Vec::from_iter(segments).join(",")));
         world.annotate(
             node::OVERLAY,
-            uplink.site.always_tunnels.then(|| "always".into()),
+            world
+                .config
+                .tunnels
+                .map(|it| if it { "always" } else { "never" }.into()),
         );
         uplink
     }
@@ -69,7 +72,7 @@ impl Uplink {
         let site = Site {
             addresses: config.node_ips().collect(),
             segments: Some(segments),
-            always_tunnels: config.always_tunnels,
+            always_tunnels: config.tunnels == Some(true),
         };
         let tunnel = site.tunnel_address().map(|address| Tunnel {
             address,
