@@ -85,7 +85,7 @@ async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) ->
         tracing::warn!(cluster = has.join(","), own = %config.service_cidr, "this server's service-cidr is not the cluster's");
     }
     let object = json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": wanted}});
-    let object: ServiceCIDR = serde_json::from_value(object)?;
+    let object: ServiceCIDR = caravel_codec::from_value(&object)?;
     restore(verbs, &object, stored.as_deref(), |found| {
         let cidrs = found
             .spec

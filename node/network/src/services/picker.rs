@@ -8,17 +8,9 @@ use std::net::SocketAddr;
 use caravel_net::Family;
 
 use super::endpoints::Endpoint;
+pub(super) use super::ruleset::Picker;
 use super::ruleset::{RuleSet, Shared};
 use crate::syntax::Syntax as _;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Picker {
-    /// For node ports, whose key has no address.
-    pub by_port: bool,
-    /// For the second list of a destination that sends outside clients to local endpoints only.
-    pub local: bool,
-    pub count: usize,
-}
 
 impl Picker {
     /// Of the chain and of its map.

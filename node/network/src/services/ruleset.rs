@@ -4,10 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::picker::Picker;
-
 /// The endpoints of each UDP destination. A node port has the unspecified address.
 pub type UdpRoutes = BTreeMap<SocketAddr, Arc<BTreeSet<SocketAddr>>>;
+
+/// The shared chain and map for destinations with `count` endpoints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Picker {
+    /// For node ports, whose key has no address.
+    pub by_port: bool,
+    /// For the second list of a destination that sends outside clients to local endpoints only.
+    pub local: bool,
+    pub count: usize,
+}
 
 /// What many Services may need, and the table has once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
