@@ -4,25 +4,17 @@
 //! what it does not allow may still be allowed by RBAC.
 
 mod assigned;
+pub(crate) mod csi;
+mod view;
+
+pub use view::NodeView;
 
 use crate::attributes::Attributes;
 use crate::authz::Decision;
 use crate::{policy, rbac};
 use caravel_api::storage::claims_of;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
-use std::sync::{Arc, OnceLock};
-
-pub trait NodeView {
-    /// Every pod whose `spec.nodeName` is `node`.
-    fn pods_on(&self, node: &str) -> Vec<Arc<Pod>>;
-    /// The PersistentVolume that a claim is bound to.
-    fn volume_of_claim(&self, namespace: &str, claim: &str) -> Option<String>;
-    /// The UID of a registered Node.
-    fn uid_of_node(&self, node: &str) -> Option<String>;
-    fn uid_of_service_account(&self, namespace: &str, name: &str) -> Option<String>;
-    /// The `spec.nodeName` of the object that a request names.
-    fn node_of(&self, request: &Attributes<'_>) -> Option<String>;
-}
+use std::sync::OnceLock;
 
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
 
@@ -75,7 +67,10 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             } else {
                 Reference::ConfigMap
             };
-            related(&|pod| in_namespace(pod) && refers(pod, kind, request.name))
+            related(&|pod| {
+                in_namespace(pod) && refers(pod, kind, request.name)
+                    || resource == "secrets" && csi::needs_secret(pod, request, view)
+            })
         }
         ("", "persistentvolumeclaims") => match (request.verb, request.subresource) {
             ("get", "") | ("update" | "patch", "status") => {
@@ -336,6 +331,8 @@ fn environment<'a>(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::user::UserInfo;
     use caravel_api::selector::parse_fields;

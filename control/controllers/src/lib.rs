@@ -84,6 +84,7 @@ pub static CONTROLLERS: &[Row] = &[
     node::terminated_pods::CONTROLLER,
     storage::claim::CONTROLLER,
     storage::volume::CONTROLLER,
+    storage::attach::CONTROLLER,
     storage::ephemeral::CONTROLLER,
     storage::protection::CLAIMS,
     storage::protection::VOLUMES,

@@ -9,6 +9,7 @@ pub mod args;
 pub mod budgets;
 pub mod cluster;
 pub mod config;
+mod csi;
 pub mod decide;
 pub mod explain;
 pub mod extender;

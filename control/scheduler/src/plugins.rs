@@ -21,6 +21,7 @@ mod node_unschedulable;
 mod taint_toleration;
 mod topology_spread;
 mod volume_binding;
+mod volume_limits;
 mod volume_restrictions;
 
 /// Upstream's `MaxNodeScore`.
@@ -143,6 +144,11 @@ pub static PLUGINS: &[Plugin] = &[
         helps: hints::claims,
         advice: advice::claims,
         ..plugin("VolumeRestrictions")
+    },
+    Plugin {
+        filter: Some(volume_limits::filter),
+        helps: volume_limits::helps,
+        ..plugin("NodeVolumeLimits")
     },
     Plugin {
         filter: Some(volume_binding::filter),

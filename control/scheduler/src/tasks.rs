@@ -9,7 +9,9 @@ use caravel_api::Kind;
 use caravel_controllers::{Hand, recorder};
 use caravel_store::{EventKind, Gone, Store, Watch, WatchError, WatchItem};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{
+    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
+};
 use tokio::sync::mpsc;
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -69,9 +71,7 @@ type Wrote = (Arc<Pod>, Outcome);
 struct Watches {
     pods: Watch,
     nodes: Watch,
-    claims: Watch,
-    volumes: Watch,
-    classes: Watch,
+    storage: Vec<Watch>,
 }
 
 async fn schedule(world: World) {
@@ -97,12 +97,22 @@ async fn schedule(world: World) {
 async fn begin(world: &World, scheduler: &mut Scheduler) -> Result<Watches, WatchError> {
     let snapshot = world.store.snapshot();
     let watch = async |range| world.store.watch(range, snapshot.revision()).await;
+    let mut storage = Vec::new();
+    for row in [
+        PersistentVolumeClaim::row(),
+        PersistentVolume::row(),
+        StorageClass::row(),
+        CSIDriver::row(),
+        CSINode::row(),
+        CSIStorageCapacity::row(),
+        VolumeAttachment::row(),
+    ] {
+        storage.push(watch(row.prefix(None)).await?);
+    }
     let watches = Watches {
         pods: watch(Pod::row().prefix(None)).await?,
         nodes: watch(Node::row().prefix(None)).await?,
-        claims: watch(PersistentVolumeClaim::row().prefix(None)).await?,
-        volumes: watch(PersistentVolume::row().prefix(None)).await?,
-        classes: watch(StorageClass::row().prefix(None)).await?,
+        storage,
     };
     let now = Instant::now();
     for entry in snapshot.list(&Node::row().prefix(None)) {
@@ -137,13 +147,16 @@ async fn work(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -
             item = watches.nodes.next() => if let WatchItem::Event(event) = item? {
                 scheduler.node_changed(&event.entry, event.kind == EventKind::Deleted, Instant::now());
             },
-            item = watches.claims.next() => storage_changed(world, scheduler, item?),
-            item = watches.volumes.next() => storage_changed(world, scheduler, item?),
-            item = watches.classes.next() => storage_changed(world, scheduler, item?),
+            item = next_of(&mut watches.storage) => storage_changed(world, scheduler, item?),
             Some(wrote) = writes.join_next_with_id(), if !writes.is_empty() => ended(world, scheduler, &mut window, wrote),
             () = sleep_until(due) => {}
         }
     }
+}
+
+async fn next_of(watches: &mut [Watch]) -> Result<WatchItem, Gone> {
+    let all = watches.iter_mut().map(|it| Box::pin(it.next()));
+    futures::future::select_all(all).await.0
 }
 
 fn storage_changed(world: &World, scheduler: &mut Scheduler, item: WatchItem) {
@@ -161,11 +174,7 @@ fn catch_up(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -> 
             Instant::now(),
         );
     }
-    for watch in [
-        &mut watches.claims,
-        &mut watches.volumes,
-        &mut watches.classes,
-    ] {
+    for watch in &mut watches.storage {
         while let Some(event) = watch.try_next()? {
             storage_changed(world, scheduler, WatchItem::Event(event));
         }

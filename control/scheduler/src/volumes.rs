@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
+use caravel_api::selector::Selector;
 use caravel_api::storage::{
     SELECTED_NODE, annotation, claim_class, claim_of, volume_class, waits_for_consumer,
 };
@@ -17,10 +18,12 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::api::storage::v1::StorageClass;
 
+use crate::csi;
 use crate::lookup::Lookup;
 
 const ELSEWHERE: &str = "node(s) had volume node affinity conflict";
 const NONE_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";
+const NO_ROOM: &str = "node(s) did not have enough free storage";
 const GONE: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
@@ -37,6 +40,7 @@ pub struct Volumes {
     open: Vec<Open>,
     /// Claims that no other pod may use beside this one.
     pub alone: Vec<String>,
+    pub(crate) limits: csi::Limits,
 }
 
 /// What volumes need to know of a node.
@@ -57,6 +61,8 @@ struct Open {
     /// Volumes that are there, best first.
     volumes: Vec<(Arc<PersistentVolume>, Place)>,
     class: Option<Arc<StorageClass>>,
+    /// Where a new volume has room. `None` is everywhere.
+    room: Option<Vec<Selector>>,
 }
 
 /// How a claim gets its volume on a node.
@@ -72,7 +78,7 @@ impl Volumes {
         cluster: &impl Lookup,
         is_taken: &dyn Fn(&str) -> bool,
     ) -> Result<Volumes, Undecodable> {
-        let mut found = Volumes::default();
+        let (mut found, mut claims) = (Volumes::default(), Vec::new());
         let volumes = pod
             .spec
             .iter()
@@ -99,8 +105,10 @@ impl Volumes {
             {
                 found.alone.push(name);
             }
+            claims.push(claim.clone());
             found.add(claim, cluster, is_taken)?;
         }
+        found.limits = csi::Limits::read(&claims, cluster)?;
         found
             .open
             .sort_by_key(|open| matching::requested(&open.claim));
@@ -136,7 +144,9 @@ impl Volumes {
             }
         }
         let volumes = matching::candidates(volumes, &claim, false);
+        let room = class.as_ref().map(|it| csi::room(&claim, it, cluster));
         self.open.push(Open {
+            room: room.transpose()?.flatten(),
             selected: annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned),
             volumes: volumes
                 .into_iter()
@@ -164,8 +174,14 @@ impl Volumes {
         if !self.bound.iter().all(|place| reaches(place, node)) {
             reasons.push(ELSEWHERE);
         }
-        if self.choose(node).is_none() {
-            reasons.push(NONE_TO_BIND);
+        let lacks_room = |(open, choice): &(&Open, Choice<'_>)| {
+            let is_new = matches!(choice, Choice::Make) && open.selected.is_none();
+            let room = open.room.as_ref().filter(|_| is_new);
+            room.is_some_and(|all| !all.iter().any(|it| it.matches(node.labels)))
+        };
+        match self.choose(node) {
+            None => reasons.push(NONE_TO_BIND),
+            Some(chosen) => reasons.extend(chosen.iter().any(lacks_room).then_some(NO_ROOM)),
         }
         if self.gone {
             reasons.push(GONE);

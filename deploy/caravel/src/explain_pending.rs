@@ -14,7 +14,9 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Service,
 };
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{
+    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
+};
 use kube::api::ListParams;
 use std::io::{ErrorKind, Write as _};
 use std::process::ExitCode;
@@ -39,6 +41,12 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
     list::<PersistentVolumeClaim>(&client, &mut objects).await?;
     list::<PersistentVolume>(&client, &mut objects).await?;
     list::<StorageClass>(&client, &mut objects).await?;
+    if caravel_api::storage::claims_of(&pod).next().is_some() {
+        list::<CSIDriver>(&client, &mut objects).await?;
+        list::<CSINode>(&client, &mut objects).await?;
+        list::<CSIStorageCapacity>(&client, &mut objects).await?;
+        list::<VolumeAttachment>(&client, &mut objects).await?;
+    }
     if config
         .profile(&pod)
         .is_some_and(|profile| profile.args.default_spread.is_some())

@@ -147,6 +147,9 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         remove(&config.with_file_name(COPIED))?;
     }
     let _ = fs::remove_dir(places.etc.join("static-pods"));
+    for name in caravel_agent::PLUGIN_SOCKETS {
+        let _ = fs::remove_file(Path::new(KUBELET).join(name));
+    }
     for name in caravel_agent::PLUGIN_DIRECTORIES {
         let _ = fs::remove_dir(Path::new(KUBELET).join(name));
     }

@@ -32,9 +32,10 @@ impl Refusal {
         }
     }
 
-    /// A newer Node may say otherwise: its labels and taints are others' to change.
+    /// A newer Node may say otherwise: its labels, taints and extended resources are others' to change.
     pub fn depends_on_node(&self) -> bool {
         matches!(self.reason.as_str(), "NodeAffinity" | "TaintToleration")
+            || self.reason.contains('/')
     }
 }
 

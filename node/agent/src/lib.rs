@@ -7,7 +7,10 @@
 mod admission;
 mod config;
 mod container;
+mod csi;
+mod devices;
 mod machine;
+mod plugins;
 mod pod;
 mod pressure;
 mod probes;
@@ -21,7 +24,7 @@ mod world;
 
 pub use admission::Sysctls;
 pub use config::{Manifests, NodeConfig};
-pub use machine::closed::{PLUGIN_DIRECTORIES, close_directories};
+pub use machine::closed::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, close_directories};
 pub use machine::drain::Drain;
 pub use machine::rotation;
 pub use pressure::eviction::policy::{Amount, EvictionPolicy, Signal};

@@ -32,6 +32,7 @@ use crate::sources::static_pods;
 use crate::status::events::{Events, Recorder};
 use crate::tasks::{Tasks, blocking};
 use crate::world::World;
+use crate::{csi, devices, plugins};
 
 /// Runs a node until `shutdown`. Its containers go on after that.
 ///
@@ -129,6 +130,8 @@ pub async fn run_with(
         reported_health: watch::Sender::default(),
         annotations: watch::Sender::default(),
         heartbeat: Default::default(),
+        csi: csi::Csi::open(&config.data_dir)?,
+        devices: devices::Devices::open(&config.data_dir)?,
         shutdown: shutdown.clone(),
         config,
     });
@@ -237,6 +240,15 @@ pub async fn run_with(
     tasks.start(image_collection::keep(world.clone(), collector.clone()));
     let scraped = Arc::new(Scraped::new(&world.config.name, &world.config.run_dir));
     tasks.start(scraping::keep(world.clone(), scraped.clone()));
+
+    for work in [
+        plugins::registry::keep(world.clone()).boxed(),
+        csi::node_info::keep(world.clone(), nodes.clone()).boxed(),
+        devices::plugin::keep(world.clone()).boxed(),
+        devices::pod_resources::serve(world.clone()).boxed(),
+    ] {
+        tasks.start(shutdown.clone().run_until_cancelled_owned(work).map(drop));
+    }
 
     // 5. Pods last.
     let (wanted, statics) = watch::channel(Default::default());

@@ -55,6 +55,8 @@ pub(crate) struct World {
     /// What the Node's annotations are to be. `None` removes one.
     pub annotations: watch::Sender<BTreeMap<&'static str, Option<String>>>,
     pub heartbeat: parking_lot::Mutex<crate::machine::heartbeat::Heartbeat>,
+    pub csi: crate::csi::Csi,
+    pub devices: crate::devices::Devices,
     pub shutdown: CancellationToken,
 }
 

@@ -16,7 +16,7 @@ pub use fds::watch as async_fd;
 pub use runtime::{ExecOutput, Runtime, RuntimeError, Session, Size};
 pub use shims::{Shims, ShimsConfig};
 pub use spec::{
-    ContainerSpec, Device, ExecSpec, LogSpec, Mount, PidMode, Propagation, Qos, Resources,
+    ContainerSpec, Device, ExecSpec, Hook, LogSpec, Mount, PidMode, Propagation, Qos, Resources,
     SandboxSpec, Seccomp, Security, UserSpec,
 };
 pub use state::{Container, ContainerExit, ContainerState, Exit, Sandbox, Started, Stats, Written};

@@ -39,6 +39,21 @@ impl DeviceNode {
             gid: meta.gid(),
         }))
     }
+
+    pub fn of(device: &crate::spec::Device) -> std::io::Result<Option<DeviceNode>> {
+        let Some((block, major, minor)) = device.number else {
+            return Self::read(&device.source);
+        };
+        Ok(Some(DeviceNode {
+            path: device.target.clone(),
+            block,
+            major,
+            minor,
+            mode: 0o666,
+            uid: 0,
+            gid: 0,
+        }))
+    }
 }
 
 #[derive(Clone, Debug)]

@@ -21,6 +21,7 @@ use crate::spec::{ContainerSpec, PidMode, Propagation, Resources, Seccomp};
 use crate::state::Sandbox;
 use crate::user::Identity;
 
+mod hooks;
 mod mounts;
 
 pub use mounts::{is_covered, is_default_device, is_late};
@@ -91,6 +92,7 @@ pub fn build(context: &Context<'_>) -> Result<Spec, OciSpecError> {
     oci.set_process(Some(process(context, &capabilities)?));
     oci.set_linux(Some(linux(context, &capabilities)?));
     oci.set_annotations(None);
+    oci.set_hooks(hooks::build(&spec.hooks)?);
     Ok(oci)
 }
 

@@ -148,6 +148,21 @@ pub struct Device {
     pub target: PathBuf,
     /// Of `r`, `w`, `m`.
     pub permissions: String,
+    /// Whether it is a block device, and its major and minor number. With these, `source` is not read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub number: Option<(bool, i64, i64)>,
+}
+
+/// A program of the machine that runs at a stage of the container's life.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Hook {
+    /// As the OCI names it, such as `createContainer`.
+    pub stage: String,
+    pub path: PathBuf,
+    pub args: Vec<String>,
+    pub env: Vec<String>,
+    pub timeout_seconds: Option<i64>,
 }
 
 /// Where the CRI log goes. The shim rotates: `path`, `path.<timestamp>`.
@@ -199,6 +214,8 @@ pub struct ContainerSpec {
     pub security: Security,
     pub pid: PidMode,
     pub devices: Vec<Device>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hooks: Vec<Hook>,
     pub tty: bool,
     pub stdin: bool,
     /// The container's stdin closes when the first attached client goes.

@@ -24,6 +24,8 @@ pub use downward::Facts;
 pub use error::{Cause, VolumeError};
 pub use mounter::{FakeMounter, FileSystem, KernelMounter, Mounter};
 pub use needs::{Claimed, Needs, Objects, TokenRequest, needs};
+pub use ownership::apply_fs_group;
+pub use persistent::source as bound_volume;
 pub use setup::{refresh, setup};
 pub use sub_path::sub_path;
 pub use teardown::teardown;

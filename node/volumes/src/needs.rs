@@ -37,6 +37,8 @@ pub struct Objects {
     pub secrets: BTreeMap<String, Arc<Secret>>,
     /// Claims by name, each with the volume that it is bound to.
     pub claims: BTreeMap<String, Claimed>,
+    /// Where CSI drivers have put volumes, by their names in the Pod.
+    pub published: BTreeMap<String, std::path::PathBuf>,
     /// Tokens, or why there is none.
     pub tokens: BTreeMap<TokenRequest, Result<String, String>>,
 }

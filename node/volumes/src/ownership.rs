@@ -12,6 +12,14 @@ use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, Stat, chownat, fchmod, fchown, fstat, openat,
 };
 
+/// Gives the volume at `path` to the Pod's `fsGroup`, if it has one.
+///
+/// # Errors
+/// A file whose owner or mode cannot be changed.
+pub fn apply_fs_group(path: &std::path::Path, pod: &Pod) -> io::Result<()> {
+    give(&File::open(path)?, pod)
+}
+
 /// Does nothing for a Pod without a group, or where the top is the group's already and the Pod says that this is enough.
 pub(crate) fn give(volume: &File, pod: &Pod) -> io::Result<()> {
     let context = pod

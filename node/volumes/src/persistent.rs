@@ -5,6 +5,7 @@
 
 use std::fs::File;
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Pod, Volume};
@@ -25,6 +26,15 @@ pub(crate) fn setup(
     mounter: &mut dyn Mounter,
 ) -> Result<PathBuf, Cause> {
     let (spec, named) = source(pod, volume, name, objects)?;
+    if spec.volume_mode.as_deref() == Some("Block") {
+        let unsupported = || Cause::Unsupported("Block (spec.volumeMode)".into());
+        let path = spec.local.ok_or_else(unsupported)?.path;
+        return match std::fs::metadata(&path) {
+            Ok(found) if found.file_type().is_block_device() => Ok(path.into()),
+            Ok(_) => Err(Cause::Field(format!("{path} is not a block device"))),
+            Err(_) => Err(Cause::NoPath(path)),
+        };
+    }
     if let Some(source) = &spec.host_path {
         return host_path::prepare(source);
     }
@@ -67,7 +77,10 @@ pub(crate) fn setup(
 }
 
 /// What the claim is bound to, with the volume's name; or why the Pod cannot have it.
-fn source(
+///
+/// # Errors
+/// The claim is missing, unbound or another's, or the Pod uses it in the wrong mode.
+pub fn source(
     pod: &Pod,
     volume: &Volume,
     name: &str,
@@ -116,33 +129,40 @@ fn source(
         return refused("failed to fetch PV: the volume is bound to another claim".to_owned());
     }
     let mode = spec.volume_mode.as_deref().unwrap_or("Filesystem");
-    if mode == "Block" {
-        return Err(Cause::Unsupported("Block (spec.volumeMode)".into()));
-    }
-    if is_device(pod, &volume.name) {
+    let (as_device, as_directory) = uses(pod, &volume.name);
+    let wrong = match mode {
+        "Block" => as_directory.then_some("volumeMounts"),
+        _ => as_device.then_some("volumeDevices"),
+    };
+    if let Some(field) = wrong {
         return refused(format!(
-            "volume {} has volumeMode {mode}, but is specified in volumeDevices",
+            "volume {} has volumeMode {mode}, but is specified in {field}",
             volume.name
         ));
     }
     Ok((spec, bound.metadata.name.clone().unwrap_or_default()))
 }
 
-/// Does a container want the volume as a device?
-fn is_device(pod: &Pod, volume: &str) -> bool {
+/// Whether a container wants the volume as a device, and whether one wants to mount it.
+fn uses(pod: &Pod, volume: &str) -> (bool, bool) {
     let containers = pod.spec.iter().flat_map(|spec| {
         spec.containers
             .iter()
             .chain(spec.init_containers.iter().flatten())
     });
-    containers
-        .flat_map(|container| container.volume_devices.iter().flatten())
-        .any(|device| device.name == volume)
+    let mut devices = containers
+        .clone()
+        .flat_map(|it| &it.volume_devices)
+        .flatten();
+    let mut mounts = containers.flat_map(|it| &it.volume_mounts).flatten();
+    (
+        devices.any(|it| it.name == volume),
+        mounts.any(|it| it.name == volume),
+    )
 }
 
 fn kind_name(spec: &PersistentVolumeSpec) -> &'static str {
     match spec {
-        s if s.csi.is_some() => "csi",
         s if s.iscsi.is_some() => "iscsi",
         s if s.fc.is_some() => "fc",
         s if s.flex_volume.is_some() => "flexVolume",
@@ -217,8 +237,8 @@ mod tests {
                     .to_owned(),
             ),
             (
-                objects("Bound", json!({"csi": {"driver": "d", "volumeHandle": "h"}})),
-                "MountVolume.SetUp failed for volume \"v\" : volumes of kind csi are not supported by this version of Caravel".to_owned(),
+                objects("Bound", json!({"flexVolume": {"driver": "d"}})),
+                "MountVolume.SetUp failed for volume \"v\" : volumes of kind flexVolume are not supported by this version of Caravel".to_owned(),
             ),
             (objects("Pending", json!({})), format!("{gone}PVC is not bound")),
             (

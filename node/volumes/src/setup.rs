@@ -95,6 +95,9 @@ fn one(
     group: Option<u32>,
     mounter: &mut dyn Mounter,
 ) -> Result<PathBuf, Cause> {
+    if let Some(path) = objects.published.get(&volume.name) {
+        return Ok(path.clone());
+    }
     if let Some(source) = &volume.host_path {
         return host_path::prepare(source);
     }

@@ -10,6 +10,7 @@ pub mod clock;
 pub(crate) mod columns;
 pub mod conversion;
 pub mod cron;
+pub mod csi;
 pub mod definition;
 pub mod discovery;
 pub mod field;

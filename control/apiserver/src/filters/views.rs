@@ -96,6 +96,24 @@ impl NodeView for View<'_> {
     }
 
     /// Only where both name each other: a claim may name any volume.
+    fn csi_source(
+        &self,
+        namespace: &str,
+        claim: &str,
+    ) -> Option<k8s_openapi::api::core::v1::CSIPersistentVolumeSource> {
+        let volume = self.get::<PersistentVolume>("", &self.volume_of_claim(namespace, claim)?)?;
+        volume.spec.as_ref()?.csi.clone()
+    }
+
+    fn audiences_of_driver(&self, name: &str) -> Vec<String> {
+        let driver = self.get::<k8s_openapi::api::storage::v1::CSIDriver>("", name);
+        let requests = driver
+            .iter()
+            .flat_map(|it| &it.spec.token_requests)
+            .flatten();
+        requests.map(|it| it.audience.clone()).collect()
+    }
+
     fn volume_of_claim(&self, namespace: &str, name: &str) -> Option<String> {
         let claim = self.get::<PersistentVolumeClaim>(namespace, name)?;
         let volume =

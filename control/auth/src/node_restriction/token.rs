@@ -67,6 +67,7 @@ fn admit_audience(
         change.namespace,
     );
     if named
+        || crate::node_authorizer::csi::needs_audience(pod, audience, view)
         || Authorizer
             .authorize(&asked.named(change.name), view)
             .is_allowed()

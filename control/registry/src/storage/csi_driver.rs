@@ -12,10 +12,6 @@ impl Strategy for CSIDriver {
     const GENERATION: bool = true;
     const UNCONDITIONAL: bool = false;
 
-    fn warnings(&self, _: Option<&Self>) -> Vec<String> {
-        vec!["Caravel does not attach or mount CSI volumes yet: pods that use this driver will not start".to_owned()]
-    }
-
     fn apply_defaults(&mut self) {
         let spec = &mut self.spec;
         spec.attach_required.get_or_insert(true);

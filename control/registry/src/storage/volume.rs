@@ -115,9 +115,6 @@ impl Strategy for PersistentVolume {
         if spec_of(self).persistent_volume_reclaim_policy.as_deref() == Some("Recycle") {
             warnings.push("spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.".to_owned());
         }
-        if spec_of(self).csi.is_some() {
-            warnings.push("spec.csi: Caravel does not mount CSI volumes yet: pods that use this volume will not start".to_owned());
-        }
         warnings
     }
 }

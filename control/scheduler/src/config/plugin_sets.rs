@@ -19,12 +19,7 @@ const BUILT_IN: [(&str, &str); 6] = [
     ("bind", "DefaultBinder"),
 ];
 /// Upstream's default plugins that do not exist here: they can only be disabled.
-const ABSENT: [&str; 4] = [
-    "ImageLocality",
-    "VolumeZone",
-    "NodeVolumeLimits",
-    "DynamicResources",
-];
+const ABSENT: [&str; 3] = ["ImageLocality", "VolumeZone", "DynamicResources"];
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -8,10 +8,11 @@ mod verdicts;
 use super::findings::{Finding, Severity};
 use anyhow::Context as _;
 use caravel_client::{Api, Kubeconfig, connect};
+use caravel_codec::from_value;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service, ServiceAccount};
 use kube::api::{DeleteParams, ListParams, PostParams};
-use serde_json::{from_value, json};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use verdicts::{Observed, finding};
@@ -26,8 +27,9 @@ pub async fn findings(kubeconfig: &Kubeconfig, image: &str) -> Vec<Finding> {
         let client = connect::connect(&kubeconfig.config()).await?;
         let namespaces = Api::<Namespace>::all(client.clone());
         let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
-        let namespace =
-            from_value(json!({"metadata": {"generateName": "caravel-doctor-", "labels": labels}}))?;
+        let namespace = from_value(
+            &json!({"metadata": {"generateName": "caravel-doctor-", "labels": labels}}),
+        )?;
         let namespace = namespaces
             .create(&PostParams::default(), &namespace)
             .await?;
@@ -77,17 +79,17 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
         tokio::time::sleep(POLL).await;
     }
     let service = Api::<Service>::namespaced(client.clone(), namespace)
-        .create(&post, &from_value(pods::service())?)
+        .create(&post, &from_value(&pods::service())?)
         .await?;
     for node in &names {
-        api.create(&post, &from_value(pods::server(node, image))?)
+        api.create(&post, &from_value(&pods::server(node, image))?)
             .await?;
     }
     let servers = settled(&api, "server", START, pods::is_serving).await?;
     let serving = Vec::from_iter(servers.iter().filter(|it| pods::is_serving(it.1)));
     let targets = pods::targets(&serving, &nodes, &service);
     for (node, _) in &serving {
-        api.create(&post, &from_value(pods::client(node, image, &targets))?)
+        api.create(&post, &from_value(&pods::client(node, image, &targets))?)
             .await?;
     }
     let clients = settled(&api, "client", RUN, |it| pods::report(it).is_some());

@@ -199,13 +199,6 @@ pub(crate) fn container(
         ));
     }
     crate::admission::unsupported::admit_ephemeral(spec, container).map_err(SpecError::config)?;
-    if let Some(device) = container.volume_devices.iter().flatten().next() {
-        // `devicePath` is a place in the container and names no device of this machine.
-        return Err(SpecError::config(format!(
-            "volume {} has volumeMode Filesystem, but is specified in volumeDevices",
-            device.name
-        )));
-    }
     Ok(ContainerSpec {
         id: parts.id,
         pod_uid: pod.metadata.uid.clone().unwrap_or_default(),
@@ -241,12 +234,20 @@ fn is_only_read(spec: &PodSpec, volume: &str) -> bool {
         v.name == volume
             && (has_written_files(v)
                 || v.image.is_some()
+                || v.csi.as_ref().is_some_and(|it| it.read_only == Some(true))
                 || v.persistent_volume_claim.as_ref().is_some_and(reads))
     })
 }
 
+pub(crate) fn device_permissions(pod: &Pod, volume: &str) -> &'static str {
+    match pod.spec.as_ref().is_some_and(|it| is_only_read(it, volume)) {
+        true => "r",
+        false => "rwm",
+    }
+}
+
 /// A path in the container, as the API accepts it: a relative one starts at the root, and `..` cannot leave it.
-fn absolute(path: &str) -> PathBuf {
+pub(crate) fn absolute(path: &str) -> PathBuf {
     let mut clean = PathBuf::from("/");
     for part in path.split('/') {
         match part {
@@ -269,6 +270,7 @@ fn outlives_the_pod(v: &Volume) -> bool {
     v.host_path.is_some()
         || v.persistent_volume_claim.is_some()
         || v.nfs.is_some()
+        || v.csi.is_some()
         || v.image.is_some()
 }
 

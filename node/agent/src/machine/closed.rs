@@ -11,7 +11,15 @@ use anyhow::Context;
 use crate::NodeConfig;
 
 /// The kubelet creates these below its directory, and drivers mount them as a `hostPath` that must exist.
-pub const PLUGIN_DIRECTORIES: [&str; 4] = ["pods", "plugins", "plugins_registry", "device-plugins"];
+pub const PLUGIN_DIRECTORIES: [&str; 5] = [
+    "pods",
+    "plugins",
+    "plugins_registry",
+    "device-plugins",
+    "pod-resources",
+];
+/// The node serves these below the same directory.
+pub const PLUGIN_SOCKETS: [&str; 2] = ["device-plugins/kubelet.sock", "pod-resources/kubelet.sock"];
 
 /// To be called before anything is written there.
 ///

@@ -3,6 +3,7 @@
 //!
 //! Never removes a label, taint or condition that somebody else set. Upstream: pkg/kubelet/kubelet_node_status.go.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,6 +78,10 @@ async fn register_once(world: &World) -> kube::Result<Node> {
                 &node,
                 caravel_api::time::now(),
             ));
+            // A Node that was deleted while it had volumes mounted must not come back without them.
+            let in_use = Vec::from_iter(world.csi.in_use());
+            node.status.get_or_insert_default().volumes_in_use =
+                (!in_use.is_empty()).then_some(in_use);
             match world
                 .api
                 .request(nodes.create(&PostParams::default(), &node))
@@ -116,6 +121,8 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
     let mut last: Option<(Health, Vec<Image>, _)> = None;
     let mut due = Instant::now();
     let mut listed = false;
+    let mut devices = world.devices.counts.subscribe();
+    let mut told_devices = BTreeMap::new();
     world
         .events
         .node(&node, Kind::Normal, "Starting", "Starting kubelet.");
@@ -136,7 +143,8 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
             node = (*newer).clone();
         }
         let denied = gone || !node_status::says(&node, &health);
-        if changed || denied || Instant::now() >= due {
+        let counts = devices.borrow_and_update().clone();
+        if changed || denied || counts != told_devices || Instant::now() >= due {
             let became_ready = health.is_ready() && !node_status::is_ready(&node);
             let status = node_status::status(
                 &world.config,
@@ -149,6 +157,10 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
             let nodes = caravel_client::Api::<Node>::all(world.api.client());
             let mut patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
             node_status::replace_addresses(&mut patch["status"], &node);
+            for (resource, [capacity, allocatable]) in &counts {
+                patch["status"]["capacity"][resource] = capacity.to_string().into();
+                patch["status"]["allocatable"][resource] = allocatable.to_string().into();
+            }
             match world
                 .api
                 .request(nodes.patch_status(
@@ -160,6 +172,7 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
             {
                 Ok(written) => {
                     node = written;
+                    told_devices = counts;
                     due = Instant::now() + world.config.status_report;
                     world.reported_health.send_replace(health.clone());
                     last = Some((health, images, machine.size()));
@@ -191,6 +204,8 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
         tokio::select! {
             () = world.shutdown.cancelled() => return,
             _ = changes.changed() => {}
+            // A plugin may report a change every moment.
+            _ = devices.changed() => tokio::time::sleep(GLANCE / 4).await,
             () = called_unready(&world, &nodes, &node) => {}
             () = tokio::time::sleep(LOOK) => {}
         }

@@ -23,6 +23,8 @@ use crate::world::World;
 const SLACK: Duration = Duration::from_secs(5);
 /// How long the final statuses may take to reach the API.
 const REPORT: Duration = Duration::from_secs(5);
+/// For the CSI volumes of one group of pods.
+const UNMOUNT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Waits for the machine's shutdown and stops the pods then. Returns early if only the daemon stops.
@@ -66,12 +68,23 @@ async fn stop_pods(world: &World, budget: Duration) {
         let until = Instant::now() + Duration::from_secs(grace.unsigned_abs());
         let has_stopped = |view: &PodView| !stopped.contains(&view.uid) || !view.runs;
         wait_for_all(world, until.min(deadline) + SLACK, has_stopped).await;
+        // While the drivers still run: they have a higher priority.
+        let until = (Instant::now() + UNMOUNT).min(deadline + SLACK);
+        let unmounted = futures::future::join_all(group.iter().map(|it| unmount(world, it)));
+        let _ = tokio::time::timeout_at(until, unmounted).await;
     }
     let is_reported = |view: &PodView| !view.runs && view.reported;
     let until = Instant::now() + REPORT;
     wait_for_all(world, until, is_reported).await;
     let mut node = world.reported_health.subscribe();
     let _ = tokio::time::timeout_at(until, node.wait_for(Health::is_shutting_down)).await;
+}
+
+async fn unmount(world: &World, view: &PodView) {
+    if world.pods.by_uid(&view.uid).is_none_or(|it| !it.runs) {
+        // A failure is an event, and the volume stays recorded for the next boot.
+        let _ = crate::csi::unpublish::all(world, &view.pod).await;
+    }
 }
 
 async fn wait_for_all(world: &World, until: Instant, holds: impl Fn(&PodView) -> bool) {

@@ -214,6 +214,12 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
         reason: "CreateContainerError",
         message: format!("write the pod's files in {}: {e}", directory.display()),
     })?;
+    let edits = Box::pin(crate::devices::allocate::of_container(
+        world, pod, container,
+    ))
+    .await;
+    let edits = edits.map_err(SpecError::config)?;
+    let own_variables = Vec::from_iter(env.keys().cloned());
     let parts = Parts {
         id: order.id.clone(),
         restart: order.restart,
@@ -228,6 +234,16 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
         seccomp_root: world.config.kubelet_dir.join("seccomp"),
     };
     let mut spec = spec::container(pod, container, parts)?;
+    for device in container.volume_devices.iter().flatten() {
+        let missing = || SpecError::config(format!("volume {:?} is not set up", device.name));
+        spec.devices.push(caravel_runtime::Device {
+            source: order.volumes.get(&device.name).ok_or_else(missing)?.clone(),
+            target: spec::absolute(&device.device_path),
+            permissions: spec::device_permissions(pod, &device.name).into(),
+            number: None,
+        });
+    }
+    edits.apply(&mut spec, |name| own_variables.iter().any(|it| it == name));
     if let Some(id) = target {
         spec.pid = PidMode::Container(id);
     }

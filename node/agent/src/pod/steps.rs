@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::plan::PullPolicy;
 use crate::container::hosts;
 use crate::container::spec;
+use crate::csi;
 use crate::machine::network::policies;
 use crate::sources::api::{code, told};
 use crate::sources::claims;
@@ -136,6 +137,7 @@ pub(crate) async fn volumes(
         .await
         .map_err(|e| e.to_string())?;
     claims::check_node_affinity(&world.api, &world.config.name, &objects.claims).await?;
+    objects.published = Box::pin(csi::publish::all(world, pod, &objects)).await?;
     let (directory, facts, pod) = (pod_directory(world, pod), world.facts(&[]), pod.clone());
     blocking(move || caravel_volumes::setup(&directory, &pod, &objects, &facts, &mut KernelMounter))
         .await
@@ -301,6 +303,7 @@ async fn pull_secrets(world: &World, pod: &Pod) -> Vec<caravel_images::Credentia
 
 /// Gives back everything the pod holds; goes on until it is done.
 pub(crate) async fn clean_up(world: &World, pod: &Pod, containers: Vec<String>) {
+    let mut pause = RETRY / 4;
     while let Err(message) = clean_up_once(world, pod, &containers).await {
         tracing::warn!(
             pod = pod.metadata.name,
@@ -308,7 +311,8 @@ pub(crate) async fn clean_up(world: &World, pod: &Pod, containers: Vec<String>) 
             message,
             "pod not yet cleaned up"
         );
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(RETRY * 8);
     }
 }
 
@@ -330,6 +334,8 @@ async fn clean_up_once(world: &World, pod: &Pod, containers: &[String]) -> Resul
         .remove_sandbox(&uid)
         .await
         .map_err(|e| e.to_string())?;
+    world.devices.release(&uid).await;
+    Box::pin(csi::unpublish::all(world, pod)).await?;
     let directory = pod_directory(world, pod);
     blocking(move || caravel_volumes::teardown(&directory, &mut KernelMounter))
         .await

@@ -47,12 +47,28 @@ pub struct ContainerView {
 pub struct Pods {
     views: Arc<RwLock<BTreeMap<String, Arc<PodView>>>>,
     probes: Arc<RwLock<BTreeMap<String, BTreeMap<ProbeResult, u64>>>>,
+    /// What CSI drivers report, by the volume's path.
+    usage: Arc<RwLock<BTreeMap<PathBuf, VolumeUsage>>>,
 }
+
+/// Of bytes and of inodes: the total, what is available and what is used.
+pub(crate) type VolumeUsage = [Option<[u64; 3]>; 2];
 
 /// Container, type of probe, and whether it succeeded.
 pub(crate) type ProbeResult = (String, &'static str, bool);
 
 impl Pods {
+    pub(crate) fn report_volume(&self, path: &std::path::Path, usage: Option<VolumeUsage>) {
+        match usage {
+            Some(usage) => self.usage.write().insert(path.to_owned(), usage),
+            None => self.usage.write().remove(path),
+        };
+    }
+
+    pub(crate) fn volume_usage(&self, path: &std::path::Path) -> Option<VolumeUsage> {
+        self.usage.read().get(path).copied()
+    }
+
     /// By namespace and name; of two with the same name (one is ending) the one that is not ending.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<PodView>> {
         let pods = self.views.read();

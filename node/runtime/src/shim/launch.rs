@@ -181,7 +181,7 @@ fn specification(
     let devices = spec
         .devices
         .iter()
-        .map(|device| match DeviceNode::read(&device.source) {
+        .map(|device| match DeviceNode::of(device) {
             Ok(Some(node)) => Ok(node),
             Ok(None) => Err(format!("{} is not a device", device.source.display())),
             Err(error) => Err(format!("device {}: {error}", device.source.display())),

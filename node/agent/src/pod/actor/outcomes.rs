@@ -158,6 +158,11 @@ impl Actor {
             Done::Volumes(Ok(paths)) => {
                 self.setbacks = 0;
                 self.volumes = paths;
+                let (world, pod) = (self.world.clone(), self.pod.clone());
+                tasks::step(&mut self.jobs, async move {
+                    crate::csi::maintain::keep(&world, &pod).await;
+                    Done::Probed
+                });
                 self.seen.volumes = Stage::Ready(());
             }
             Done::Volumes(Err(message)) => {

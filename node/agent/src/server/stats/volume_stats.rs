@@ -2,50 +2,40 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use caravel_api::storage::claim_of;
-use nix::sys::statvfs::{Statvfs, statvfs};
+use nix::sys::statvfs::statvfs;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::Pods;
+use crate::status::pods::VolumeUsage;
 use crate::tasks::blocking;
 
 const WITHIN: Duration = Duration::from_secs(2);
 /// Held by the thread that looks. A dead NFS server keeps that one thread, not another at each scrape.
 static LOOKING: Mutex<()> = Mutex::const_new(());
 
-type Of = fn(&Statvfs) -> u64;
-
-const SERIES: &[(&str, &str, Of)] = &[
-    ("capacity_bytes", "Size of the volume.", |it| {
-        it.blocks() * it.fragment_size()
-    }),
-    (
-        "available_bytes",
-        "Bytes that can still be written.",
-        |it| it.blocks_available() * it.fragment_size(),
-    ),
-    ("used_bytes", "Bytes in use.", |it| {
-        it.blocks().saturating_sub(it.blocks_free()) * it.fragment_size()
-    }),
-    ("inodes", "Inodes of the volume.", Statvfs::files),
-    ("inodes_free", "Free inodes.", Statvfs::files_free),
-    ("inodes_used", "Inodes in use.", |it| {
-        it.files().saturating_sub(it.files_free())
-    }),
+/// In the order of [`VolumeUsage`].
+const SERIES: [(&str, &str); 6] = [
+    ("capacity_bytes", "Size of the volume."),
+    ("available_bytes", "Bytes that can still be written."),
+    ("used_bytes", "Bytes in use."),
+    ("inodes", "Inodes of the volume."),
+    ("inodes_free", "Free inodes."),
+    ("inodes_used", "Inodes in use."),
 ];
 
 /// Empty if the file systems do not answer in time.
 pub(crate) async fn page(pods: &Pods) -> String {
-    let claims = claims(pods);
+    let (claims, pods) = (claims(pods), pods.clone());
     let look = async {
         let turn = LOOKING.lock().await;
         blocking(move || {
             let _turn = turn;
-            render(claims)
+            render(claims, &pods)
         })
         .await
     };
@@ -74,17 +64,29 @@ fn claims(pods: &Pods) -> BTreeMap<String, PathBuf> {
     found
 }
 
-fn render(claims: BTreeMap<String, PathBuf>) -> String {
-    let seen: Vec<(String, Statvfs)> = claims
+/// `None` for a block device.
+fn measure(path: &Path) -> Option<VolumeUsage> {
+    let it = statvfs(path).ok().filter(|_| path.is_dir())?;
+    let used = it.blocks().saturating_sub(it.blocks_free());
+    let bytes = [it.blocks(), it.blocks_available(), used].map(|count| count * it.fragment_size());
+    let used = it.files().saturating_sub(it.files_free());
+    Some([Some(bytes), Some([it.files(), it.files_free(), used])])
+}
+
+fn render(claims: BTreeMap<String, PathBuf>, pods: &Pods) -> String {
+    let usage = |path: &Path| pods.volume_usage(path).or_else(|| measure(path));
+    let seen: Vec<(String, VolumeUsage)> = claims
         .into_iter()
-        .filter_map(|(labels, path)| Some((labels, statvfs(&path).ok()?)))
+        .filter_map(|(labels, path)| Some((labels, usage(&path)?)))
         .collect();
     let mut out = String::new();
-    for (name, help, value) in SERIES.iter().filter(|_| !seen.is_empty()) {
+    for (index, (name, help)) in SERIES.iter().enumerate().filter(|_| !seen.is_empty()) {
         let name = format!("kubelet_volume_stats_{name}");
         let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} gauge");
-        for (labels, stats) in &seen {
-            let _ = writeln!(out, "{name}{{{labels}}} {}", value(stats));
+        for (labels, usage) in &seen {
+            if let Some(values) = usage[index / 3] {
+                let _ = writeln!(out, "{name}{{{labels}}} {}", values[index % 3]);
+            }
         }
     }
     out

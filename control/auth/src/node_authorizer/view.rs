@@ -1,0 +1,27 @@
+//! What decisions about a node's requests need to know of the cluster.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Pod};
+
+use crate::attributes::Attributes;
+
+pub trait NodeView {
+    /// Every pod whose `spec.nodeName` is `node`.
+    fn pods_on(&self, node: &str) -> Vec<Arc<Pod>>;
+    /// The PersistentVolume that a claim is bound to.
+    fn volume_of_claim(&self, namespace: &str, claim: &str) -> Option<String>;
+    /// The CSI source of that volume.
+    fn csi_source(&self, _namespace: &str, _claim: &str) -> Option<CSIPersistentVolumeSource> {
+        None
+    }
+    /// The audiences in a CSIDriver's `tokenRequests`.
+    fn audiences_of_driver(&self, _name: &str) -> Vec<String> {
+        Vec::new()
+    }
+    /// The UID of a registered Node.
+    fn uid_of_node(&self, node: &str) -> Option<String>;
+    fn uid_of_service_account(&self, namespace: &str, name: &str) -> Option<String>;
+    /// The `spec.nodeName` of the object that a request names.
+    fn node_of(&self, request: &Attributes<'_>) -> Option<String>;
+}

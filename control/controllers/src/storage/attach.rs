@@ -1,0 +1,232 @@
+//! Attaches CSI volumes to the nodes whose pods need them, by VolumeAttachments that the driver's attacher acts on.
+//!
+//! Follows `pkg/controller/volume/attachdetach`. The key is a node. There is one worker, so that two nodes never both find a volume free.
+
+#[cfg(test)]
+mod tests;
+mod wakes;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::csi::{attachment_name, split_unique_name, unique_name};
+use caravel_api::storage::claims_of;
+use caravel_api::{Kind, ObjectName, time};
+use caravel_store::{Snapshot, Undecodable};
+use k8s_openapi::api::core::v1::{
+    AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
+};
+use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
+
+use super::binding;
+use crate::action::{Action, Plan, reference};
+use crate::events::EventRecord;
+use crate::row::{Row, Situation};
+
+const IDENTITY: &str = "attachdetach-controller";
+/// A volume that no pod needs and a NotReady node still reports in use is detached after this long, as upstream does.
+const FORCE_AFTER: Duration = Duration::from_secs(360);
+const RECHECK_SECONDS: i64 = 30;
+
+pub const CONTROLLER: Row = Row {
+    name: "persistentvolume-attach-detach",
+    identity: IDENTITY,
+    workers: 1,
+    wakes: wakes::ALL,
+    reconcile,
+};
+
+struct Wanted {
+    volume: Arc<PersistentVolume>,
+    source: CSIPersistentVolumeSource,
+    pods: Vec<Arc<Pod>>,
+}
+
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    situation: &Situation<'_>,
+) -> Result<Plan, Undecodable> {
+    let (name, mut plan) = (&key.name, Plan::nothing());
+    let node = cluster.get::<Node>(key)?;
+    let wanted = match node {
+        Some(_) => wanted_on(cluster, name)?,
+        None => BTreeMap::new(),
+    };
+    let all = cluster.all::<VolumeAttachment>(None);
+    let all = all.collect::<Result<Vec<_>, _>>()?;
+    let here = all.iter().filter(|it| it.spec.node_name == *name);
+    let here = BTreeMap::from_iter(here.filter_map(|it| Some((it.metadata.name.clone()?, it))));
+    let status = node.as_ref().and_then(|it| it.status.as_ref());
+    let attachment_of = |unique: &String| {
+        split_unique_name(unique).map(|(driver, handle)| attachment_name(driver, handle, name))
+    };
+    let in_use = status.iter().flat_map(|it| &it.volumes_in_use).flatten();
+    let in_use = BTreeMap::from_iter(in_use.filter_map(|it| Some((attachment_of(it)?, it))));
+    let before = status.and_then(|it| it.volumes_attached.clone());
+    let before = before.unwrap_or_default();
+    let mut listed = before.clone();
+    listed.retain(|it| split_unique_name(&it.name).is_none());
+    let mut list = |name: String| {
+        let device_path = String::new();
+        listed.push(AttachedVolume { name, device_path });
+    };
+
+    let (mut writes, mut events) = (Vec::new(), Vec::new());
+    for (id, attachment) in here.iter().filter(|it| !wanted.contains_key(it.0)) {
+        if attachment.metadata.deletion_timestamp.is_some() || !is_ours(id, attachment) {
+            continue;
+        }
+        // What a deleted node had mounted is not known.
+        let is_held = (node.is_none() || in_use.contains_key(id))
+            && !node.as_deref().is_some_and(is_out_of_service);
+        if is_held && !node.as_deref().is_some_and(caravel_net::node::is_ready) {
+            plan.waits.insert(id.clone());
+            plan.again(time::after(situation.now, RECHECK_SECONDS));
+        }
+        let waited = situation.last.waited.get(id);
+        if !is_held || plan.waits.contains(id) && waited.is_some_and(|it| *it >= FORCE_AFTER) {
+            writes.push(Action::delete(&***attachment));
+        } else if let Some(unique) = in_use.get(id).filter(|_| is_attached(attachment)) {
+            list((*unique).clone());
+        }
+    }
+    for (id, it) in &wanted {
+        let volume = it.volume.metadata.name.as_deref().unwrap_or_default();
+        let unique = unique_name(&it.source.driver, &it.source.volume_handle);
+        let outcome = match here.get(id) {
+            Some(attachment) if is_attached(attachment) => {
+                let is_new = before.iter().all(|it| it.name != unique);
+                list(unique);
+                is_new.then(|| {
+                    Ok(format!(
+                        "AttachVolume.Attach succeeded for volume {volume:?} "
+                    ))
+                })
+            }
+            Some(attachment) => {
+                let status = attachment.status.as_ref();
+                let error = status.and_then(|it| it.attach_error.as_ref()?.message.as_ref());
+                error.map(|it| {
+                    Err(format!(
+                        "AttachVolume.Attach failed for volume {volume:?} : {it}"
+                    ))
+                })
+            }
+            None if is_taken(it, &all) => {
+                plan.again(time::after(situation.now, RECHECK_SECONDS));
+                Some(Err(format!(
+                    "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to one node and can't be attached to another"
+                )))
+            }
+            None => {
+                writes.push(Action::create(&attachment(id, it, name)));
+                None
+            }
+        };
+        for (pod, outcome) in it
+            .pods
+            .iter()
+            .filter_map(|pod| Some((pod, outcome.clone()?)))
+        {
+            let pod = reference(&**pod);
+            events.push(Action::Emit(match outcome {
+                Ok(text) => EventRecord::normal(pod, IDENTITY, "SuccessfulAttachVolume", text),
+                Err(text) => EventRecord::warning(pod, IDENTITY, "FailedAttachVolume", text),
+            }));
+        }
+    }
+
+    // First: if the node has begun to use a volume since the snapshot, this write fails and nothing is detached.
+    listed.sort_by(|a, b| a.name.cmp(&b.name));
+    if let Some(node) = node.as_ref().filter(|_| listed != before) {
+        let mut node = Node::clone(node);
+        node.status.get_or_insert_default().volumes_attached = Some(listed);
+        plan.push(Action::update_status(&node));
+    }
+    plan.actions.extend(events.into_iter().chain(writes));
+    Ok(plan)
+}
+
+/// By the name of the VolumeAttachment.
+fn wanted_on(cluster: &Snapshot, node: &str) -> Result<BTreeMap<String, Wanted>, Undecodable> {
+    let (pods, mut wanted) = (Pod::row().prefix(None), BTreeMap::new());
+    for entry in cluster.on_node(node).filter(|it| pods.contains(&it.key)) {
+        let pod = entry.decode::<Pod>()?;
+        for claim in claims_of(&pod).filter(|_| !caravel_pod::status::is_terminal(&pod)) {
+            let claim = ObjectName::new(entry.meta.namespace.clone(), claim);
+            let Some(volume) = bound_volume(cluster, &claim)? else {
+                continue;
+            };
+            let Some(source) = volume.spec.as_ref().and_then(|it| it.csi.clone()) else {
+                continue;
+            };
+            let driver = cluster.get::<CSIDriver>(&ObjectName::cluster(&source.driver))?;
+            if driver.is_none_or(|it| it.spec.attach_required != Some(false)) {
+                let id = attachment_name(&source.driver, &source.volume_handle, node);
+                let pods = Vec::new();
+                let new = Wanted {
+                    volume,
+                    source,
+                    pods,
+                };
+                wanted.entry(id).or_insert(new).pods.push(pod.clone());
+            }
+        }
+    }
+    Ok(wanted)
+}
+
+fn bound_volume(
+    cluster: &Snapshot,
+    claim: &ObjectName,
+) -> Result<Option<Arc<PersistentVolume>>, Undecodable> {
+    let Some(claim) = cluster.get::<PersistentVolumeClaim>(claim)? else {
+        return Ok(None);
+    };
+    let name = ObjectName::cluster(binding::volume_of(&claim).unwrap_or_default());
+    let owner = |it: &PersistentVolume| it.spec.as_ref()?.claim_ref.as_ref()?.uid.clone();
+    let volume = cluster.get::<PersistentVolume>(&name)?;
+    Ok(volume.filter(|it| owner(it) == claim.metadata.uid))
+}
+
+/// Others may create VolumeAttachments for their own purposes.
+fn is_ours(name: &str, attachment: &VolumeAttachment) -> bool {
+    name.strip_prefix("csi-").is_some_and(|it| it.len() == 64)
+        && attachment.spec.source.persistent_volume_name.is_some()
+}
+
+fn is_attached(attachment: &VolumeAttachment) -> bool {
+    attachment.metadata.deletion_timestamp.is_none()
+        && attachment.status.as_ref().is_some_and(|it| it.attached)
+}
+
+fn is_out_of_service(node: &Node) -> bool {
+    let mut taints = node.spec.iter().flat_map(|it| &it.taints).flatten();
+    taints.any(|it| it.key == "node.kubernetes.io/out-of-service")
+}
+
+/// Whether a volume for one node may be attached to another. Until a VolumeAttachment is gone, it may.
+fn is_taken(wanted: &Wanted, all: &[Arc<VolumeAttachment>]) -> bool {
+    let mut modes = wanted
+        .volume
+        .spec
+        .iter()
+        .flat_map(|it| &it.access_modes)
+        .flatten();
+    let (driver, handle) = (&wanted.source.driver, &wanted.source.volume_handle);
+    let mut of_driver = all.iter().filter(|it| it.spec.attacher == *driver);
+    !modes.any(|it| it.ends_with("Many"))
+        && of_driver
+            .any(|it| it.metadata.name == Some(attachment_name(driver, handle, &it.spec.node_name)))
+}
+
+fn attachment(name: &str, wanted: &Wanted, node: &str) -> VolumeAttachment {
+    let mut it = VolumeAttachment::default();
+    it.metadata.name = Some(name.to_owned());
+    it.spec.attacher.clone_from(&wanted.source.driver);
+    it.spec.node_name = node.to_owned();
+    it.spec.source.persistent_volume_name = wanted.volume.metadata.name.clone();
+    it
+}

@@ -1,0 +1,69 @@
+//! When a volume is attached and detached.
+
+use caravel_api::csi::attachment_name;
+
+use crate::testing::plan_waited;
+
+const UNIQUE: &str = "kubernetes.io/csi/d^h";
+
+fn node(is_ready: bool, in_use: bool, listed: bool, spec: &str) -> String {
+    let ready = if is_ready { "True" } else { "Unknown" };
+    let in_use = if in_use { UNIQUE } else { "" };
+    let listed = listed.then(|| format!("{{name: {UNIQUE}, devicePath: ''}}"));
+    format!(
+        "{{apiVersion: v1, kind: Node, metadata: {{name: n1}}, spec: {{{spec}}}, status: {{conditions: [{{type: Ready, status: '{ready}'}}],
+          volumesInUse: [{in_use}], volumesAttached: [{}]}}}}",
+        listed.unwrap_or_default()
+    )
+}
+
+fn attachment(node: &str, is_attached: bool) -> String {
+    format!(
+        "{{apiVersion: storage.k8s.io/v1, kind: VolumeAttachment, metadata: {{name: {}}},
+          spec: {{attacher: d, nodeName: {node}, source: {{persistentVolumeName: v}}}}, status: {{attached: {is_attached}}}}}",
+        attachment_name("d", "h", node)
+    )
+}
+
+fn pod(mode: &str) -> String {
+    format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a}},
+          spec: {{nodeName: n1, containers: [], volumes: [{{name: x, persistentVolumeClaim: {{claimName: c}}}}]}}}}
+---
+{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: c, namespace: a, uid: c}}, spec: {{volumeName: v}}}}
+---
+{{apiVersion: v1, kind: PersistentVolume, metadata: {{name: v}},
+          spec: {{accessModes: [{mode}], claimRef: {{uid: c}}, csi: {{driver: d, volumeHandle: h}}}}}}"
+    )
+}
+
+#[tokio::test]
+async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
+    let idle = || node(true, false, false, "");
+    let (once, own) = (|| pod("ReadWriteOnce"), || attachment("n1", true));
+    let tainted = "taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]";
+    let unattachable = "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: d}, spec: {attachRequired: false}}";
+    #[rustfmt::skip] // a table
+    let cases = [
+        (0, vec![idle(), once()], "create"),
+        (0, vec![idle(), once(), unattachable.into()], ""),
+        (0, vec![idle(), once(), attachment("n1", false)], ""),
+        (0, vec![idle(), once(), own()], "status event"),
+        (0, vec![node(true, true, true, ""), once(), own()], ""),
+        (0, vec![idle(), once(), attachment("n2", false)], "event again"),
+        (0, vec![idle(), pod("ReadWriteMany"), attachment("n2", true)], "create"),
+        (0, vec![node(true, false, true, ""), own()], "status delete"),
+        (999, vec![node(true, true, true, ""), own()], ""),
+        (350, vec![node(false, true, true, ""), own()], "again"),
+        (360, vec![node(false, true, true, ""), own()], "status delete again"),
+        (999, vec![node(false, true, true, ""), once(), own()], ""),
+        (0, vec![node(false, true, true, tainted), own()], "status delete"),
+        (0, vec![own()], "again"),
+        (360, vec![own()], "delete again"),
+    ];
+    for (index, (waited, objects, expected)) in cases.into_iter().enumerate() {
+        let plan = plan_waited(waited, &super::CONTROLLER, "n1", &objects).await;
+        let verbs = Vec::from_iter(plan.lines().filter_map(|it| it.split(' ').next()));
+        assert_eq!(verbs.join(" "), expected, "case {index}: {plan}");
+    }
+}

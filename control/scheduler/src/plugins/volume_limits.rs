@@ -1,0 +1,31 @@
+//! A node gets no more CSI volumes than their driver can attach to it.
+
+use caravel_api::ObjectName;
+
+use super::{Filter, Verdict};
+use crate::cluster::{Change, Cluster};
+use crate::pod::PodView;
+
+pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
+    let limits = Some(&pod.volumes.limits).filter(|it| !it.is_empty())?;
+    Some(Box::new(|node| {
+        let claims = node.pods.values().flat_map(|pod| {
+            let claims = pod.claims.iter();
+            claims.map(|claim| ObjectName::new(pod.name.namespace.clone(), claim))
+        });
+        match limits.allow(&node.name, claims) {
+            true => Verdict::Fits,
+            false => Verdict::crowded("node(s) exceed max volume count"),
+        }
+    }))
+}
+
+pub fn helps(_: &PodView, change: Change<'_>) -> bool {
+    match change {
+        Change::Pod { before, after, .. } => {
+            after.is_none() && before.is_some_and(|it| it.uses(None))
+        }
+        Change::Storage(claim) => claim.is_none(),
+        _ => false,
+    }
+}

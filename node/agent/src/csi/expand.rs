@@ -1,0 +1,176 @@
+//! The node's step of growing a volume, after the driver's resizer has done its own. Follows `operationexecutor/node_expander.go`.
+
+use caravel_api::storage::annotation;
+use caravel_api::{Quantity, time};
+use caravel_kubelet::csi::expand::Size;
+use caravel_kubelet::csi::{Expand, Feature};
+use caravel_volumes::Claimed;
+use k8s_openapi::api::core::v1::{
+    PersistentVolumeClaim as Claim, PersistentVolumeClaimCondition as Condition, Pod,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
+use tonic::Code;
+
+use super::client::{Driver, TIMEOUT};
+use super::request;
+use super::volume::Volume;
+use crate::plugins::socket::call;
+use crate::sources::api::told;
+use crate::status::events::Kind;
+use crate::world::World;
+
+const STORAGE: &str = "storage";
+const ERROR: &str = "NodeResizeError";
+const PENDING: &str = "FileSystemResizePending";
+const OF_RESIZING: [&str; 4] = ["Resizing", PENDING, ERROR, "ControllerResizeError"];
+
+/// The size that the claim waits for.
+fn pending(claimed: &Claimed) -> Option<&Text> {
+    let (status, volume) = (claimed.claim.status.as_ref()?, claimed.volume.as_ref()?);
+    let size = volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE)?;
+    let stages = status.allocated_resource_statuses.as_ref();
+    let is_due = match stages.and_then(|it| it.get(STORAGE)).map(String::as_str) {
+        Some(stage) => matches!(stage, "NodeResizePending" | "NodeResizeInProgress"),
+        // Older resizers set only the condition.
+        None => (status.conditions.iter().flatten()).any(|it| it.type_ == PENDING),
+    };
+    is_due.then_some(size)
+}
+
+pub(super) fn capacity(volume: &Volume) -> Option<&Text> {
+    let status = volume.claimed.as_ref()?.claim.status.as_ref()?;
+    status.capacity.as_ref()?.get(STORAGE)
+}
+
+/// With the volume's lock held. A failure is an event: the volume is usable at its old size.
+pub(super) async fn if_pending(
+    world: &World,
+    pod: &Pod,
+    volume: &Volume,
+    driver: &Driver,
+    features: &[Feature],
+) {
+    let can = features.contains(&Feature::Expand) && !volume.read_only;
+    let claimed = volume.claimed.as_ref().filter(|_| can);
+    let Some((claimed, size)) = claimed.and_then(|it| Some((it, pending(it)?))) else {
+        return;
+    };
+    let grown = async {
+        let claim = report(
+            world,
+            &claimed.claim,
+            Some("NodeResizeInProgress"),
+            None,
+            None,
+        )
+        .await?;
+        let message = message(world, pod, volume, features, size).await?;
+        let mut client = driver.client();
+        let Err(failure) = call(TIMEOUT, message, |it| client.node_expand_volume(it)).await else {
+            return report(world, &claim, None, Some(size), None).await;
+        };
+        let stage = match failure.code {
+            Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
+            _ => "NodeResizeInProgress",
+        };
+        if failure.is_final() && failure.code != Code::FailedPrecondition {
+            let why = format!("failed to expand pvc with {failure}");
+            report(world, &claim, Some(stage), None, Some(why)).await?;
+        }
+        Err(failure.into())
+    };
+    let (name, node) = (&volume.name, &world.config.name);
+    let (kind, reason, message) = match grown.await {
+        Ok(_) => (
+            Kind::Normal,
+            "FileSystemResizeSuccessful",
+            format!("MountVolume.NodeExpandVolume succeeded for volume {name:?} {node}"),
+        ),
+        Err(why) => (
+            Kind::Warning,
+            "VolumeResizeFailed",
+            format!("NodeExpandVolume.NodeExpandVolume failed for volume {name:?} : {why}"),
+        ),
+    };
+    world.events.pod(pod, kind, reason, message);
+}
+
+/// A volume that several nodes have mounted is grown on each, although the first one finishes the claim.
+pub(super) async fn follow_other_node(
+    world: &World,
+    pod: &Pod,
+    volume: &Volume,
+    driver: &Driver,
+    features: &[Feature],
+) -> Result<(), String> {
+    let is_shared = volume.access_modes.iter().any(|it| it == "ReadWriteMany");
+    let key = "volume.kubernetes.io/node-expansion-not-required";
+    let is_exempt = (volume.claimed.iter()).any(|it| annotation(&it.claim.metadata, key).is_some());
+    if let Some(size) = capacity(volume).filter(|_| is_shared && !is_exempt && !volume.read_only) {
+        let message = message(world, pod, volume, features, size).await?;
+        let mut client = driver.client();
+        call(TIMEOUT, message, |it| client.node_expand_volume(it)).await?;
+    }
+    Ok(())
+}
+
+async fn message(
+    world: &World,
+    pod: &Pod,
+    volume: &Volume,
+    features: &[Feature],
+    size: &Text,
+) -> Result<Expand, String> {
+    let (directory, uid) = (&world.config.kubelet_dir, pod.metadata.uid.as_deref());
+    let staging = (features.contains(&Feature::Stage)).then(|| volume.staging_path(directory));
+    let target = volume.target_path(directory, uid.unwrap_or_default());
+    let required_bytes = Quantity::parse(&size.0).map_or(0, |it| it.value());
+    Ok(Expand {
+        volume_id: volume.source.volume_handle.clone(),
+        path: target.display().to_string(),
+        size: Some(Size { required_bytes }),
+        staging_path: staging.unwrap_or_default().display().to_string(),
+        access: Some(volume.access(features, None)),
+        secrets: request::secrets(world, volume.source.node_expand_secret_ref.as_ref()).await?,
+    })
+}
+
+/// Fails if the claim has changed since it was read. With a `capacity`, the resize is over.
+async fn report(
+    world: &World,
+    claim: &Claim,
+    stage: Option<&str>,
+    capacity: Option<&Text>,
+    error: Option<String>,
+) -> Result<Claim, String> {
+    let status = claim.status.clone().unwrap_or_default();
+    let mut conditions = status.conditions.unwrap_or_default();
+    conditions.retain(|it| capacity.is_none() || !OF_RESIZING.contains(&it.type_.as_str()));
+    if let Some(why) = error {
+        conditions.retain(|it| it.type_ != ERROR);
+        conditions.push(Condition {
+            type_: ERROR.into(),
+            status: "True".into(),
+            message: Some(why),
+            last_transition_time: Some(time::time(time::now())),
+            ..Condition::default()
+        });
+    }
+    let mut changed = Claim::default();
+    changed.status.get_or_insert_default().conditions = Some(conditions);
+    let conditions = caravel_codec::to_value(&changed)["status"]["conditions"].take();
+    let meta = &claim.metadata;
+    let mut patch = json!({
+        "metadata": {"resourceVersion": meta.resource_version},
+        "status": {"conditions": conditions, "allocatedResourceStatuses": {STORAGE: stage}},
+    });
+    if let Some(size) = capacity {
+        patch["status"]["capacity"] = json!({STORAGE: size.0});
+    }
+    let claims = (world.api).namespaced::<Claim>(meta.namespace.as_deref().unwrap_or_default());
+    let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
+    let written = claims.patch_status(meta.name.as_deref().unwrap_or_default(), &params, &patch);
+    world.api.request(written).await.map_err(|it| told(&it))
+}

@@ -1,0 +1,164 @@
+//! Publishes the registered drivers in the node's CSINode, labels and annotation. Follows `pkg/volume/csi/nodeinfomanager`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_kubelet::csi::Empty;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, VolumeNodeResources};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::api::{Patch, PatchParams, PostParams};
+use kube::runtime::reflector::{ObjectRef, Store};
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::client::Driver;
+use super::{attachment, request};
+use crate::plugins::socket::call;
+use crate::sources::api::{code, told};
+use crate::world::World;
+
+const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
+/// After the daemon's start, drivers have this long to register again before they are removed.
+const SETTLE: Duration = Duration::from_secs(10);
+const PERIOD: Duration = Duration::from_secs(5);
+
+/// Fails if the driver's topology contradicts the node's labels.
+pub(super) async fn add(world: &World, driver: &Driver) -> Result<(), String> {
+    let nodes = caravel_client::Api::<Node>::all(world.api.client());
+    let node = world.api.request(nodes.get(&world.config.name)).await;
+    let node = node.map_err(|it| told(&it))?;
+    for (key, value) in &driver.topology {
+        let labels = node.metadata.labels.as_ref();
+        if let Some(other) = labels.and_then(|it| it.get(key)).filter(|it| *it != value) {
+            return Err(format!(
+                "detected topology value collision: driver reported {key:?}:{value:?} but existing label is {key:?}:{other:?}"
+            ));
+        }
+    }
+    write(world, &node, true).await.map_err(|it| told(&it))
+}
+
+/// Also repairs `volumesInUse`. Never returns.
+pub(crate) async fn keep(world: Arc<World>, nodes: Store<Node>) {
+    let mut changes = world.csi.drivers.subscribe();
+    let (mut written, mut refreshed) = (None, BTreeMap::new());
+    tokio::time::sleep(SETTLE).await;
+    loop {
+        changes.mark_unchanged();
+        if let Some(node) = nodes.get(&ObjectRef::new(&world.config.name)) {
+            refresh_limits(&world, &mut refreshed).await;
+            // A Node that was deleted and has registered again has another UID.
+            let wanted = Some((node.metadata.uid.clone(), entries(&world)));
+            if written != wanted {
+                match write(&world, &node, false).await {
+                    Ok(()) => written = wanted,
+                    Err(error) => tracing::debug!(%error, "CSINode not written"),
+                }
+            }
+            attachment::repair_in_use(&world, &node).await;
+        }
+        if tokio::time::timeout(PERIOD, changes.changed())
+            .await
+            .is_ok()
+        {
+            written = None;
+        }
+    }
+}
+
+/// Asks the drivers with `nodeAllocatableUpdatePeriodSeconds` for their limit again.
+async fn refresh_limits(world: &World, due: &mut BTreeMap<String, Instant>) {
+    let drivers = world.csi.drivers.borrow().clone();
+    due.retain(|name, at| *at > Instant::now() && drivers.iter().any(|it| it.name == *name));
+    for driver in drivers {
+        if due.contains_key(&driver.name) {
+            continue;
+        }
+        let settings = request::settings(world, &driver.name).await;
+        let period = settings.unwrap_or_default();
+        let period = period.node_allocatable_update_period_seconds;
+        let seconds = period.map_or(60, |it| it.unsigned_abs().min(86_400));
+        due.insert(
+            driver.name.clone(),
+            Instant::now() + Duration::from_secs(seconds),
+        );
+        let mut client = driver.client();
+        if period.is_some()
+            && let Ok(info) = call(PERIOD, Empty {}, |it| client.node_get_info(it)).await
+        {
+            *driver.max_volumes.lock() = info.max_volumes;
+        }
+    }
+}
+
+fn entries(world: &World) -> BTreeMap<String, CSINodeDriver> {
+    let entry = |driver: &Arc<Driver>| {
+        let limit = i32::try_from(*driver.max_volumes.lock()).unwrap_or(i32::MAX);
+        let entry = CSINodeDriver {
+            name: driver.name.clone(),
+            node_id: driver.node_id.clone(),
+            topology_keys: Some(Vec::from_iter(driver.topology.keys().cloned()))
+                .filter(|it| !it.is_empty()),
+            allocatable: (limit > 0).then_some(VolumeNodeResources { count: Some(limit) }),
+        };
+        (driver.name.clone(), entry)
+    };
+    world.csi.drivers.borrow().iter().map(entry).collect()
+}
+
+/// With `only_add`, drivers that are not registered stay listed.
+async fn write(world: &World, node: &Node, only_add: bool) -> kube::Result<()> {
+    let _turn = world.csi.writing_node_info.lock().await;
+    let (api, name, params) = (&world.api, &world.config.name, PostParams::default());
+    let objects = caravel_client::Api::<CSINode>::all(api.client());
+    let owners = Some(vec![OwnerReference {
+        api_version: "v1".into(),
+        kind: "Node".into(),
+        name: name.clone(),
+        uid: node.metadata.uid.clone().unwrap_or_default(),
+        ..OwnerReference::default()
+    }]);
+    let mut object = match api.request(objects.get(name)).await {
+        Err(error) if code(&error) == Some(404) => {
+            let mut new = CSINode::default();
+            new.metadata.name = Some(name.clone());
+            new.metadata.owner_references.clone_from(&owners);
+            api.request(objects.create(&params, &new)).await?
+        }
+        found => found?,
+    };
+    let mut wanted = entries(world);
+    for old in object.spec.drivers.iter().filter(|_| only_add) {
+        wanted.entry(old.name.clone()).or_insert(old.clone());
+    }
+    let wanted = Vec::from_iter(wanted.into_values());
+
+    let ids = BTreeMap::from_iter(wanted.iter().map(|it| (&it.name, &it.node_id)));
+    let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
+    let drivers = world.csi.drivers.borrow().clone();
+    let labels = BTreeMap::from_iter(drivers.iter().flat_map(|it| &it.topology));
+    if ids.is_some() || caravel_api::storage::annotation(&node.metadata, NODE_IDS).is_some() {
+        let patch = json!({"metadata": {"labels": labels, "annotations": {NODE_IDS: ids}}});
+        let nodes = caravel_client::Api::<Node>::all(api.client());
+        (api.request(nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))).await?;
+    }
+
+    // An entry's ID and topology are immutable, so a changed one is removed first.
+    let is_same = |old: &CSINodeDriver, new: &CSINodeDriver| {
+        old.node_id == new.node_id && old.topology_keys == new.topology_keys
+    };
+    let mut kept = object.spec.drivers.clone();
+    kept.retain(|old| (wanted.iter()).all(|new| new.name != old.name || is_same(old, new)));
+    for drivers in [kept, wanted] {
+        if object.spec.drivers != drivers || object.metadata.owner_references != owners {
+            object.spec.drivers = drivers;
+            object.metadata.owner_references.clone_from(&owners);
+            let patch = caravel_codec::to_value(&object);
+            let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
+            object = api.request(objects.patch(name, &params, &patch)).await?;
+        }
+    }
+    Ok(())
+}

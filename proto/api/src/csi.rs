@@ -1,0 +1,28 @@
+//! The names that nodes, controllers and CSI sidecars derive for a volume. They are upstream's.
+
+use sha2::{Digest as _, Sha256};
+
+/// SHA-256 of the joined parts, in hexadecimal.
+pub fn digest(parts: &[&str]) -> String {
+    format!("{:x}", Sha256::digest(parts.concat()))
+}
+
+/// As in a Node's `volumesAttached` and `volumesInUse`.
+pub fn unique_name(driver: &str, handle: &str) -> String {
+    format!("kubernetes.io/csi/{driver}^{handle}")
+}
+
+/// The driver and the handle in a [`unique_name`].
+pub fn split_unique_name(name: &str) -> Option<(&str, &str)> {
+    name.strip_prefix("kubernetes.io/csi/")?.split_once('^')
+}
+
+/// Of the VolumeAttachment.
+pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
+    format!("csi-{}", digest(&[handle, driver, node]))
+}
+
+/// The handle of a volume that is declared in its pod.
+pub fn inline_handle(pod_uid: &str, volume: &str) -> String {
+    format!("csi-{}", digest(&[pod_uid, volume]))
+}

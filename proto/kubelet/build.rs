@@ -1,0 +1,12 @@
+//! Generates the Rust side of `proto/` without `protoc`.
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo::rerun-if-changed=proto");
+    let files = ["csi", "device_plugin", "pod_resources", "registration"];
+    let descriptors = protox::compile(files.map(|it| format!("proto/{it}.proto")), ["proto"])?;
+    tonic_prost_build::configure()
+        .build_transport(false)
+        .btree_map(".")
+        .compile_fds(descriptors)?;
+    Ok(())
+}
