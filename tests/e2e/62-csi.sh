@@ -59,9 +59,9 @@ kubectl patch pv one --patch '{"spec": {"capacity": {"storage": "2Mi"}}}' > /dev
 kubectl patch pvc one --subresource=status --patch '{"status": {"allocatedResourceStatuses": {"storage": "NodeResizePending"}}}' > /dev/null
 pod inline 'nodeName: node-2, volumes: [{name: data, csi: {driver: test.example.com}}]' 'volumeMounts: [{name: data, mountPath: /data}]'
 mknod "$work/volumes/raw" b 7 250
-volume raw Block; user raw node-2 raw 'volumeDevices: [{name: data, devicePath: /dev/raw}]'; attach raw node-2
+volume raw Block; user raw node-2 raw 'volumeDevices: [{name: data, devicePath: /mnt/raw}], securityContext: {readOnlyRootFilesystem: true}'; attach raw node-2
 ready inline raw
-gives 'block special file 7 fa' inside raw 'stat -c "%F %t %T" /dev/raw'
+gives 'block special file 7 fa' inside raw 'stat -c "%F %t %T" /mnt/raw'
 eventually 60 gives 2Mi field pvc/one '{.status.capacity.storage}{.status.allocatedResourceStatuses}'
 is "$(calls 'expand one 2097152')" 1
 eventually 90 shows 'used_bytes{namespace="default",persistentvolumeclaim="one"} 700' kubectl get --raw /api/v1/nodes/node-1/proxy/metrics

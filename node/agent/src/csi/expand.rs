@@ -39,6 +39,15 @@ fn pending(claimed: &Claimed) -> Option<&Text> {
     is_due.then_some(size)
 }
 
+fn bytes(size: &Text) -> i64 {
+    Quantity::parse(&size.0).map_or(0, |it| it.value())
+}
+
+fn requested(claim: &Claim) -> Option<i64> {
+    let resources = claim.spec.as_ref()?.resources.as_ref()?;
+    resources.requests.as_ref()?.get(STORAGE).map(bytes)
+}
+
 pub(super) fn capacity(volume: &Volume) -> Option<&Text> {
     let status = volume.claimed.as_ref()?.claim.status.as_ref()?;
     status.capacity.as_ref()?.get(STORAGE)
@@ -73,6 +82,8 @@ pub(super) async fn if_pending(
         };
         let stage = match failure.code {
             Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
+            // The user has asked for another size since, which the resizer takes up only after this.
+            _ if requested(&claim).is_some_and(|it| it != bytes(size)) => "NodeResizeInfeasible",
             _ => "NodeResizeInProgress",
         };
         if failure.is_final() && failure.code != Code::FailedPrecondition {
@@ -126,7 +137,7 @@ async fn message(
     let (directory, uid) = (&world.config.kubelet_dir, pod.metadata.uid.as_deref());
     let staging = (features.contains(&Feature::Stage)).then(|| volume.staging_path(directory));
     let target = volume.target_path(directory, uid.unwrap_or_default());
-    let required_bytes = Quantity::parse(&size.0).map_or(0, |it| it.value());
+    let required_bytes = bytes(size);
     Ok(Expand {
         volume_id: volume.source.volume_handle.clone(),
         path: target.display().to_string(),

@@ -58,6 +58,7 @@ pub fn launch(
         .map_err(|error| format!("failed to mount rootfs: {error}"))?;
     let mut spec = volumes::with_image_volumes(spec, &rootfs)
         .map_err(|error| format!("failed to make the image's volumes: {error}"))?;
+    let devices = volumes::relocate_devices(&mut spec);
     spec.mounts = mount_points::prepare(&rootfs, &spec.mounts)?;
     let spec = &spec;
     let oci = specification(spec, sandbox, group, dir, &rootfs)?;
@@ -136,7 +137,8 @@ pub fn launch(
     // Before start: it cannot have been reaped yet.
     let process = Process::of(pid).ok_or("the container's process ended before it was started")?;
     Hierarchy::detect().confine_memory(group, spec.resources.memory_limit);
-    volumes::finish(pid, spec).map_err(|error| format!("failed to finish the mounts: {error}"))?;
+    volumes::finish(pid, spec, &devices)
+        .map_err(|error| format!("failed to finish the mounts: {error}"))?;
     container
         .start()
         .map_err(|error| diagnosis.explain(&error))?;

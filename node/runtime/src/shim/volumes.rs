@@ -49,8 +49,24 @@ pub fn with_image_volumes(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Con
     Ok(whole)
 }
 
+/// libcontainer creates devices below `/dev` only. The others are created there too, and get a mount point. Returns the mounts that
+/// [`finish`] has to make.
+pub fn relocate_devices(spec: &mut ContainerSpec) -> Vec<Mount> {
+    let outside = spec
+        .devices
+        .iter_mut()
+        .filter(|it| !it.target.starts_with("/dev"));
+    let mut moves = Vec::new();
+    for (index, device) in outside.enumerate() {
+        let target = std::mem::replace(&mut device.target, format!("/dev/.device-{index}").into());
+        spec.mounts.push(Mount::bind("/dev/null", &target, false));
+        moves.push(Mount::bind(&device.target, target, false));
+    }
+    moves
+}
+
 /// To be called between the container's creation and its start. A child does it, since the shim must stay in its own namespace.
-pub fn finish(pid: i32, spec: &ContainerSpec) -> io::Result<()> {
+pub fn finish(pid: i32, spec: &ContainerSpec, devices: &[Mount]) -> io::Result<()> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
     let late = spec.mounts.iter().filter(|mount| oci::is_late(spec, mount));
     let late = late.map(|mount| Ok((detached(mount)?, &*mount.target)));
@@ -58,7 +74,7 @@ pub fn finish(pid: i32, spec: &ContainerSpec) -> io::Result<()> {
     // SAFETY: the shim has one thread.
     match unsafe { fork() }? {
         ForkResult::Child => {
-            let code = inside_container(&namespace, &late, &spec.mounts)
+            let code = inside_container(&namespace, &late, devices, &spec.mounts)
                 .err()
                 .map_or(0, |error| error.raw_os_error().unwrap_or(libc::EINVAL));
             // SAFETY: ends the child without running the shim's destructors.
@@ -109,16 +125,24 @@ fn detached(mount: &Mount) -> io::Result<OwnedFd> {
 fn inside_container(
     namespace: &File,
     late: &[(OwnedFd, &Path)],
+    devices: &[Mount],
     mounts: &[Mount],
 ) -> io::Result<()> {
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
     // runc's name for this link.
     let _ = std::fs::rename("/dev/kcore", "/dev/core");
-    for (tree, target) in late {
+    let attach = |tree: &OwnedFd, target: &Path| {
         let target = inside::entry(Path::new("/"), target)?;
         let flags = linux::MOVE_MOUNT_F_EMPTY_PATH | linux::MOVE_MOUNT_T_EMPTY_PATH;
         let moved = create_syscall().move_mount(tree.as_fd(), None, target.as_fd(), None, flags);
-        moved.map_err(|_| io::Error::last_os_error())?;
+        moved.map_err(|_| io::Error::last_os_error())
+    };
+    for device in devices {
+        attach(&detached(device)?, &device.target)?;
+        std::fs::remove_file(&device.source)?;
+    }
+    for (tree, target) in late {
+        attach(tree, target)?;
     }
     Ok(set_propagation(mounts)?)
 }
