@@ -10,7 +10,8 @@ import statistics
 import sys
 import time
 
-SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
+SLICES = "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices"
+NAMESPACES = 100
 PORT = 9000
 api = http.client.HTTPConnection("localhost")
 api.sock = socket.socket(socket.AF_UNIX)
@@ -31,10 +32,10 @@ def endpoints(number: int) -> dict:
     return {"endpoints": [{"addresses": [ip], "nodeName": "other"} for ip in ips]}
 
 
-def create(name: str, behind: dict) -> str:
-    service = write("POST", "/api/v1/namespaces/default/services", {"metadata": {"name": name}, "spec": {"ports": [{"port": 80}]}})
+def create(name: str, namespace: str, behind: dict) -> str:
+    service = write("POST", f"/api/v1/namespaces/{namespace}/services", {"metadata": {"name": name}, "spec": {"ports": [{"port": 80}]}})
     metadata = {"name": name, "labels": {"kubernetes.io/service-name": name}}
-    write("POST", SLICES, {"metadata": metadata, "addressType": "IPv4", "ports": [{"name": "", "port": PORT}], **behind})
+    write("POST", SLICES.format(namespace), {"metadata": metadata, "addressType": "IPv4", "ports": [{"name": "", "port": PORT}], **behind})
     return service["spec"]["clusterIP"]
 
 
@@ -45,7 +46,7 @@ def change(number: int) -> float:
         kernel.bind((0, 1 << 6))
         kernel.settimeout(60)
         start = time.monotonic()
-        write("PATCH", f"{SLICES}/s0", endpoints(number))
+        write("PATCH", SLICES.format("n0") + "/s0", endpoints(number))
         while b"pick/10" not in kernel.recv(1 << 16):
             pass
         return (time.monotonic() - start) * 1000
@@ -61,10 +62,12 @@ def connect(ip: str, listener: socket.socket) -> float:
 
 def main() -> None:
     listener, made = socket.create_server((sys.argv[2], PORT)), 0
+    for number in range(NAMESPACES):
+        write("POST", "/api/v1/namespaces", {"metadata": {"name": f"n{number}"}})
     for count in map(int, sys.argv[3:]):
         for number in range(made, count):
-            create(f"s{number}", endpoints(number))
-        made, ip = count, create(f"last{count}", {"endpoints": [{"addresses": [sys.argv[2]]}]})
+            create(f"s{number}", f"n{number % NAMESPACES}", endpoints(number))
+        made, ip = count, create(f"last{count}", "n0", {"endpoints": [{"addresses": [sys.argv[2]]}]})
         deadline = time.monotonic() + 300
         while True:
             try:
