@@ -1,3 +1,4 @@
+# shellcheck shell=dash
 # Runs in a client pod, on busybox. Each argument is `KIND NODE ADDRESS [NODE-ADDRESS]`, and each failure is a line of the report.
 set -f
 mtu=$(cat /sys/class/net/eth0/mtu)
