@@ -58,10 +58,7 @@ pub(crate) async fn register<'a>(
 
 /// The name becomes part of paths.
 fn is_driver_name(name: &str) -> bool {
-    let is_allowed = |it: char| it.is_ascii_alphanumeric() || it == '-' || it == '.';
-    name.len() <= 63
-        && name.starts_with(|it: char| it.is_ascii_alphanumeric())
-        && name.chars().all(is_allowed)
+    name.len() <= 63 && caravel_api::names::dns_subdomain(&name.to_ascii_lowercase()).is_empty()
 }
 
 pub(super) async fn find(world: &World, name: &str) -> Result<Arc<Driver>, String> {

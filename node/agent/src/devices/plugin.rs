@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::names::qualified_name;
 use caravel_kubelet::device_plugin::device_plugin_client::DevicePluginClient;
 use caravel_kubelet::device_plugin::registration_server::{Registration, RegistrationServer};
 use caravel_kubelet::device_plugin::{self as api, Announcement, Empty};
@@ -53,18 +54,11 @@ pub(crate) async fn connect(
 }
 
 fn check(resource: &str, versions: &[String]) -> Result<(), String> {
-    let is_part = |part: &str, most| {
-        let is_edge = |it: char| it.is_ascii_alphanumeric();
-        let is_inner = |it: char| is_edge(it) || "-_.".contains(it);
-        part.len() <= most
-            && part.starts_with(is_edge)
-            && part.ends_with(is_edge)
-            && part.chars().all(is_inner)
-    };
-    let is_extended = resource.split_once('/').is_some_and(|(domain, name)| {
-        let is_reserved = domain.ends_with("kubernetes.io") || domain.starts_with("requests.");
-        is_part(domain, 244) && is_part(name, 63) && !is_reserved
-    });
+    // As for the API, where a quota names the resource with this prefix.
+    let is_extended = resource.contains('/')
+        && !resource.contains("kubernetes.io/")
+        && !resource.starts_with("requests.")
+        && qualified_name(&format!("requests.{resource}")).is_empty();
     if !is_extended {
         return Err(format!("the ResourceName {resource:.320?} is invalid"));
     }
