@@ -202,6 +202,7 @@ fn is_attached(attachment: &VolumeAttachment) -> bool {
         && attachment.status.as_ref().is_some_and(|it| it.attached)
 }
 
+/// As upstream, the taint alone counts here; pod garbage collection also requires the node to be NotReady.
 fn is_out_of_service(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|it| &it.taints).flatten();
     taints.any(|it| it.key == "node.kubernetes.io/out-of-service")

@@ -1,4 +1,4 @@
-//! Looks after a running pod's CSI volumes: grows them, publishes them again where the driver wants that, and reads their usage.
+//! Maintains a running pod's CSI volumes: expands them, republishes them for `requiresRepublish`, and reads their usage.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,9 +20,10 @@ use crate::world::World;
 
 /// A node may not watch claims, so it reads them this often.
 const PERIOD: Duration = Duration::from_secs(15);
-/// Of so many rounds, one reads the usage and publishes again.
+/// Every so many rounds, usage is read and volumes are republished.
 const SLOW_EVERY: u32 = 4;
-const TURN: Duration = Duration::from_secs(1);
+/// A round is skipped if the volume's lock is not free within this time.
+const LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns once the pod has no such volume.
 pub(crate) async fn keep(world: &World, pod: &Pod) {
@@ -85,9 +86,8 @@ async fn once(
         ..Objects::default()
     };
     for volume in volume::of_pod(pod, &objects, is_this).map_err(|it| it.to_string())? {
-        // Pods that start or end go first.
         let name = used.unique_name();
-        let turn = tokio::time::timeout(TURN, world.csi.volumes.lock(&name)).await;
+        let turn = tokio::time::timeout(LOCK_WAIT, world.csi.volumes.lock(&name)).await;
         if turn.is_err() || !is_published(world, uid, target) {
             break;
         }

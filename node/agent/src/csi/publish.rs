@@ -18,7 +18,7 @@ use crate::status::events::Kind;
 use crate::tasks::blocking;
 use crate::world::World;
 
-/// Where each lies, by its name in the pod. A volume that is ready needs neither its driver nor its claim again.
+/// Returns each volume's path by its name in the pod. A volume that is ready needs neither its driver nor its claim again.
 pub(crate) async fn all(
     world: &World,
     pod: &Arc<Pod>,
@@ -42,7 +42,7 @@ pub(crate) async fn all(
             ));
         }
     }
-    // All run to their end: a call that is dropped would leave its volume's lock while the driver still works.
+    // No call is cancelled: that would release its volume's lock while the driver still works.
     let results = futures::future::join_all(missing.iter().map(|it| one(world, pod, it))).await;
     for (volume, result) in missing.iter().zip(results) {
         let target = result
@@ -61,7 +61,7 @@ fn is_usable(world: &World, target: &Path, used: &Use) -> bool {
     is_ready(world, used) && (!used.mounted || is_mounted(target))
 }
 
-/// True if that is not known.
+/// Also true if the mount table cannot be read.
 fn is_mounted(path: &Path) -> bool {
     !KernelMounter.below(path).is_ok_and(|it| it.is_empty())
 }
