@@ -44,7 +44,7 @@ impl Pool {
         for pod in (first..first + TRIES).map(|index| pods[index % pods.len()]) {
             let copy = repeatable(&request);
             let sent = if request.version() == http::Version::HTTP_2 {
-                match Box::pin(self.http2(pod)).await {
+                match self.http2(pod).await {
                     Ok(mut sender) => sender.try_send_request(request).await,
                     Err(error) => {
                         failure = error;
@@ -89,32 +89,21 @@ impl Pool {
         if let Some(sender) = self.idle.lock().get_mut(&pod).and_then(open) {
             return Ok(sender);
         }
-        // Boxed, or every request's future would have room for it.
-        let opened =
-            Box::pin(async { Ok::<_, BoxError>(http1::handshake(connect(pod).await?).await?) });
-        let (sender, connection) = opened.await?;
+        let (sender, connection) = http1::handshake(connect(pod).await?).await?;
         tasks::connection(async move { _ = connection.with_upgrades().await });
         Ok(sender)
     }
 
     /// Keeps the connection once its response has been read to the end.
     fn release(self: &Arc<Self>, pod: SocketAddr, mut sender: http1::SendRequest<Body>) {
-        // A small response has arrived whole, and needs no task to wait for it.
-        if sender.is_ready() {
-            return self.keep(pod, sender);
-        }
         let pool = self.clone();
         tasks::connection(async move {
             if sender.ready().await.is_ok() {
-                pool.keep(pod, sender);
+                let mut idle = pool.idle.lock();
+                let idle = idle.entry(pod).or_default();
+                idle.extend((idle.len() < MAX_IDLE_PER_POD).then_some(sender));
             }
         });
-    }
-
-    fn keep(&self, pod: SocketAddr, sender: http1::SendRequest<Body>) {
-        let mut idle = self.idle.lock();
-        let idle = idle.entry(pod).or_default();
-        idle.extend((idle.len() < MAX_IDLE_PER_POD).then_some(sender));
     }
 
     async fn http2(&self, pod: SocketAddr) -> Result<http2::SendRequest<Body>, BoxError> {
