@@ -2,7 +2,14 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
-    let files = ["csi", "device_plugin", "pod_resources", "registration"];
+    let files = [
+        "csi",
+        "device_plugin",
+        "dra",
+        "dra_v1beta1",
+        "pod_resources",
+        "registration",
+    ];
     let descriptors = protox::compile(files.map(|it| format!("proto/{it}.proto")), ["proto"])?;
     tonic_prost_build::configure()
         .build_transport(false)

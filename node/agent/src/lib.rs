@@ -9,6 +9,7 @@ mod config;
 mod container;
 mod csi;
 mod devices;
+mod dra;
 mod machine;
 mod plugins;
 mod pod;

@@ -32,7 +32,7 @@ use crate::sources::static_pods;
 use crate::status::events::{Events, Recorder};
 use crate::tasks::{Tasks, blocking};
 use crate::world::World;
-use crate::{csi, devices, plugins};
+use crate::{csi, devices, dra, plugins};
 
 /// Runs a node until `shutdown`. Its containers go on after that.
 ///
@@ -132,6 +132,7 @@ pub async fn run_with(
         heartbeat: Default::default(),
         csi: csi::Csi::open(&config.data_dir)?,
         devices: devices::Devices::open(&config.data_dir)?,
+        dra: dra::Dra::open(&config.data_dir)?,
         shutdown: shutdown.clone(),
         config,
     });
@@ -246,6 +247,7 @@ pub async fn run_with(
         csi::node_info::keep(world.clone(), nodes.clone()).boxed(),
         devices::plugin::keep(world.clone()).boxed(),
         devices::pod_resources::serve(world.clone()).boxed(),
+        dra::driver::delete_orphaned_slices(world.clone()).boxed(),
     ] {
         tasks.start(shutdown.clone().run_until_cancelled_owned(work).map(drop));
     }

@@ -57,6 +57,7 @@ pub(crate) struct World {
     pub heartbeat: parking_lot::Mutex<crate::machine::heartbeat::Heartbeat>,
     pub csi: crate::csi::Csi,
     pub devices: crate::devices::Devices,
+    pub dra: crate::dra::Dra,
     pub shutdown: CancellationToken,
 }
 

@@ -11,6 +11,16 @@ pub mod device_plugin {
     tonic::include_proto!("v1beta1");
 }
 
+pub mod dra {
+    pub mod v1 {
+        tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1");
+    }
+
+    pub mod v1beta1 {
+        tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1beta1");
+    }
+}
+
 pub mod pod_resources {
     tonic::include_proto!("v1");
 }

@@ -24,10 +24,6 @@ pub fn of_pod(pod: &Pod) -> Option<&'static str> {
             spec.host_users == Some(false),
             "user namespaces (hostUsers: false)",
         ),
-        (
-            spec.resource_claims.iter().flatten().next().is_some(),
-            "dynamic resource allocation (resourceClaims)",
-        ),
         (is_local(profile) || annotated, APPARMOR),
     ])
     .or_else(|| crate::spec::containers(spec).find_map(of_container))
@@ -46,16 +42,8 @@ pub fn of_container(container: &Container) -> Option<&'static str> {
         .flatten()
         .filter_map(|it| it.value_from.as_ref());
     let mut mounts = container.volume_mounts.iter().flatten();
-    let mut claims = container
-        .resources
-        .iter()
-        .flat_map(|it| it.claims.iter().flatten());
     first([
         (is_local(profile), APPARMOR),
-        (
-            claims.next().is_some(),
-            "dynamic resource allocation (resources.claims)",
-        ),
         (
             sources.any(|it| it.file_key_ref.is_some()),
             "environment variables from files (fileKeyRef)",

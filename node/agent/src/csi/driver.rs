@@ -9,6 +9,7 @@ use caravel_kubelet::csi::node_client::NodeClient;
 
 use super::client::{Driver, TIMEOUT};
 use super::node_info;
+use crate::plugins::is_driver_name;
 use crate::plugins::socket::{call, channel};
 use crate::world::World;
 
@@ -54,11 +55,6 @@ pub(crate) async fn register<'a>(
     node_info::add(world, &registered.1).await?;
     tracing::info!(driver = name, "CSI driver registered");
     Ok(registered)
-}
-
-/// The name becomes part of paths.
-fn is_driver_name(name: &str) -> bool {
-    name.len() <= 63 && caravel_api::names::dns_subdomain(&name.to_ascii_lowercase()).is_empty()
 }
 
 pub(super) async fn find(world: &World, name: &str) -> Result<Arc<Driver>, String> {

@@ -17,7 +17,7 @@ use crate::world::World;
 const ABSENT: &str = "its device plugin is not registered";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the container's plugins want added to it. It keeps its devices until its pod ends.
+/// What the container's device plugins and DRA drivers want added to it. It keeps its devices until its pod ends.
 pub(crate) async fn of_container(
     world: &World,
     pod: &Pod,
@@ -26,7 +26,8 @@ pub(crate) async fn of_container(
     let mut edits = Edits::default();
     for (resource, amount) in limited(container.resources.as_ref()) {
         let count = usize::try_from(amount.value()).unwrap_or(0);
-        if count == 0 || !world.devices.state.lock().resources.contains(&resource) {
+        let has_plugin = world.devices.state.lock().resources.contains(&resource);
+        if count == 0 || !has_plugin || crate::dra::references::covers(pod, &resource) {
             continue;
         }
         let wanted = Allocation {
@@ -40,6 +41,9 @@ pub(crate) async fn of_container(
         let given = allocate(world, wanted, count).await;
         edits.merge(given.map_err(|why| format!("cannot allocate {resource}: {why}"))?);
     }
+    let claims = world.dra.of_container(pod, container)?.into_iter();
+    let cdi = claims.flat_map(|it| it.devices).flat_map(|it| it.cdi);
+    edits.cdi.extend(cdi.map(|it| it.name));
     // As containerd does. If this fails, the start of the container says why.
     for mount in edits.mounts.iter().filter(|it| !it.source.exists()) {
         let _ = std::fs::create_dir_all(&mount.source);

@@ -40,14 +40,20 @@ impl Lister {
         let mut allocations = self.0.devices.state.lock().allocations.clone();
         allocations.retain(|it| it.pod == view.uid);
         let resources = self.0.devices.resources.lock();
-        let container = |name: &String| {
+        let container = |container: &k8s_openapi::api::core::v1::Container| {
+            let name = container.name.clone();
             let mut devices = Vec::new();
-            for it in allocations.iter().filter(|it| it.container == *name) {
+            for it in allocations.iter().filter(|it| it.container == name) {
                 let device = |id| resources.get(&it.resource)?.devices.get(id);
                 devices.extend((it.ids.iter()).map(|id| describe(&it.resource, id, device(id))));
             }
-            let name = name.clone();
-            Container { name, devices }
+            let claims = self.0.dra.of_container(&view.pod, container);
+            let claims = claims.unwrap_or_default();
+            Container {
+                name,
+                devices,
+                claims,
+            }
         };
         let containers = view
             .pod
@@ -57,7 +63,7 @@ impl Lister {
         Pod {
             name: view.pod.metadata.name.clone().unwrap_or_default(),
             namespace: view.pod.metadata.namespace.clone().unwrap_or_default(),
-            containers: containers.map(|it| container(&it.name)).collect(),
+            containers: containers.map(container).collect(),
         }
     }
 }

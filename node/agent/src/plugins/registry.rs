@@ -16,7 +16,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::socket::{call, channel};
 use crate::world::World;
-use crate::{csi, devices, tasks};
+use crate::{csi, devices, dra, tasks};
 
 const SCAN: Duration = Duration::from_secs(1);
 const CALL: Duration = Duration::from_secs(5);
@@ -96,6 +96,11 @@ async fn register<'a>(world: &'a World, socket: &Path) -> Result<BoxFuture<'a, (
     Ok(accepted)
 }
 
+fn hold<'a>(registered: impl Send + 'a) -> BoxFuture<'a, ()> {
+    let forever = std::future::pending::<()>();
+    forever.map(move |()| drop(registered)).boxed()
+}
+
 async fn accept<'a>(
     world: &'a World,
     socket: &Path,
@@ -109,10 +114,9 @@ async fn accept<'a>(
     match info.kind.as_str() {
         "CSIPlugin" => {
             let registered = csi::driver::register(world, name, endpoint, versions).await?;
-            Ok(std::future::pending::<()>()
-                .map(move |()| drop(registered))
-                .boxed())
+            Ok(hold(registered))
         }
+        "DRAPlugin" => dra::driver::register(world, name, endpoint, versions).map(hold),
         "DevicePlugin" => {
             let plugin = devices::plugin::connect(name, endpoint, versions).await?;
             Ok(devices::plugin::follow(world, plugin).boxed())

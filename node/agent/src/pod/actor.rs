@@ -76,7 +76,7 @@ pub(crate) struct Taken {
 
 /// What became of a step.
 enum Done {
-    Sandbox(Result<steps::Made, String>),
+    Sandbox(Result<steps::Made, steps::NoSandbox>),
     Volumes(Result<BTreeMap<String, PathBuf>, String>),
     Image(String, Result<(), steps::NoImage>),
     Started(Box<start::Start>, Result<start::Running, start::StartError>),

@@ -44,8 +44,34 @@ pub(crate) struct Made {
     pub resources: caravel_runtime::Resources,
 }
 
-/// Namespaces, cgroup and address.
-pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
+/// Why a pod has no sandbox.
+pub(crate) struct NoSandbox {
+    /// Of the event.
+    pub reason: &'static str,
+    /// What failed, as the event says it.
+    pub step: &'static str,
+    pub message: String,
+}
+
+/// The devices of its claims, then namespaces, cgroup and address.
+pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, NoSandbox> {
+    let failed = |reason, step| {
+        move |message| NoSandbox {
+            reason,
+            step,
+            message,
+        }
+    };
+    let prepared = Box::pin(crate::dra::prepare::all(world, pod)).await;
+    prepared.map_err(failed(
+        "FailedPrepareDynamicResources",
+        "prepare dynamic resources",
+    ))?;
+    let created = create_sandbox(world, pod).await;
+    created.map_err(failed("FailedCreatePodSandBox", "create pod sandbox"))
+}
+
+async fn create_sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
     crate::admission::unsupported::admit(pod)?;
     has_runtime(world, pod).await?;
     let hostname = {
@@ -335,7 +361,10 @@ async fn clean_up_once(world: &World, pod: &Pod, containers: &[String]) -> Resul
         .await
         .map_err(|e| e.to_string())?;
     world.devices.release(&uid).await;
+    // A DRA driver that is absent must not keep a volume attached.
+    let unprepared = Box::pin(crate::dra::prepare::release(world, pod)).await;
     Box::pin(csi::unpublish::all(world, pod)).await?;
+    unprepared?;
     let directory = pod_directory(world, pod);
     blocking(move || caravel_volumes::teardown(&directory, &mut KernelMounter))
         .await

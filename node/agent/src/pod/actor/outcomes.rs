@@ -142,13 +142,14 @@ impl Actor {
                 self.netns = made.netns;
                 self.world.rules_changed.notify_one();
             }
-            Done::Sandbox(Err(message)) => {
+            Done::Sandbox(Err(failed)) => {
+                let message = failed.message;
                 self.setbacks += 1;
                 self.world.events.pod(
                     &self.pod,
                     Kind::Warning,
-                    "FailedCreatePodSandBox",
-                    format!("Failed to create pod sandbox: {message}"),
+                    failed.reason,
+                    format!("Failed to {}: {message}", failed.step),
                 );
                 self.seen.sandbox = Stage::Failed {
                     message,

@@ -1,0 +1,173 @@
+//! Prepares a pod's claims before its sandbox is created, and unprepares each after the last pod that uses it here.
+
+use caravel_kubelet::dra::v1;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::ResourceClaim;
+
+use super::{Claim, Device, driver, references};
+use crate::sources::api::told;
+use crate::status::events::Kind;
+use crate::world::World;
+
+pub(crate) async fn all(world: &World, pod: &Pod) -> Result<(), String> {
+    let api = world
+        .api
+        .namespaced::<ResourceClaim>(pod.metadata.namespace.as_deref().unwrap_or_default());
+    let mut claims = Vec::new();
+    for (name, is_generated) in references::of_pod(pod)? {
+        let claim = world.api.request(api.get(name)).await;
+        let claim = claim.map_err(|it| format!("fetch ResourceClaim {name}: {}", told(&it)))?;
+        check(pod, &claim, is_generated).map_err(|why| format!("ResourceClaim {name} {why}"))?;
+        claims.push(claim);
+    }
+    for claim in claims {
+        prepare(world, pod, &claim).await?;
+    }
+    Ok(())
+}
+
+fn check(pod: &Pod, claim: &ResourceClaim, is_generated: bool) -> Result<(), &'static str> {
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    if is_generated && !owners.any(|it| it.uid == uid && it.controller == Some(true)) {
+        return Err("was not created for this pod (pod is not owner)");
+    }
+    let status = claim.status.as_ref().filter(|it| it.allocation.is_some());
+    let mut users = status
+        .ok_or("is not allocated")?
+        .reserved_for
+        .iter()
+        .flatten();
+    match users.any(|it| it.uid == uid) {
+        true => Ok(()),
+        false => Err("is not reserved for this pod"),
+    }
+}
+
+async fn prepare(world: &World, pod: &Pod, claim: &ResourceClaim) -> Result<(), String> {
+    let (dra, meta) = (&world.dra, &claim.metadata);
+    let uid = meta.uid.clone().unwrap_or_default();
+    let _turn = dra.turns.lock(&uid).await;
+    let known = dra.claims.lock().get(&uid).cloned();
+    let mut record = known.unwrap_or_else(|| Claim {
+        namespace: meta.namespace.clone().unwrap_or_default(),
+        name: meta.name.clone().unwrap_or_default(),
+        ..Claim::default()
+    });
+    record.pods.extend(pod.metadata.uid.clone());
+    let allocation = claim.status.iter().flat_map(|it| &it.allocation);
+    let results = allocation
+        .flat_map(|it| &it.devices)
+        .flat_map(|it| &it.results);
+    let names = std::collections::BTreeSet::from_iter(results.flatten().map(|it| &it.driver));
+    let is_prepared = record.prepared_in.as_ref() == Some(&world.machine.boot_id)
+        && names.iter().all(|it| record.drivers.contains_key(*it));
+    if !is_prepared {
+        // A driver that is absent has nothing to unprepare, so it is not recorded and does not hold up the pod's deletion.
+        let mut drivers = Vec::new();
+        for name in names {
+            drivers.push(driver::find(world, name).await?);
+            record.drivers.entry(name.clone()).or_default();
+        }
+        record.prepared_in = None;
+        save(world, &uid, &record).await?;
+        for driver in drivers {
+            let devices = driver.prepare(record.message(&uid)).await.map_err(|why| {
+                let name = &record.name;
+                format!("NodePrepareResources failed for ResourceClaim {name}: {why}")
+            })?;
+            let devices = devices.into_iter().map(|it| Device {
+                requests: it.requests,
+                pool: it.pool,
+                name: it.name,
+                share_id: it.share_id,
+                cdi: it.cdi,
+            });
+            (record.drivers).insert(driver.name.clone(), devices.collect());
+        }
+        record.prepared_in = Some(world.machine.boot_id.clone());
+    }
+    save(world, &uid, &record).await
+}
+
+/// The pod's containers are gone.
+pub(crate) async fn release(world: &World, pod: &Pod) -> Result<(), String> {
+    let pod_uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let used = {
+        let all = world.dra.claims.lock();
+        let used = all.iter().filter(|it| it.1.pods.contains(pod_uid));
+        Vec::from_iter(used.map(|it| it.0.clone()))
+    };
+    let mut outcome = Ok(());
+    for uid in used {
+        outcome = outcome.and(leave(world, &uid, pod_uid).await);
+    }
+    outcome.inspect_err(|why| {
+        let reason = "FailedUnprepareDynamicResources";
+        world.events.pod(pod, Kind::Warning, reason, why.clone());
+    })
+}
+
+async fn leave(world: &World, uid: &str, pod: &str) -> Result<(), String> {
+    let _turn = world.dra.turns.lock(uid).await;
+    let Some(mut record) = world.dra.claims.lock().get(uid).cloned() else {
+        return Ok(());
+    };
+    if record.pods.iter().all(|it| it == pod) {
+        record.prepared_in = None;
+        while let Some(name) = record.drivers.keys().next().cloned() {
+            save(world, uid, &record).await?;
+            let driver = driver::find(world, &name).await?;
+            driver.unprepare(record.message(uid)).await.map_err(|why| {
+                let name = &record.name;
+                format!("NodeUnprepareResources failed for ResourceClaim {name}: {why}")
+            })?;
+            record.drivers.remove(&name);
+        }
+    }
+    record.pods.remove(pod);
+    save(world, uid, &record).await
+}
+
+async fn save(world: &World, uid: &str, record: &Claim) -> Result<(), String> {
+    match record.pods.is_empty() {
+        true => world.dra.claims.lock().remove(uid),
+        false => (world.dra.claims.lock()).insert(uid.to_owned(), record.clone()),
+    };
+    world.dra.claims.save().await
+}
+
+impl Claim {
+    fn message(&self, uid: &str) -> v1::Claim {
+        v1::Claim {
+            namespace: self.namespace.clone(),
+            uid: uid.to_owned(),
+            name: self.name.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_pod_uses_only_a_claim_that_is_reserved_for_it() {
+        let pod = serde_json::from_value(json!({"metadata": {"uid": "own"}})).unwrap();
+        for (owner, allocation, user, is_generated, is_allowed) in [
+            ("own", json!({}), "own", true, true),
+            ("other", json!({}), "own", false, true),
+            ("other", json!({}), "own", true, false),
+            ("own", json!({}), "other", true, false),
+            ("own", json!(null), "own", true, false),
+        ] {
+            let claim = json!({
+                "metadata": {"ownerReferences": [{"uid": owner, "controller": true}]},
+                "status": {"allocation": allocation, "reservedFor": [{"uid": user}]},
+            });
+            let checked = check(&pod, &serde_json::from_value(claim).unwrap(), is_generated);
+            assert_eq!(checked.is_ok(), is_allowed, "{owner} {user} {checked:?}");
+        }
+    }
+}
