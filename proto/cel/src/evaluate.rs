@@ -178,7 +178,7 @@ impl<'a> Evaluator<'a> {
                     .zip(items.iter())
                     .map(|(at, item)| [Value::Int(at), item.clone()]),
             ),
-            (Value::Map(map) | Value::Object(map), false) => Box::new(
+            (Value::Map(map) | Value::Object(map) | Value::Domains(map), false) => Box::new(
                 map.iter()
                     .map(|(key, value)| [Value::of_key(key), value.clone()]),
             ),
@@ -188,8 +188,10 @@ impl<'a> Evaluator<'a> {
             _ => return Err(Failure::Overload),
         };
         // A single variable is a map's key, but a list's item.
-        let first =
-            usize::from(it.names.len() == 1 && !matches!(range, Value::Map(_) | Value::Object(_)));
+        let first = usize::from(
+            it.names.len() == 1
+                && !matches!(range, Value::Map(_) | Value::Object(_) | Value::Domains(_)),
+        );
         let mut turns = pairs.filter_map(|pair| {
             let value = self.turn(it, &pair[first..]).transpose()?;
             Some(value.map(|value| (value, pair[first].clone())))
@@ -259,7 +261,12 @@ fn select(operand: &Value, field: &str, access: Access) -> Evaluated {
         (Value::Optional(_), Access::Plain) => Access::Optional,
         _ => access,
     };
+    let empty;
     let found = match operand {
+        Value::Domains(_) => {
+            empty = Value::Map(Default::default());
+            operand.member(field).or(Some(&empty))
+        }
         Value::Optional(Some(inner)) => return select(inner, field, access),
         Value::Authorization(it) if it.type_name == AUTHORIZER && field == "requestResource" => {
             return Ok(it.request_resource());

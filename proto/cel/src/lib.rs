@@ -5,6 +5,7 @@
 
 mod budget;
 mod check;
+pub mod device;
 mod evaluate;
 pub mod formats;
 mod host;

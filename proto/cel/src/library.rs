@@ -43,7 +43,9 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
         ("_*_", [Int(a), Int(b)]) => Int(a.checked_mul(*b).ok_or_else(overflow)?),
         ("!_", [Bool(it)]) => Bool(!it),
         ("@in", [item, List(items, _)]) => Bool(item.position(items.iter(), budget)?.is_some()),
-        ("@in", [key, Map(map) | Object(map)]) => Bool(map.contains_key(&key.key(budget)?)),
+        ("@in", [key, Map(map) | Object(map) | Domains(map)]) => {
+            Bool(map.contains_key(&key.key(budget)?))
+        }
         ("_[_]" | "_[?_]", [container, key]) => index(container, key, name == "_[?_]", budget)?,
         ("size" | ".size", [it]) => {
             budget.spend(it.byte_length() / COMPARED)?;
@@ -51,7 +53,7 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
                 Text(text) => text.chars().count(),
                 Bytes(bytes) => bytes.len(),
                 List(items, _) => items.len(),
-                Map(map) | Object(map) => map.len(),
+                Map(map) | Object(map) | Domains(map) => map.len(),
                 _ => return Err(Failure::Overload),
             } as i64)
         }
@@ -86,7 +88,12 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
 }
 
 fn index(container: &Value, key: &Value, optional: bool, budget: &mut Budget) -> Evaluated {
+    let empty;
     let (found, missing) = match (container, key) {
+        (Value::Domains(map), _) => {
+            empty = Value::Map(Default::default());
+            (map.get(&key.key(budget)?).or(Some(&empty)), "")
+        }
         (Value::Optional(None), _) => return Ok(container.clone()),
         (Value::Optional(Some(inner)), _) => return index(inner, key, true, budget),
         (Value::Map(map) | Value::Object(map), _) => (map.get(&key.key(budget)?), "no such key"),
@@ -114,7 +121,7 @@ fn is_zero(value: &Value) -> bool {
         }
         Value::Text(_) | Value::Bytes(_) => value.byte_length() == 0,
         Value::List(items, _) => items.is_empty(),
-        Value::Map(map) | Value::Object(map) => map.is_empty(),
+        Value::Map(map) | Value::Object(map) | Value::Domains(map) => map.is_empty(),
         Value::Duration(it) => it.is_zero(),
         _ => false,
     }

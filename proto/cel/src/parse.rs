@@ -186,6 +186,22 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
         }
         return plain(name.trim_start_matches('.').to_owned(), None);
     };
+    if let ("bind", [variable, value, body]) = (name, arguments)
+        && dotted(target).is_some_and(|library| library == "cel")
+    {
+        let Expr::Ident(variable) = &variable.expr else {
+            return Err("cel.bind() variable names must be simple identifiers".to_owned());
+        };
+        // `optional.of(value).optMap(variable, body).value()`
+        let bound = Node::Loop(Box::new(Loop {
+            fold: Fold::OptMap,
+            range: Node::Call("optional.of".to_owned(), vec![below(value)?]),
+            names: vec![variable.clone()],
+            filter: None,
+            body: below(body)?,
+        }));
+        return Ok(Node::Call(".value".to_owned(), vec![bound]));
+    }
     let (fold, variables) = match (name, arguments.len()) {
         ("all", 3) => (Fold::All, 2),
         ("exists", 3) => (Fold::Exists, 2),

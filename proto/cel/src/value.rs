@@ -36,6 +36,8 @@ pub enum Value {
     Map(Arc<BTreeMap<Key, Value>>),
     /// Expressions escape the names of its fields.
     Object(Arc<BTreeMap<Key, Value>>),
+    /// A device's attributes or capacities: a map in which a missing key holds an empty map.
+    Domains(Arc<BTreeMap<Key, Value>>),
     Optional(Option<Arc<Value>>),
     Type(&'static str),
     Url(Arc<String>),
@@ -66,6 +68,10 @@ impl Value {
 
     pub fn optional(value: Option<Value>) -> Value {
         Value::Optional(value.map(Arc::new))
+    }
+
+    pub fn semver(text: &str) -> Option<Value> {
+        Some(Value::Semver(semver::Version::parse(text).ok()?.into()))
     }
 
     /// A time in RFC 3339.
@@ -113,7 +119,9 @@ impl Value {
     /// What an object or a map holds under a name.
     pub fn member(&self, name: &str) -> Option<&Value> {
         match self {
-            Value::Map(members) | Value::Object(members) => members.get(&Key::from(name)),
+            Value::Map(members) | Value::Object(members) | Value::Domains(members) => {
+                members.get(&Key::from(name))
+            }
             _ => None,
         }
     }
@@ -165,7 +173,7 @@ impl Value {
             Value::Duration(_) => "google.protobuf.Duration",
             Value::Timestamp(_) => "google.protobuf.Timestamp",
             Value::List(..) => "list",
-            Value::Map(_) => "map",
+            Value::Map(_) | Value::Domains(_) => "map",
             Value::Object(_) => "object",
             Value::Optional(_) => "optional_type",
             Value::Type(_) => "type",
@@ -226,7 +234,9 @@ impl Value {
                 }
                 true
             }
-            (Map(a) | Object(a), Map(b) | Object(b)) if a.len() == b.len() => {
+            (Map(a) | Object(a) | Domains(a), Map(b) | Object(b) | Domains(b))
+                if a.len() == b.len() =>
+            {
                 for (a, b) in a.iter().zip(b.iter()) {
                     if !Value::of_key(a.0).equals(&Value::of_key(b.0), budget)?
                         || !a.1.equals(b.1, budget)?
@@ -305,7 +315,7 @@ impl Value {
                     .collect::<Result<Vec<_>, _>>()?
                     .into()
             }
-            Value::Map(members) | Value::Object(members) => {
+            Value::Map(members) | Value::Object(members) | Value::Domains(members) => {
                 budget.spend(members.len() * 10 * UNIT)?;
                 let members = members.iter().map(|(key, value)| {
                     Ok((Value::of_key(key).key(budget)?, value.export(budget)?))

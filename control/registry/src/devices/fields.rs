@@ -36,7 +36,7 @@ pub fn attribute_name(found: &mut Found, name: &str, at: &At) {
     found.faults(at, id, c_identifier(id));
 }
 
-/// Checks syntax only: nothing here evaluates a selector.
+/// Checks syntax only, as earlier releases did. The scheduler reports a type error.
 pub fn selectors(found: &mut Found, selectors: &Option<Vec<DeviceSelector>>, at: &At) {
     found.bounded(
         &at.child("selectors"),
