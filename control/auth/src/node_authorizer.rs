@@ -393,7 +393,8 @@ mod tests {
 
     #[test]
     fn a_node_reaches_only_objects_assigned_to_it() {
-        let pod = serde_json::json!({"metadata": {"namespace": "ns"}, "spec": {"nodeName": "n1", "resourceClaims": [{"resourceClaimName": "gpu"}]}});
+        let pod = serde_json::json!({"metadata": {"namespace": "ns"}, "spec": {"nodeName": "n1", "resourceClaims": [{"resourceClaimName": "gpu"}]},
+            "status": {"resourceClaimStatuses": [{"resourceClaimName": "generated"}], "extendedResourceClaimStatus": {"resourceClaimName": "extended"}}});
         let view = View(vec![serde_json::from_value(pod).unwrap()]);
         let node = UserInfo::node("n1");
         #[rustfmt::skip]
@@ -406,6 +407,8 @@ mod tests {
             ("deletecollection", "resource.k8s.io", "resourceslices", "", "spec.nodeName=n1", true),
             ("list", "resource.k8s.io", "resourceslices", "", "spec.nodeName!=n1", false),
             ("get", "resource.k8s.io", "resourceclaims", "gpu", "", true),
+            ("get", "resource.k8s.io", "resourceclaims", "generated", "", true),
+            ("get", "resource.k8s.io", "resourceclaims", "extended", "", true),
             ("get", "resource.k8s.io", "resourceclaims", "other", "", false),
             ("create", "certificates.k8s.io", "podcertificaterequests", "", "", true),
             ("watch", "certificates.k8s.io", "podcertificaterequests", "", "", false),

@@ -12,6 +12,7 @@ pub mod batch;
 mod carry_out;
 pub mod certificates;
 pub mod deferred;
+pub mod devices;
 pub mod event_expiry;
 pub mod events;
 pub mod extension;
@@ -88,6 +89,9 @@ pub static CONTROLLERS: &[Row] = &[
     storage::ephemeral::CONTROLLER,
     storage::protection::CLAIMS,
     storage::protection::VOLUMES,
+    devices::pod_claims::CONTROLLER,
+    devices::release::CONTROLLER,
+    devices::eviction::CONTROLLER,
     policy::quota::CONTROLLER,
     policy::budget::CONTROLLER,
     policy::stale_disruption::CONTROLLER,

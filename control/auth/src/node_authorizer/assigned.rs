@@ -43,11 +43,17 @@ pub(super) fn check(
     })
 }
 
-/// By the spec alone: a node can write its pods' status.
+/// Generated claims are named in the status, in fields that NodeRestriction keeps a node from changing.
 pub(super) fn uses_claim(pod: &Pod, name: &str) -> bool {
-    let mut claims = pod
-        .spec
-        .iter()
-        .flat_map(|spec| spec.resource_claims.iter().flatten());
-    claims.any(|claim| claim.resource_claim_name.as_deref() == Some(name))
+    let (spec, status) = (pod.spec.iter(), pod.status.iter());
+    let named = spec.flat_map(|it| &it.resource_claims).flatten();
+    let generated = status
+        .clone()
+        .flat_map(|it| &it.resource_claim_statuses)
+        .flatten();
+    let extended = status.flat_map(|it| &it.extended_resource_claim_status);
+    (named.filter_map(|it| it.resource_claim_name.as_ref()))
+        .chain(generated.filter_map(|it| it.resource_claim_name.as_ref()))
+        .chain(extended.map(|it| &it.resource_claim_name))
+        .any(|it| it == name)
 }

@@ -33,6 +33,9 @@ const ROWS: &[(&str, &[RuleRow])] = &[
         ("R update", "extensions apps", "deployments"), ("update", "extensions apps", "deployments/status"), ("update", "extensions apps", "deployments/finalizers"),
         ("R create update patch delete", "apps extensions", "replicasets"), ("R update", "core", "pods"), EVENTS,
     ]),
+    ("device-taint-eviction-controller", &[
+        ("R delete", "core", "pods"), ("patch update", "core", "pods/status"), ("R", "resource.k8s.io", "resourceclaims resourceslices deviceclasses devicetaintrules"), EVENTS,
+    ]),
     ("disruption-controller", &[
         ("R", "extensions apps", "deployments"), ("R", "apps extensions", "replicasets"), ("R", "core", "replicationcontrollers"), ("R", "policy", "poddisruptionbudgets"),
         ("R", "apps", "statefulsets"), ("update", "policy", "poddisruptionbudgets/status"), ("patch update", "core", "pods/status"), ("get", "*", "*/scale"), EVENTS,
@@ -79,6 +82,10 @@ const ROWS: &[(&str, &[RuleRow])] = &[
     ("replication-controller", &[
         ("R update", "core", "replicationcontrollers"), ("update", "core", "replicationcontrollers/status"), ("update", "core", "replicationcontrollers/finalizers"),
         ("list watch create delete patch", "core", "pods"), EVENTS,
+    ]),
+    ("resource-claim-controller", &[
+        ("R", "core", "pods"), ("update", "core", "pods/finalizers"), ("patch update", "core", "pods/status"), ("R create delete", "resource.k8s.io", "resourceclaims"),
+        ("patch update", "resource.k8s.io", "resourceclaims resourceclaims/status resourceclaims/binding"), ("R", "resource.k8s.io", "resourceclaimtemplates"), EVENTS,
     ]),
     ("resourcequota-controller", &[("list watch", "*", "*"), ("update", "core", "resourcequotas/status"), EVENTS]),
     ("root-ca-cert-publisher", &[("create update", "core", "configmaps"), EVENTS]),

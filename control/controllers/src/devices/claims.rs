@@ -1,0 +1,176 @@
+//! How pods and ResourceClaims refer to each other. Follows `k8s.io/dynamic-resource-allocation/resourceclaim`.
+
+use std::collections::{BTreeSet, HashMap};
+
+use caravel_api::{Kind, ObjectName};
+use caravel_store::Entry;
+use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+use k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use crate::action::name_of;
+use crate::row::Changed;
+use crate::workload::claim::{controller_of, controller_reference};
+use crate::workload::pods;
+
+/// Keeps a claim that the scheduler has allocated.
+pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
+/// The limit of `status.reservedFor`.
+pub const MAX_CONSUMERS: usize = 256;
+
+pub fn entries(pod: &Pod) -> &[PodResourceClaim] {
+    let entries = pod
+        .spec
+        .as_ref()
+        .and_then(|it| it.resource_claims.as_deref());
+    entries.unwrap_or_default()
+}
+
+/// The claims generated from templates, by the name of the pod's entry. `None` where an entry needs no claim.
+pub fn generated_names(pod: &Pod) -> HashMap<&str, Option<&str>> {
+    let statuses = pod.status.iter().flat_map(|it| &it.resource_claim_statuses);
+    let statuses = statuses.flatten();
+    statuses
+        .map(|it| (it.name.as_str(), it.resource_claim_name.as_deref()))
+        .collect()
+}
+
+/// The claim that the scheduler made for the pod's extended resources.
+pub fn extended_name(pod: &Pod) -> Option<&str> {
+    let status = pod.status.as_ref()?.extended_resource_claim_status.as_ref();
+    Some(&status?.resource_claim_name)
+}
+
+/// The claims of the pod's entries, as far as they are known.
+pub fn names(pod: &Pod) -> BTreeSet<&str> {
+    let named = entries(pod)
+        .iter()
+        .filter_map(|it| it.resource_claim_name.as_deref());
+    named
+        .chain(generated_names(pod).into_values().flatten())
+        .collect()
+}
+
+/// Is a claim still to be generated from a template?
+pub fn awaits_claims(pod: &Pod) -> bool {
+    let generated = generated_names(pod);
+    let mut templated = entries(pod)
+        .iter()
+        .filter(|it| it.resource_claim_name.is_none());
+    templated.any(|it| !generated.contains_key(it.name.as_str()))
+}
+
+/// Will it never run again?
+pub fn is_done(pod: &Pod) -> bool {
+    pods::is_terminal(pod) || (pod.metadata.deletion_timestamp.is_some() && !is_bound(pod))
+}
+
+pub fn is_bound(pod: &Pod) -> bool {
+    let node = pod.spec.as_ref().and_then(|it| it.node_name.as_deref());
+    node.is_some_and(|node| !node.is_empty())
+}
+
+/// Spares pods without claims a decoding. It matches `resourceClaims` and `extendedResourceClaimStatus`.
+pub(super) fn mentions_claims(pod: &Entry) -> bool {
+    memchr::memmem::find(&pod.json, b"esourceClaim").is_some()
+}
+
+/// The claims that a changed pod uses or owns.
+pub(super) fn of_changed_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let pod = mentions_claims(changed.entry).then(|| changed.entry.decode::<Pod>());
+    let Some(Ok(pod)) = pod else {
+        return Vec::new();
+    };
+    let claims = ResourceClaim::row().prefix(None);
+    let owned = changed.cluster.owned_by(&changed.meta().uid);
+    let owned = owned
+        .filter(|it| claims.contains(&it.key))
+        .map(|it| it.key.object());
+    let used = names(&pod).into_iter().chain(extended_name(&pod));
+    used.map(|name| ObjectName::new(changed.meta().namespace.clone(), name))
+        .chain(owned)
+        .collect()
+}
+
+pub fn allocation(claim: &ResourceClaim) -> Option<&AllocationResult> {
+    claim.status.as_ref()?.allocation.as_ref()
+}
+
+pub fn results(allocation: &AllocationResult) -> &[DeviceRequestAllocationResult] {
+    let results = allocation
+        .devices
+        .as_ref()
+        .and_then(|it| it.results.as_deref());
+    results.unwrap_or_default()
+}
+
+pub fn consumers(claim: &ResourceClaim) -> &[ResourceClaimConsumerReference] {
+    let consumers = claim
+        .status
+        .as_ref()
+        .and_then(|it| it.reserved_for.as_deref());
+    consumers.unwrap_or_default()
+}
+
+pub fn is_pod(consumer: &ResourceClaimConsumerReference) -> bool {
+    consumer.resource == "pods" && consumer.api_group.as_deref().is_none_or(str::is_empty)
+}
+
+pub fn is_reserved_for(claim: &ResourceClaim, uid: &str) -> bool {
+    consumers(claim).iter().any(|it| it.uid == uid)
+}
+
+/// The claim with the pod added to `status.reservedFor`.
+pub fn reserved_for(claim: &ResourceClaim, pod: &Pod) -> ResourceClaim {
+    let mut claim = claim.clone();
+    let status = claim.status.get_or_insert_default();
+    status
+        .reserved_for
+        .get_or_insert_default()
+        .push(ResourceClaimConsumerReference {
+            api_group: None,
+            resource: "pods".to_owned(),
+            name: name_of(pod).name,
+            uid: pod.metadata.uid.clone().unwrap_or_default(),
+        });
+    claim
+}
+
+pub fn has_finalizer(claim: &ResourceClaim) -> bool {
+    claim
+        .metadata
+        .finalizers
+        .iter()
+        .flatten()
+        .any(|it| it == FINALIZER)
+}
+
+pub fn is_owned_by(claim: &ResourceClaim, pod: &Pod) -> bool {
+    controller_of(&claim.metadata).is_some_and(|it| Some(&it.uid) == pod.metadata.uid.as_ref())
+}
+
+/// The metadata of a claim that belongs to a pod. Long names are shortened in proportion, so that both stay recognizable.
+pub fn generated(pod: &Pod, purpose: &str) -> ObjectMeta {
+    /// Leaves room for a hyphen and five random characters in 63.
+    const PREFIX: usize = 57;
+    let ObjectName { namespace, name } = name_of(pod);
+    let mut prefix = format!("{name}-{purpose}-");
+    if prefix.len() > PREFIX {
+        let cut = |text: &str| {
+            let kept: String = text
+                .chars()
+                .take(text.len() * PREFIX / prefix.len())
+                .collect();
+            kept.trim_end_matches('.').to_owned()
+        };
+        prefix = format!("{}-{}", cut(&name), cut(purpose));
+    }
+    ObjectMeta {
+        generate_name: Some(prefix),
+        namespace: Some(namespace),
+        owner_references: Some(vec![controller_reference(pod)]),
+        ..ObjectMeta::default()
+    }
+}

@@ -1,0 +1,196 @@
+//! Creates a pod's ResourceClaims from their templates, and reserves allocated claims for a pod that bypassed the scheduler.
+//!
+//! Follows `pkg/controller/resourceclaim`.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use caravel_api::{Kind, ObjectName};
+use caravel_store::{Snapshot, Undecodable};
+use k8s_openapi::api::core::v1::{Pod, PodResourceClaimStatus};
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
+
+use super::claims::{self, MAX_CONSUMERS};
+use crate::action::{Action, Note, Plan, name_of, reference};
+use crate::events::EventRecord;
+use crate::row::{Changed, Row, Situation, its_controller, itself, on};
+
+pub const CONTROLLER: Row = Row {
+    name: "resource-claim",
+    identity: "resource-claim-controller",
+    workers: 16,
+    wakes: &[
+        on::<Pod>(with_claims),
+        on::<ResourceClaim>(users),
+        on::<ResourceClaimTemplate>(|changed| in_namespace(changed, false, claims::awaits_claims)),
+    ],
+    reconcile,
+};
+
+/// On a generated claim: the name of the pod's entry.
+const ENTRY: &str = "resource.kubernetes.io/pod-claim-name";
+const FAILED: &str = "FailedResourceClaimCreation";
+/// Each is a copy of its template, so a plan holds few.
+const CREATES: usize = 8;
+
+fn with_claims(changed: &Changed<'_>) -> Vec<ObjectName> {
+    match !changed.deleted && claims::mentions_claims(changed.entry) {
+        true => itself(changed),
+        false => Vec::new(),
+    }
+}
+
+/// A generated claim's pod, or else the bound pods that may be waiting for a reservation.
+fn users(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let owners = its_controller::<Pod>(changed);
+    let takes_more = |entry: &Arc<caravel_store::Entry>| {
+        entry.decode::<ResourceClaim>().is_ok_and(|it| {
+            claims::allocation(&it).is_some() && claims::consumers(&it).len() < MAX_CONSUMERS
+        })
+    };
+    if !owners.is_empty() || !takes_more(changed.entry) || changed.previous.is_some_and(takes_more)
+    {
+        return owners;
+    }
+    in_namespace(changed, true, |pod| {
+        claims::names(pod).contains(&*changed.meta().name)
+    })
+}
+
+fn in_namespace(
+    changed: &Changed<'_>,
+    only_bound: bool,
+    wanted: impl Fn(&Pod) -> bool,
+) -> Vec<ObjectName> {
+    let pods = changed
+        .cluster
+        .list(&Pod::row().prefix(Some(&changed.meta().namespace)));
+    pods.filter(|it| (!only_bound || it.meta.node.is_some()) && claims::mentions_claims(it))
+        .filter(|it| it.decode::<Pod>().is_ok_and(|pod| wanted(&pod)))
+        .map(|it| it.key.object())
+        .collect()
+}
+
+fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+    let pod = cluster.get::<Pod>(key)?;
+    let Some(pod) =
+        pod.filter(|it| it.metadata.deletion_timestamp.is_none() && !claims::is_done(it))
+    else {
+        return Ok(Plan::nothing());
+    };
+    let mut plan = generate(cluster, &pod)?;
+    if !claims::is_bound(&pod) {
+        return Ok(plan);
+    }
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    for name in claims::names(&pod) {
+        if let Some(claim) =
+            cluster.get::<ResourceClaim>(&ObjectName::new(key.namespace.clone(), name))?
+            && claims::allocation(&claim).is_some()
+            && claim.metadata.deletion_timestamp.is_none()
+            && claims::consumers(&claim).len() < MAX_CONSUMERS
+            && !claims::is_reserved_for(&claim, uid)
+        {
+            plan.push(Action::update_status(&claims::reserved_for(&claim, &pod)));
+        }
+    }
+    Ok(plan)
+}
+
+/// Creates the missing claims. When none is missing, records their names in the pod's status.
+fn generate(cluster: &Snapshot, pod: &Pod) -> Result<Plan, Undecodable> {
+    let namespace = name_of(pod).namespace;
+    let in_namespace = |name: &str| ObjectName::new(namespace.clone(), name);
+    let (recorded, owned) = (claims::generated_names(pod), owned(cluster, pod)?);
+    let (mut plan, mut found) = (Plan::nothing(), HashMap::new());
+    for entry in claims::entries(pod) {
+        let Some(template) = &entry.resource_claim_template_name else {
+            continue;
+        };
+        let is_settled = match recorded.get(entry.name.as_str()) {
+            Some(Some(name)) => {
+                (cluster.get(&in_namespace(name))?).is_some_and(|it| claims::is_owned_by(&it, pod))
+            }
+            Some(None) => true,
+            None => false,
+        };
+        if is_settled || plan.actions.len() == CREATES {
+            continue;
+        }
+        if let Some(name) = owned.get(&entry.name) {
+            found.insert(entry.name.as_str(), name.as_str());
+        } else if let Some(template) = cluster.get(&in_namespace(template))? {
+            plan.push(create(pod, &entry.name, &template));
+        } else {
+            let message = format!(
+                "PodResourceClaim {}: resource claim template {template:?}: resourceclaimtemplate.resource.k8s.io {template:?} not found",
+                entry.name
+            );
+            let event =
+                EventRecord::warning(reference(pod), "resource-claim-controller", FAILED, message);
+            return Ok(Plan::of(vec![Action::Emit(event)]));
+        }
+    }
+    if plan.actions.is_empty() && !found.is_empty() {
+        let mut changed = pod.clone();
+        let statuses = &mut changed
+            .status
+            .get_or_insert_default()
+            .resource_claim_statuses;
+        let statuses = statuses.get_or_insert_default();
+        statuses.retain(|it| !found.contains_key(it.name.as_str()));
+        statuses.extend(claims::entries(pod).iter().filter_map(|entry| {
+            Some(PodResourceClaimStatus {
+                resource_claim_name: Some((*found.get(entry.name.as_str())?).to_owned()),
+                name: entry.name.clone(),
+            })
+        }));
+        plan.push(Action::update_status(&changed));
+    }
+    Ok(plan)
+}
+
+/// The names of the pod's generated claims, by entry.
+fn owned(cluster: &Snapshot, pod: &Pod) -> Result<HashMap<String, String>, Undecodable> {
+    let range = ResourceClaim::row().prefix(pod.metadata.namespace.as_deref());
+    let dependents = cluster.owned_by(pod.metadata.uid.as_deref().unwrap_or_default());
+    let mut all = HashMap::new();
+    for stored in dependents.filter(|it| range.contains(&it.key)) {
+        let claim = stored.decode::<ResourceClaim>()?;
+        let entry = claim
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|it| it.get(ENTRY));
+        if let Some(entry) = entry.filter(|_| claims::is_owned_by(&claim, pod)) {
+            all.insert(entry.clone(), stored.meta.name.clone());
+        }
+    }
+    Ok(all)
+}
+
+fn create(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> Action {
+    let template = template.spec.clone().unwrap_or_default();
+    let (given, mut metadata) = (
+        template.metadata.unwrap_or_default(),
+        claims::generated(pod, entry),
+    );
+    metadata.labels = given.labels;
+    let annotations = metadata
+        .annotations
+        .insert(given.annotations.unwrap_or_default());
+    annotations.insert(ENTRY.to_owned(), entry.to_owned());
+    let claim = ResourceClaim {
+        metadata,
+        spec: template.spec,
+        status: None,
+    };
+    Action::create(&claim).noted(Note {
+        about: reference(pod),
+        done: ("", String::new()),
+        failed: (
+            FAILED,
+            format!("PodResourceClaim {entry}: create ResourceClaim: {{error}}"),
+        ),
+    })
+}

@@ -1,0 +1,92 @@
+//! Releases a ResourceClaim when its pods are done: their reservations, then the devices, the finalizer, and a generated claim itself.
+//!
+//! Follows `pkg/controller/resourceclaim`. An allocation without the finalizer is another controller's, and is left alone.
+
+use caravel_api::{Kind, ObjectName, time};
+use caravel_store::{Snapshot, Undecodable};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::ResourceClaim;
+
+use super::claims::{self, FINALIZER};
+use crate::action::{Action, Plan};
+use crate::row::{Row, Situation, itself, on};
+use crate::workload::claim::controller_of;
+
+pub const CONTROLLER: Row = Row {
+    name: "resource-claim-release",
+    identity: "resource-claim-controller",
+    workers: 16,
+    wakes: &[
+        on::<ResourceClaim>(itself),
+        on::<Pod>(claims::of_changed_pod),
+    ],
+    reconcile,
+};
+
+/// Among a plan's waits when it deallocates.
+const DEALLOCATED: &str = "deallocated";
+/// The scheduler adds the finalizer before it allocates, and gets this many seconds for that.
+const ALLOCATION_SECONDS: i64 = 30;
+
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    situation: &Situation<'_>,
+) -> Result<Plan, Undecodable> {
+    let Some(entry) = cluster.entry(&ResourceClaim::row().key(&key.namespace, &key.name)) else {
+        return Ok(Plan::nothing());
+    };
+    let stored = entry.decode::<ResourceClaim>()?;
+    let is_over = |name: &str, uid: &str| -> Result<bool, Undecodable> {
+        let pod = cluster.get::<Pod>(&ObjectName::new(key.namespace.clone(), name))?;
+        Ok(pod.is_none_or(|it| it.metadata.uid.as_deref() != Some(uid) || claims::is_done(&it)))
+    };
+    let mut remaining = Vec::new();
+    for consumer in claims::consumers(&stored) {
+        if !claims::is_pod(consumer) || !is_over(&consumer.name, &consumer.uid)? {
+            remaining.push(consumer.clone());
+        }
+    }
+    let (is_ours, is_terminating) = (claims::has_finalizer(&stored), entry.meta.is_terminating());
+    let is_allocated = claims::allocation(&stored).is_some();
+    let has_shrunk = remaining.len() < claims::consumers(&stored).len();
+    let deallocates =
+        is_ours && is_allocated && remaining.is_empty() && (has_shrunk || is_terminating);
+    let (mut plan, mut claim) = (Plan::nothing(), ResourceClaim::clone(&stored));
+    if deallocates {
+        claim.status = Some(Default::default());
+        plan.waits.insert(DEALLOCATED.to_owned());
+    } else if has_shrunk {
+        claim.status.get_or_insert_default().reserved_for =
+            Some(remaining).filter(|it| !it.is_empty());
+    } else if !remaining.is_empty() {
+        return Ok(plan);
+    }
+    if deallocates || has_shrunk {
+        plan.push(Action::update_status(&claim));
+        return Ok(plan);
+    }
+    if is_ours && !is_allocated {
+        let due = time::after((situation.seen)(entry.revision), ALLOCATION_SECONDS);
+        if is_terminating || situation.last.waited.contains_key(DEALLOCATED) || due <= situation.now
+        {
+            claim
+                .metadata
+                .finalizers
+                .iter_mut()
+                .for_each(|all| all.retain(|it| it != FINALIZER));
+            plan.push(Action::update(&claim));
+        } else {
+            plan.again(due);
+        }
+    }
+    // The garbage collector deletes the claims of a pod that is gone.
+    let owner =
+        controller_of(&stored.metadata).filter(|it| it.api_version == "v1" && it.kind == "Pod");
+    if let Some(owner) = owner.filter(|it| !is_terminating && cluster.by_uid(&it.uid).is_some())
+        && is_over(&owner.name, &owner.uid)?
+    {
+        plan.push(Action::delete(&*stored));
+    }
+    Ok(plan)
+}
