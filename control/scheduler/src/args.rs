@@ -23,6 +23,8 @@ pub struct Args {
     /// For pods without spread constraints; `None` for the system's.
     pub default_spread: Option<Vec<SpreadRule>>,
     pub volume_timeout: Duration,
+    /// For the binding conditions of devices.
+    pub binding_timeout: Duration,
     /// Preemption compares the larger of this percentage and this number of nodes.
     pub candidates: (usize, usize),
 }
@@ -46,6 +48,7 @@ pub static DEFAULT: LazyLock<Arc<Args>> = LazyLock::new(|| {
         ignore_existing_preferences: false,
         default_spread: None,
         volume_timeout: Duration::from_secs(600),
+        binding_timeout: Duration::from_secs(600),
         candidates: (10, 100),
     })
 });

@@ -11,6 +11,7 @@ use caravel_pod::placement::is_tolerated;
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Node, Taint};
 
+use crate::devices::Inventory;
 use crate::groups::{Group, Groups};
 use crate::pod::{HostPort, PodView};
 use crate::resources::Amounts;
@@ -152,6 +153,7 @@ pub struct Cluster {
     /// All placed pods, and those with rules about other pods.
     groups: Groups,
     ruled: Groups,
+    pub devices: Inventory,
 }
 
 impl Cluster {

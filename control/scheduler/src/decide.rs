@@ -128,6 +128,10 @@ pub fn search<'a>(
         refusal.whole = Some(Cow::Owned(why.clone()));
         return Err(refusal);
     }
+    if let Some(why) = &pod.devices.refusal {
+        refusal.whole = Some(Cow::Owned(why.clone()));
+        return Err(refusal);
+    }
     let mut candidates = nodes;
     if let Some(only) = pod.nodes.only()
         && profile.filters_by("NodeAffinity")

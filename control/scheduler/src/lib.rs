@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod config;
 mod csi;
 pub mod decide;
+pub mod devices;
 pub mod explain;
 pub mod extender;
 pub mod groups;

@@ -21,7 +21,8 @@ pub struct Parked {
 }
 
 impl Parked {
-    pub fn add(&mut self, pod: PodView, refusal: &Refusal) {
+    pub fn add(&mut self, mut pod: PodView, refusal: &Refusal) {
+        pod.devices.demand = None;
         let refused = |plugin: &&Plugin| {
             refusal
                 .verdicts
@@ -40,6 +41,12 @@ impl Parked {
     pub fn remove(&mut self, name: &ObjectName) {
         self.dependent.remove(name);
         self.others.remove(name);
+    }
+
+    pub fn take_if(&mut self, wanted: impl Fn(&PodView) -> bool) -> Vec<ObjectName> {
+        let lists = [&mut self.dependent, &mut self.others].into_iter();
+        let taken = lists.flat_map(|pods| pods.extract_if(|_, (pod, _)| wanted(pod)));
+        taken.map(|(name, _)| name).collect()
     }
 
     /// Takes out the pods that the change can help.

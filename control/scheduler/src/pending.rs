@@ -1,14 +1,17 @@
 //! Why a pod is pending: every filter's verdict on every node, and what would help. Pure.
 
 use caravel_controllers::action::name_of;
+use caravel_controllers::devices::claims;
 use caravel_pod::status::{condition, is_terminal, phase};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use serde::Serialize;
 
 use crate::cluster::{Cluster, NodeView};
 use crate::config::Config;
 use crate::decide::Filters;
+use crate::devices::{self, Devices};
 use crate::lookup::Lookup;
 use crate::peers;
 use crate::pod::{self, PodView};
@@ -68,6 +71,16 @@ pub fn explain(pod: &Pod, config: &Config, objects: &impl Lookup) -> Result<Repo
             "no node can take it until its claims are usable: {why}; see kubectl describe pvc"
         ));
     }
+    if profile.filters_by(devices::PLUGIN)
+        && (view.may_need_devices() || claims::awaits_claims(pod))
+    {
+        view.devices = Devices::read(&pod.clone().into(), &view, objects, &|_| false);
+    }
+    if let Some(why) = &view.devices.refusal {
+        report.notes.push(format!(
+            "no node can take it until its resource claims are usable: {why}; see kubectl describe pod"
+        ));
+    }
     let cluster = cluster(objects)?;
     let filters = Filters::new(&profile, &view, &cluster);
     for node in cluster.nodes() {
@@ -125,6 +138,18 @@ fn cluster(objects: &impl Lookup) -> Result<Cluster, Undecodable> {
     let mut cluster = Cluster::default();
     for node in objects.all::<Node>(None) {
         cluster.set_node(&*node?);
+    }
+    for slice in objects.all::<ResourceSlice>(None) {
+        let slice = slice?;
+        cluster
+            .devices
+            .set_slice(&name_of(&*slice).name, Some(slice));
+    }
+    for claim in objects.all::<ResourceClaim>(None) {
+        let claim = claim?;
+        cluster
+            .devices
+            .set_claim(&name_of(&*claim), claims::allocation(&claim));
     }
     for pod in objects.all::<Pod>(None) {
         let pod = pod?;

@@ -11,6 +11,7 @@ use crate::pod::PodView;
 mod advice;
 mod allocation;
 mod balanced_allocation;
+mod dynamic_resources;
 mod hints;
 mod inter_pod_affinity;
 mod node_affinity;
@@ -177,6 +178,17 @@ pub static PLUGINS: &[Plugin] = &[
         helps: hints::affinity,
         advice: advice::affinity,
         ..plugin("InterPodAffinity")
+    },
+    Plugin {
+        filter: Some(dynamic_resources::filter),
+        score: Some(Scoring {
+            weight: 2,
+            prepare: dynamic_resources::score,
+            normalise: most_best,
+        }),
+        helps: dynamic_resources::helps,
+        advice: dynamic_resources::advice,
+        ..plugin(crate::devices::PLUGIN)
     },
     Plugin {
         score: Some(Scoring {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use caravel_api::ObjectName;
 use caravel_api::selector::Selector;
 use caravel_api::storage::claims_of;
+use caravel_controllers::devices::claims;
 use caravel_pod::placement::NodeRules;
 use caravel_pod::spec::{long_running, priority};
 use caravel_pod::status::is_active;
@@ -16,6 +17,7 @@ use k8s_openapi::api::core::v1::{Pod, Toleration};
 
 use crate::affinity::{PodRules, PodTerm, SpreadRule};
 use crate::args::{self, Args};
+use crate::devices::Devices;
 use crate::groups::Group;
 use crate::resources::{self, Amounts};
 use crate::volumes::Volumes;
@@ -47,6 +49,10 @@ pub struct PodView {
     pub claims: Vec<String>,
     /// What these ask of a node, looked up when one is sought.
     pub volumes: Volumes,
+    /// Its ResourceClaims, as far as they are named.
+    pub resource_claims: Vec<String>,
+    /// What these need of a node, looked up when one is sought.
+    pub devices: Devices,
     /// Its profile's settings, filled in when a node is sought.
     pub args: Arc<Args>,
 }
@@ -103,6 +109,8 @@ impl PodView {
             spread: SpreadRule::read_all(spec, &labels),
             peers: None,
             claims: claims_of(pod).collect(),
+            resource_claims: claims::names(pod).into_iter().map(str::to_owned).collect(),
+            devices: Devices::default(),
             volumes: Volumes::default(),
             args: args::DEFAULT.clone(),
             name: ObjectName::new(namespace, metadata.name.clone().unwrap_or_default()),
@@ -119,6 +127,8 @@ impl PodView {
             tolerations: Vec::new(),
             spread: Vec::new(),
             peers: None,
+            resource_claims: Vec::new(),
+            devices: Devices::default(),
             volumes: Volumes::default(),
             args: args::DEFAULT.clone(),
             ..self
@@ -158,6 +168,16 @@ impl PodView {
             }
             None => !self.claims.is_empty(),
         }
+    }
+
+    pub fn has_claim(&self, claim: &ObjectName) -> bool {
+        self.name.namespace == claim.namespace && self.resource_claims.contains(&claim.name)
+    }
+
+    /// A DeviceClass can provide an extended resource too.
+    pub fn may_need_devices(&self) -> bool {
+        !self.resource_claims.is_empty()
+            || self.requests.extended.keys().any(|name| name.contains('/'))
     }
 
     pub fn shares_exclusive_claim(&self, other: &PodView) -> bool {

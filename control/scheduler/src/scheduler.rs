@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::decide::{Opinion, best, search};
+use crate::devices::{self, Devices};
 use crate::extender::Extender;
 use crate::parked::Parked;
 use crate::pod::{self, PodView};
@@ -23,6 +24,7 @@ use crate::tell;
 use crate::volumes::Volumes;
 
 mod changes;
+mod claiming;
 mod preempting;
 mod reserving;
 
@@ -37,6 +39,7 @@ pub struct Scheduler {
     /// Where the next search begins.
     start: usize,
     reservations: Reservations,
+    claiming: claiming::Claiming,
     /// Victims whose deletion is being written, by the uid of their preemptor.
     evicting: HashMap<String, Vec<Arc<PodView>>>,
     /// Extenders expect to be asked about one pod at a time. Pods that need none do not wait for them.
@@ -54,7 +57,11 @@ impl Scheduler {
     }
 
     pub fn next_due(&self) -> Option<Instant> {
-        let due = [self.queue.next_due(), self.reservations.next_due()];
+        let due = [
+            self.queue.next_due(),
+            self.reservations.next_due(),
+            self.claiming.next_due(),
+        ];
         due.into_iter().flatten().min()
     }
 
@@ -62,6 +69,7 @@ impl Scheduler {
         for name in self.reservations.overdue(now) {
             self.give_up(&name, "timed out waiting for the condition", now);
         }
+        self.end_overdue_bindings(now);
         self.queue.flush(now);
     }
 
@@ -78,6 +86,7 @@ impl Scheduler {
     /// A step ended.
     pub fn ended(&mut self, pod: &Arc<Pod>, outcome: Outcome, snapshot: &Snapshot, now: Instant) {
         match outcome {
+            Outcome::Claimed(claimed) => return self.claimed(pod, claimed, snapshot, now),
             Outcome::Ranked(_) | Outcome::Reviewed(..) => self.consulting = false,
             Outcome::Preempted => {
                 self.evicting.remove(pod::uid_of(pod));
@@ -90,8 +99,10 @@ impl Scheduler {
         }
         match outcome {
             // The watch reports the binding.
-            Outcome::Bound(Ok(())) | Outcome::Told(Ok(())) => {}
-            Outcome::Bound(Err(_)) | Outcome::Preempted => self.retry(&name, now),
+            Outcome::Bound(Ok(())) | Outcome::Told(Ok(())) | Outcome::Claimed(_) => {}
+            Outcome::Bound(Err(_)) | Outcome::Preempted | Outcome::Released => {
+                self.retry(&name, now)
+            }
             Outcome::Told(Err(_)) => self.queue.wake(&name, now),
             Outcome::Reserved(result) => self.reserved(&name, &result, snapshot, now),
             Outcome::Ranked(Ok(opinion)) => self.attempt(&name, Some(&opinion), snapshot, now),
@@ -133,7 +144,19 @@ impl Scheduler {
             Ok(volumes) => view.volumes = volumes,
             Err(error) => return self.fail(&pod, &error.to_string(), now),
         }
-        let found = match search(&profile, &view, &self.cluster, self.start, opinion) {
+        if profile.filters_by(devices::PLUGIN) && view.may_need_devices() {
+            if self.discard_leftovers(&pod, snapshot) {
+                return;
+            }
+            view.devices = Devices::read(&pod, &view, snapshot, &|claim| {
+                self.claiming.is_pending(claim)
+            });
+        }
+        let found = search(&profile, &view, &self.cluster, self.start, opinion);
+        if let Some(error) = view.devices.error() {
+            return self.selector_failed(&pod, view, &error, now);
+        }
+        let found = match found {
             Ok(found) => found,
             Err(refusal) => return self.refused(&pod, &profile, view, &refusal, snapshot, now),
         };
@@ -156,11 +179,13 @@ impl Scheduler {
                 promised,
                 until,
             );
-            Work::Reserve(actions)
+            Some(Work::Reserve(actions))
         } else {
-            Work::Bind(node.name.clone())
+            None
         };
         let node = node.name.clone();
+        self.hold_devices(&view, &node);
+        let work = work.unwrap_or_else(|| self.bind(&pod, node.clone()));
         self.place(name, now, |cluster| cluster.assume(&view, &node));
         self.ask(&pod, work);
     }

@@ -1,12 +1,14 @@
 //! What the scheduler asks to have done, and what it is told afterwards.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use caravel_api::ApiError;
+use caravel_api::{ApiError, Revision};
 use caravel_controllers::{Action, EventRecord};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::decide::Opinion;
+use crate::devices::grant::Grants;
 use crate::extender::Proposal;
 
 pub struct Step {
@@ -18,6 +20,11 @@ pub enum Work {
     Bind(String),
     /// The pod has a node, but its claims need these writes first.
     Reserve(Vec<Action>),
+    /// The pod has a node and its volumes; its ResourceClaims are to be allocated and reserved.
+    Claim(Grants),
+    /// Gives up claims, after which the pod is tried again.
+    Release(Vec<Action>),
+    Note(Box<EventRecord>),
     /// There is no node: the event, and the pod's new status if it changed.
     Tell(Box<EventRecord>, Vec<Action>),
     /// Writes the nomination, and only then deletes the victims.
@@ -36,7 +43,17 @@ pub enum Outcome {
     Bound(Result<(), ApiError>),
     Reserved(Result<(), ApiError>),
     Told(Result<(), ApiError>),
+    Claimed(Claimed),
+    Released,
     Preempted,
     Ranked(Result<Opinion, String>),
     Reviewed(Result<Proposal, String>, String),
+}
+
+pub struct Claimed {
+    pub grants: Grants,
+    /// The claims at this revision show whatever was written.
+    pub revision: Revision,
+    /// The names of the pod's claims.
+    pub result: Result<BTreeSet<String>, String>,
 }

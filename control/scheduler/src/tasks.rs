@@ -9,6 +9,7 @@ use caravel_api::Kind;
 use caravel_controllers::{Hand, recorder};
 use caravel_store::{EventKind, Gone, Store, Watch, WatchError, WatchItem};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
@@ -72,6 +73,7 @@ struct Watches {
     pods: Watch,
     nodes: Watch,
     storage: Vec<Watch>,
+    devices: Vec<Watch>,
 }
 
 async fn schedule(world: World) {
@@ -79,11 +81,17 @@ async fn schedule(world: World) {
         let mut scheduler = Scheduler::new(world.config.clone());
         match begin(&world, &mut scheduler).await {
             Ok(mut watches) => {
-                if work(&world, &mut scheduler, &mut watches).await.is_err() {
+                let mut writes = JoinSet::new();
+                if work(&world, &mut scheduler, &mut watches, &mut writes)
+                    .await
+                    .is_err()
+                {
                     tracing::warn!(
                         "the scheduler fell behind the store's changes and looks at everything again"
                     );
                 }
+                // An abandoned allocation could be committed after the next snapshot, and its devices be chosen again.
+                while scheduler.is_writing_claims() && writes.join_next().await.is_some() {}
             }
             Err(error) => {
                 tracing::debug!(?error, "the scheduler cannot watch yet");
@@ -109,12 +117,25 @@ async fn begin(world: &World, scheduler: &mut Scheduler) -> Result<Watches, Watc
     ] {
         storage.push(watch(row.prefix(None)).await?);
     }
+    let now = Instant::now();
+    let mut devices = Vec::new();
+    for row in [
+        ResourceClaim::row(),
+        ResourceSlice::row(),
+        DeviceClass::row(),
+        DeviceTaintRule::row(),
+    ] {
+        devices.push(watch(row.prefix(None)).await?);
+        for entry in snapshot.list(&row.prefix(None)) {
+            scheduler.devices_changed(entry, false, &snapshot, now);
+        }
+    }
     let watches = Watches {
         pods: watch(Pod::row().prefix(None)).await?,
         nodes: watch(Node::row().prefix(None)).await?,
         storage,
+        devices,
     };
-    let now = Instant::now();
     for entry in snapshot.list(&Node::row().prefix(None)) {
         scheduler.node_changed(entry, false, now);
     }
@@ -124,15 +145,20 @@ async fn begin(world: &World, scheduler: &mut Scheduler) -> Result<Watches, Watc
     Ok(watches)
 }
 
-async fn work(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -> Result<(), Gone> {
-    let (mut writes, mut window) = (JoinSet::<Wrote>::new(), Window::new());
+async fn work(
+    world: &World,
+    scheduler: &mut Scheduler,
+    watches: &mut Watches,
+    writes: &mut JoinSet<Wrote>,
+) -> Result<(), Gone> {
+    let mut window = Window::new();
     loop {
         catch_up(world, scheduler, watches)?;
         while let Some(wrote) = writes.try_join_next_with_id() {
             ended(world, scheduler, &mut window, wrote);
         }
         scheduler.flush(Instant::now());
-        let idle = look(world, scheduler, &mut writes, &mut window);
+        let idle = look(world, scheduler, writes, &mut window);
         if !idle && !window.is_full(Instant::now()) {
             tokio::task::yield_now().await;
             continue;
@@ -148,6 +174,7 @@ async fn work(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -
                 scheduler.node_changed(&event.entry, event.kind == EventKind::Deleted, Instant::now());
             },
             item = next_of(&mut watches.storage) => storage_changed(world, scheduler, item?),
+            item = next_of(&mut watches.devices) => devices_changed(world, scheduler, item?),
             Some(wrote) = writes.join_next_with_id(), if !writes.is_empty() => ended(world, scheduler, &mut window, wrote),
             () = sleep_until(due) => {}
         }
@@ -165,6 +192,18 @@ fn storage_changed(world: &World, scheduler: &mut Scheduler, item: WatchItem) {
     }
 }
 
+fn devices_changed(world: &World, scheduler: &mut Scheduler, item: WatchItem) {
+    if let WatchItem::Event(event) = item {
+        let deleted = event.kind == EventKind::Deleted;
+        scheduler.devices_changed(
+            &event.entry,
+            deleted,
+            &world.store.snapshot(),
+            Instant::now(),
+        );
+    }
+}
+
 /// Takes in what has changed already.
 fn catch_up(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -> Result<(), Gone> {
     while let Some(event) = watches.nodes.try_next()? {
@@ -177,6 +216,11 @@ fn catch_up(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -> 
     for watch in &mut watches.storage {
         while let Some(event) = watch.try_next()? {
             storage_changed(world, scheduler, WatchItem::Event(event));
+        }
+    }
+    for watch in &mut watches.devices {
+        while let Some(event) = watch.try_next()? {
+            devices_changed(world, scheduler, WatchItem::Event(event));
         }
     }
     let mut snapshot = None;

@@ -33,6 +33,16 @@ pub fn failed(pod: &Pod, message: &str) -> EventRecord {
     )
 }
 
+pub fn awaits_devices(pod: &Pod, node: &str) -> EventRecord {
+    let message = format!("waiting for binding conditions for device on node {node}");
+    EventRecord::normal(
+        reference(pod),
+        scheduler_of(pod),
+        "BindingConditionsPending",
+        message,
+    )
+}
+
 pub fn preempted(victim: &Pod, by: &Pod, node: &str) -> EventRecord {
     EventRecord::normal(
         reference(victim),

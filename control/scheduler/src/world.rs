@@ -17,6 +17,8 @@ use crate::pod::{SCHEDULER, needs_node, uid_of};
 use crate::step::{Outcome, Step, Work};
 use crate::{extender, tell};
 
+mod claims;
+
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Longer than a webhook may take, so that its failure policy applies and its error is reported.
 const WRITE_DEADLINE: Duration = Duration::from_secs(65);
@@ -58,6 +60,23 @@ impl World {
                 Outcome::Bound(result)
             }
             Work::Reserve(actions) => Outcome::Reserved(self.write_all(actions).await),
+            Work::Claim(grants) => Outcome::Claimed(self.claim(&pod, grants).await),
+            Work::Release(actions) => {
+                if let Err(error) = self.write_all(actions).await
+                    && !error.is_conflict()
+                    && !error.is_not_found()
+                {
+                    self.emit(tell::failed(
+                        &pod,
+                        &format!("releasing resource claims: {error}"),
+                    ));
+                }
+                Outcome::Released
+            }
+            Work::Note(event) => {
+                self.emit(*event);
+                Outcome::Told(Ok(()))
+            }
             Work::Tell(event, status) => {
                 self.emit(*event);
                 Outcome::Told(self.write_all(status).await)
@@ -180,13 +199,17 @@ impl World {
     }
 
     async fn write(&self, action: Action) -> Result<Revision, ApiError> {
+        self.apply(action).await.map(|applied| applied.revision)
+    }
+
+    async fn apply(&self, action: Action) -> Result<Applied, ApiError> {
         match timeout(
             WRITE_DEADLINE,
             self.hand.apply(self.epoch, SCHEDULER, action),
         )
         .await
         {
-            Ok(result) => result.map(|applied| applied.revision),
+            Ok(result) => result,
             Err(_) => Err(ApiError::timeout(
                 "the write took too long; it may have been committed",
                 0,

@@ -14,6 +14,7 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Service,
 };
+use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
@@ -46,6 +47,12 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
         list::<CSINode>(&client, &mut objects).await?;
         list::<CSIStorageCapacity>(&client, &mut objects).await?;
         list::<VolumeAttachment>(&client, &mut objects).await?;
+    }
+    if caravel_scheduler::pod::PodView::read(&pod).may_need_devices() {
+        list::<ResourceClaim>(&client, &mut objects).await?;
+        list::<ResourceSlice>(&client, &mut objects).await?;
+        list::<DeviceClass>(&client, &mut objects).await?;
+        list::<DeviceTaintRule>(&client, &mut objects).await?;
     }
     if config
         .profile(&pod)

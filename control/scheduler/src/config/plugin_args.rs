@@ -85,6 +85,16 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
         ("DefaultPreemption", "minCandidateNodesAbsolute") => {
             args.candidates.1 = strictly(field, value)?
         }
+        ("DynamicResources", "bindingTimeout") => {
+            let text: String = strictly(field, value)?;
+            let Some(caravel_cel::Value::Duration(time)) =
+                caravel_cel::Value::duration(&text, |_| None)
+            else {
+                bail!("{field}: must be a duration such as 10m");
+            };
+            args.binding_timeout =
+                Duration::from_secs(within(field, time.num_seconds(), 1..=86_400)? as u64)
+        }
         ("InterPodAffinity", "hardPodAffinityWeight") => {
             args.hard_affinity_weight = number(0..=100)?
         }

@@ -19,7 +19,7 @@ const BUILT_IN: [(&str, &str); 6] = [
     ("bind", "DefaultBinder"),
 ];
 /// Upstream's default plugins that do not exist here: they can only be disabled.
-const ABSENT: [&str; 3] = ["ImageLocality", "VolumeZone", "DynamicResources"];
+const ABSENT: [&str; 2] = ["ImageLocality", "VolumeZone"];
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -46,7 +46,11 @@ pub fn read(sets: &BTreeMap<String, PluginSet>) -> Result<Profile> {
     let (filters, scores) = (enabled(sets, "filter")?, enabled(sets, "score")?);
     // A plugin prepares and runs in one step here.
     for (point, running) in [("preFilter", &filters), ("preScore", &scores)] {
-        for (name, _) in running {
+        // Earlier releases let DynamicResources be disabled at any point.
+        for (name, _) in running
+            .iter()
+            .filter(|(name, _)| *name != crate::devices::PLUGIN)
+        {
             let off = sets.get(point).is_some_and(|set| {
                 set.disables(name) && !set.enabled.iter().any(|on| on.name == *name)
             });

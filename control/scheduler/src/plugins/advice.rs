@@ -66,7 +66,7 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
     for (name, wanted) in pod.needs() {
         let has = node.allocatable.get(name);
         let free = has.saturating_sub(node.requested.get(name));
-        if wanted <= free {
+        if wanted <= free || pod.devices.provide(name, node) {
             continue;
         }
         let show = |amount| match name {

@@ -47,8 +47,9 @@ pub fn resources(pod: &PodView, change: Change<'_>) -> bool {
         } if after.is_none_or(|after| after.requests != before.requests) => node,
         _ => return false,
     };
-    pod.needs()
-        .all(|(name, wanted)| wanted <= node.allocatable.get(name))
+    pod.needs().all(|(name, wanted)| {
+        wanted <= node.allocatable.get(name) || pod.devices.provide(name, node)
+    })
 }
 
 pub fn spread(pod: &PodView, change: Change<'_>) -> bool {

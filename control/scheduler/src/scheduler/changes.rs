@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName};
+use caravel_controllers::devices::claims;
 use caravel_pod::status::is_terminal;
 use caravel_store::{Entry, Snapshot};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
@@ -87,6 +88,10 @@ impl Scheduler {
         if !pod::needs_node(&pod) || self.config.profile(&pod).is_none() {
             return self.waits_no_more(&name, now);
         }
+        // Its status changes when the claims are generated.
+        if claims::awaits_claims(&pod) {
+            return self.waits_no_more(&name, now);
+        }
         match (self.waiting.get(&name), pod::nominated_node(&pod)) {
             (Some(old), _) if *old == view => return,
             // An earlier leader's nomination. From here on the status follows this scheduler's memory.
@@ -108,7 +113,7 @@ impl Scheduler {
         }
     }
 
-    /// Frees the room and the volumes held for a pod that is not bound.
+    /// Frees the room, the volumes and the devices held for a pod that is not bound.
     pub(super) fn release(&mut self, name: &ObjectName, now: Instant) {
         if self
             .reservations
@@ -117,6 +122,7 @@ impl Scheduler {
         {
             self.wake(Change::Storage(None), now);
         }
+        self.release_devices(name, now);
         self.place(name, now, |cluster| cluster.forget(name));
     }
 

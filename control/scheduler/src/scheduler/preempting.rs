@@ -28,6 +28,9 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
+        if self.deallocate(pod, &view, refusal) {
+            return;
+        }
         let found = if self.waits_for_victims(&view, refusal) {
             Err("not eligible due to a terminating pod on the nominated node.".to_owned())
         } else {

@@ -6,7 +6,6 @@ use tokio::time::Instant;
 
 use super::Scheduler;
 use crate::reservations::Reservation;
-use crate::step::Work;
 use crate::volumes;
 
 impl Scheduler {
@@ -42,7 +41,8 @@ impl Scheduler {
             None => {}
             Some(Ok(())) => {
                 if let Some(Reservation { pod, node, .. }) = self.reservations.end(name) {
-                    self.ask(&pod, Work::Bind(node));
+                    let work = self.bind(&pod, node);
+                    self.ask(&pod, work);
                 }
             }
             Some(Err(why)) => self.give_up(name, &why, now),

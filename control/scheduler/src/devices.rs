@@ -1,0 +1,323 @@
+//! Dynamic resource allocation: what a pod's ResourceClaims need of a node, and which devices they would get there. Pure.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/dynamicresources`.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use caravel_api::{ObjectName, time};
+use caravel_controllers::action::name_of;
+use caravel_controllers::devices::claims::{self, MAX_CONSUMERS};
+use caravel_pod::placement::NodeTerm;
+use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
+use k8s_openapi::api::resource::v1::{DeviceTaintRule, ResourceClaim};
+use parking_lot::Mutex;
+
+use crate::cluster::NodeView;
+use crate::lookup::Lookup;
+use crate::pod::PodView;
+
+pub(crate) mod binding;
+mod capacity;
+pub(crate) mod extended;
+pub(crate) mod grant;
+mod inventory;
+mod pool;
+mod request;
+mod result;
+mod search;
+mod usage;
+
+use grant::{Grant, Grants};
+pub use inventory::Inventory;
+use request::Wanted;
+use search::{Effort, Pick, Stop};
+
+pub const PLUGIN: &str = "DynamicResources";
+/// Unallocated claims of one pod. It bounds the depth of the search.
+const MAX_CLAIMS: usize = 128;
+
+/// A pod's claims, looked up when a node is sought.
+#[derive(Clone, Debug, Default)]
+pub struct Devices {
+    /// Why no node can take the pod.
+    pub refusal: Option<String>,
+    /// The pod's extended resources that a DeviceClass provides.
+    classes: extended::Classes,
+    pub demand: Option<Arc<Demand>>,
+}
+
+/// Views are compared before their devices are looked up.
+impl PartialEq for Devices {
+    fn eq(&self, _: &Devices) -> bool {
+        true
+    }
+}
+
+#[derive(Debug)]
+pub struct Demand {
+    pod: Arc<Pod>,
+    classes: extended::Classes,
+    allocated: Vec<Allocated>,
+    wanted: Vec<Arc<Wanted>>,
+    rules: Vec<Arc<DeviceTaintRule>>,
+    found: Mutex<Found>,
+}
+
+#[derive(Debug)]
+struct Allocated {
+    claim: Arc<ResourceClaim>,
+    /// `None` for every node.
+    nodes: Option<Arc<[NodeTerm]>>,
+    /// Its binding conditions have failed or timed out.
+    has_failed: bool,
+}
+
+/// The claims to allocate on a node.
+#[derive(Debug)]
+struct Plan {
+    wanted: Vec<Arc<Wanted>>,
+    mappings: Vec<ContainerExtendedResourceRequest>,
+}
+
+/// What this attempt has found so far.
+#[derive(Debug, Default)]
+struct Found {
+    effort: Effort,
+    /// By the extended resources that a node does not advertise.
+    plans: HashMap<Vec<String>, Arc<Plan>>,
+    nodes: HashMap<String, (Arc<Plan>, Vec<Pick>)>,
+    /// Allocated claims that kept the pod off a node, by index.
+    unavailable: BTreeSet<usize>,
+    error: Option<String>,
+}
+
+impl Devices {
+    /// `is_pending`: is another pod's allocation for this claim being written?
+    pub fn read(
+        pod: &Arc<Pod>,
+        view: &PodView,
+        objects: &impl Lookup,
+        is_pending: &dyn Fn(&ObjectName) -> bool,
+    ) -> Devices {
+        let requested = view.requests.extended.iter();
+        let classes: extended::Classes = requested
+            .filter(|(name, count)| **count > 0 && name.contains('/'))
+            .filter_map(|(name, _)| Some((name.clone(), extended::class_of(name, objects)?)))
+            .collect();
+        if classes.is_empty() && claims::entries(pod).is_empty() {
+            return Devices::default();
+        }
+        let demand = Demand::read(pod, view, classes.clone(), objects, is_pending);
+        Devices {
+            classes,
+            refusal: demand.as_ref().err().cloned(),
+            demand: demand.ok().map(Arc::new),
+        }
+    }
+
+    /// Does the pod get this resource from a claim on this node?
+    pub fn provide(&self, resource: &str, node: &NodeView) -> bool {
+        self.classes.contains_key(resource) && node.allocatable.get(resource) == 0
+    }
+
+    /// The error of a selector, once nodes have been judged.
+    pub fn error(&self) -> Option<String> {
+        self.demand.as_ref()?.found.lock().error.clone()
+    }
+}
+
+impl Demand {
+    fn read(
+        pod: &Arc<Pod>,
+        view: &PodView,
+        classes: extended::Classes,
+        objects: &impl Lookup,
+        is_pending: &dyn Fn(&ObjectName) -> bool,
+    ) -> Result<Demand, String> {
+        let (mut allocated, mut wanted) = (Vec::new(), Vec::new());
+        for claim in claims_of(pod, objects)? {
+            let name = name_of(&*claim);
+            if let Some(allocation) = claims::allocation(&claim) {
+                if claims::consumers(&claim).len() >= MAX_CONSUMERS
+                    && !claims::is_reserved_for(&claim, &view.uid)
+                {
+                    return Err("resourceclaim in use".to_owned());
+                }
+                allocated.push(Allocated {
+                    nodes: allocation.node_selector.as_ref().map(pool::terms),
+                    has_failed: binding::awaited(&claim, view.args.binding_timeout, time::now())
+                        .is_err(),
+                    claim,
+                });
+            } else if is_pending(&name) {
+                return Err(format!(
+                    "resource claim {name} is in the process of being allocated"
+                ));
+            } else if wanted.len() == MAX_CLAIMS {
+                return Err(format!(
+                    "pod has more than {MAX_CLAIMS} unallocated resource claims"
+                ));
+            } else {
+                wanted.push(Arc::new(Wanted::read(claim, objects)?));
+            }
+        }
+        let rules = objects.all::<DeviceTaintRule>(None);
+        Ok(Demand {
+            pod: pod.clone(),
+            classes,
+            allocated,
+            wanted,
+            rules: rules
+                .collect::<Result<_, _>>()
+                .map_err(|it| it.to_string())?,
+            found: Mutex::default(),
+        })
+    }
+
+    /// The error is the reason why the node does not fit.
+    pub fn judge(&self, node: &NodeView, inventory: &Inventory) -> Result<(), String> {
+        let found = &mut *self.found.lock();
+        if let Some(error) = &found.error {
+            return Err(error.clone());
+        }
+        if found.nodes.contains_key(&node.name) {
+            return Ok(());
+        }
+        let is_usable = |it: &Allocated| {
+            !it.has_failed
+                && it
+                    .nodes
+                    .as_ref()
+                    .is_none_or(|terms| pool::selects(terms, node))
+        };
+        let unusable =
+            (0..self.allocated.len()).filter(|index| !is_usable(&self.allocated[*index]));
+        let unusable: Vec<usize> = unusable.collect();
+        if !unusable.is_empty() {
+            found.unavailable.extend(unusable);
+            return Err("resourceclaim not available on the node".to_owned());
+        }
+        let plan = self.plan(node, found)?;
+        let picks = match plan.wanted.is_empty() {
+            true => Ok(Vec::new()),
+            false => search::allocate(
+                &plan.wanted,
+                &self.rules,
+                node,
+                inventory,
+                &mut found.effort,
+            ),
+        };
+        match picks {
+            Ok(picks) => drop(found.nodes.insert(node.name.clone(), (plan, picks))),
+            Err(Stop::Unfit(why)) => return Err(why),
+            Err(Stop::Error(why)) => return Err(found.error.insert(why).clone()),
+        }
+        Ok(())
+    }
+
+    fn plan(&self, node: &NodeView, found: &mut Found) -> Result<Arc<Plan>, String> {
+        let mut classes = self.classes.clone();
+        classes.retain(|resource, _| node.allocatable.get(resource) == 0);
+        let resources: Vec<String> = classes.keys().cloned().collect();
+        if let Some(plan) = found.plans.get(&resources) {
+            return Ok(plan.clone());
+        }
+        let (mut wanted, mut mappings) = (self.wanted.clone(), Vec::new());
+        if !classes.is_empty() {
+            let claim;
+            (claim, mappings) = extended::claim(&self.pod, &classes);
+            let class = |name: &str| {
+                classes
+                    .values()
+                    .find(|it| name_of(&***it).name == name)
+                    .cloned()
+            };
+            wanted.push(Arc::new(Wanted::with_classes(claim.into(), &class)?));
+        }
+        let plan = Arc::new(Plan { wanted, mappings });
+        found.plans.insert(resources, plan.clone());
+        Ok(plan)
+    }
+
+    /// Higher where the pod gets earlier alternatives of `firstAvailable`.
+    pub fn score(&self, node: &str) -> i64 {
+        let found = self.found.lock();
+        let Some((plan, picks)) = found.nodes.get(node) else {
+            return 0;
+        };
+        let chosen: BTreeSet<_> = picks.iter().map(|it| (it.claim, it.request)).collect();
+        let score = |(claim, (request, choice)): (usize, (usize, usize))| {
+            plan.wanted[claim].requests[request][choice].score
+        };
+        chosen.into_iter().map(score).sum()
+    }
+
+    /// What the pod gets on a node that was judged to fit.
+    pub(crate) fn grants(&self, node: &str) -> Option<Grants> {
+        let found = self.found.lock();
+        let (plan, picks) = found.nodes.get(node)?;
+        let old = self.allocated.iter().filter_map(|it| {
+            Some(Grant {
+                allocation: claims::allocation(&it.claim)?.clone(),
+                claim: it.claim.clone(),
+                is_new: false,
+            })
+        });
+        let new = plan.wanted.iter().enumerate().map(|(index, wanted)| {
+            let own: Vec<&Pick> = picks.iter().filter(|it| it.claim == index).collect();
+            Grant {
+                claim: wanted.claim.clone(),
+                allocation: result::allocation(wanted, &own, node),
+                is_new: true,
+            }
+        });
+        Some(Grants {
+            node: node.to_owned(),
+            claims: old.chain(new).collect(),
+            mappings: plan.mappings.clone(),
+        })
+    }
+
+    /// The allocated claims that kept the pod off a node.
+    pub(crate) fn unavailable(&self) -> Vec<Arc<ResourceClaim>> {
+        let indices = self.found.lock().unavailable.clone().into_iter();
+        indices
+            .map(|index| self.allocated[index].claim.clone())
+            .collect()
+    }
+}
+
+/// In the pod's order, and each once.
+fn claims_of(pod: &Pod, objects: &impl Lookup) -> Result<Vec<Arc<ResourceClaim>>, String> {
+    let (own, generated) = (name_of(pod), claims::generated_names(pod));
+    let mut all = BTreeMap::new();
+    for (index, entry) in claims::entries(pod).iter().enumerate() {
+        let name = match (
+            &entry.resource_claim_name,
+            generated.get(entry.name.as_str()),
+        ) {
+            (Some(name), _) => name.as_str(),
+            (None, Some(Some(name))) => name,
+            (None, Some(None)) => continue,
+            (None, None) => return Err(format!("pod \"{own}\": ResourceClaim not created yet")),
+        };
+        let claim = objects.get::<ResourceClaim>(&ObjectName::new(own.namespace.clone(), name));
+        let claim = claim.map_err(|it| it.to_string())?;
+        let claim =
+            claim.ok_or_else(|| format!("resourceclaim.resource.k8s.io {name:?} not found"))?;
+        if claim.metadata.deletion_timestamp.is_some() {
+            return Err(format!("resourceclaim {name:?} is being deleted"));
+        }
+        if entry.resource_claim_name.is_none() && !claims::is_owned_by(&claim, pod) {
+            return Err(format!(
+                "ResourceClaim {} was not created for Pod {own} (Pod is not owner)",
+                name_of(&*claim)
+            ));
+        }
+        all.entry(name).or_insert((index, claim));
+    }
+    let ordered: BTreeMap<_, _> = all.into_values().collect();
+    Ok(ordered.into_values().collect())
+}

@@ -1,0 +1,63 @@
+//! Binding conditions: a pod is bound only when the driver reports its allocated devices ready.
+
+use std::time::Duration;
+
+use caravel_controllers::action::name_of;
+use caravel_controllers::devices::claims::{allocation, results};
+use jiff::Timestamp;
+use k8s_openapi::api::resource::v1::ResourceClaim;
+
+/// `None` if the devices are ready, else how long the driver has left. An error if it has failed or is late.
+pub fn awaited(
+    claim: &ResourceClaim,
+    timeout: Duration,
+    now: Timestamp,
+) -> Result<Option<Duration>, String> {
+    let name = name_of(claim).name;
+    let Some(allocation) = allocation(claim) else {
+        return Err(format!(
+            "claim {} got deallocated elsewhere in the meantime",
+            name_of(claim)
+        ));
+    };
+    let mut ready = true;
+    for result in results(allocation) {
+        let reported = claim.status.iter().flat_map(|it| &it.devices).flatten();
+        let reported = reported.filter(|it| {
+            (&it.driver, &it.pool, &it.device) == (&result.driver, &result.pool, &result.device)
+                && (it.share_id.is_none() || it.share_id == result.share_id)
+        });
+        let conditions = reported.flat_map(|it| &it.conditions).flatten();
+        let met = |name: &String| {
+            conditions
+                .clone()
+                .find(|it| it.type_ == *name && it.status == "True")
+        };
+        if let Some(failed) = result
+            .binding_failure_conditions
+            .iter()
+            .flatten()
+            .find_map(met)
+        {
+            return Err(format!(
+                "device binding failed: claim={name}, reason={}, message={:?}",
+                failed.reason, failed.message
+            ));
+        }
+        ready &= result
+            .binding_conditions
+            .iter()
+            .flatten()
+            .all(|it| met(it).is_some());
+    }
+    let since = allocation
+        .allocation_timestamp
+        .as_ref()
+        .map_or(now, |it| it.0);
+    let waited = Duration::try_from(now.duration_since(since)).unwrap_or_default();
+    match timeout.saturating_sub(waited) {
+        _ if ready => Ok(None),
+        Duration::ZERO => Err(format!("device binding timeout: claim={name}")),
+        left => Ok(Some(left)),
+    }
+}

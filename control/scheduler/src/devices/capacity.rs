@@ -1,0 +1,64 @@
+//! Consumable capacity: how much of a device a request takes, by the device's request policy.
+
+use std::collections::BTreeMap;
+
+use caravel_api::Quantity;
+use k8s_openapi::api::resource::v1::{CapacityRequirements, Device, DeviceCapacity};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
+
+/// Validation has refused what cannot be parsed.
+pub fn amount(written: &Written) -> Quantity {
+    Quantity::try_from(written).unwrap_or_else(|_| Quantity::from_value(0))
+}
+
+/// The amount of each of the device's capacities. `None` if it lacks a requested one, has too little, or its policy refuses.
+pub fn consumption(
+    requested: Option<&CapacityRequirements>,
+    device: &Device,
+) -> Option<BTreeMap<String, Quantity>> {
+    let requested = requested.and_then(|it| it.requests.as_ref());
+    let has = |name| {
+        device
+            .capacity
+            .as_ref()
+            .is_some_and(|all| all.contains_key(name))
+    };
+    if !requested.into_iter().flatten().all(|(name, _)| has(name)) {
+        return None;
+    }
+    let each = device.capacity.iter().flatten().map(|(name, capacity)| {
+        let taken = rounded(requested.and_then(|it| it.get(name)), capacity)?;
+        let fits = !taken.is_negative() && taken <= amount(&capacity.value);
+        fits.then(|| (name.clone(), taken))
+    });
+    each.collect()
+}
+
+fn rounded(requested: Option<&Written>, capacity: &DeviceCapacity) -> Option<Quantity> {
+    let policy = capacity.request_policy.as_ref();
+    let Some(requested) = requested.map(amount) else {
+        let default = policy.and_then(|it| it.default.as_ref());
+        return Some(amount(default.unwrap_or(&capacity.value)));
+    };
+    if let Some(values) = policy.and_then(|it| it.valid_values.as_ref()) {
+        return values
+            .iter()
+            .map(amount)
+            .filter(|it| *it >= requested)
+            .min();
+    }
+    let Some(range) = policy.and_then(|it| it.valid_range.as_ref()) else {
+        return Some(requested);
+    };
+    let min = amount(&range.min);
+    let taken = match range.step.as_ref().map(|step| amount(step).value()) {
+        _ if requested <= min => min,
+        Some(step @ 1..) => {
+            let short = min.value().checked_sub(requested.value())?.rem_euclid(step);
+            Quantity::from_bytes(requested.value().checked_add(short)?)
+        }
+        _ => requested,
+    };
+    let allowed = range.max.as_ref().is_none_or(|max| taken <= amount(max));
+    allowed.then_some(taken)
+}

@@ -1,0 +1,131 @@
+//! Extended resources that a DeviceClass provides. On a node that does not advertise them, the scheduler makes a claim for the pod.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use caravel_controllers::devices::claims::{FINALIZER, generated};
+use caravel_pod::spec::is_sidecar;
+use k8s_openapi::api::core::v1::{Container, ContainerExtendedResourceRequest, Pod};
+use k8s_openapi::api::resource::v1::{
+    DeviceClaim, DeviceClass, DeviceRequest, ExactDeviceRequest, ResourceClaim, ResourceClaimSpec,
+};
+
+use super::capacity::amount;
+use crate::lookup::Lookup;
+
+/// Marks such a claim.
+pub const ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
+/// With a class's name, the resource that every class provides.
+const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
+
+/// By resource name.
+pub type Classes = BTreeMap<String, Arc<DeviceClass>>;
+
+/// Of several classes with one `extendedResourceName`, the newest counts, then the first by name.
+pub fn class_of(resource: &str, objects: &impl Lookup) -> Option<Arc<DeviceClass>> {
+    if let Some(name) = resource.strip_prefix(IMPLICIT) {
+        return objects.get(&ObjectName::cluster(name)).ok().flatten();
+    }
+    let all = objects.all::<DeviceClass>(None).flatten();
+    all.filter(|class| {
+        let spec = class.spec.as_ref();
+        spec.and_then(|it| it.extended_resource_name.as_deref()) == Some(resource)
+    })
+    .min_by_key(|class| Reverse(class.metadata.creation_timestamp.clone()))
+}
+
+/// The claim for these resources, and which container gets which of its requests.
+pub fn claim(
+    pod: &Pod,
+    classes: &Classes,
+) -> (ResourceClaim, Vec<ContainerExtendedResourceRequest>) {
+    let (mut requests, mut mappings) = (Vec::new(), Vec::new());
+    for (resource, class) in classes {
+        for (name, count, containers) in split(pod, resource) {
+            mappings.extend(
+                containers
+                    .into_iter()
+                    .map(|it| ContainerExtendedResourceRequest {
+                        container_name: it.to_owned(),
+                        request_name: name.clone(),
+                        resource_name: resource.clone(),
+                    }),
+            );
+            let exactly = ExactDeviceRequest {
+                device_class_name: class.metadata.name.clone().unwrap_or_default(),
+                allocation_mode: Some("ExactCount".to_owned()),
+                count: Some(count),
+                ..ExactDeviceRequest::default()
+            };
+            requests.push(DeviceRequest {
+                name,
+                exactly: Some(exactly),
+                first_available: None,
+            });
+        }
+    }
+    requests.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut metadata = generated(pod, "extended-resources");
+    metadata.annotations = Some([(ANNOTATION.to_owned(), "true".to_owned())].into());
+    metadata.finalizers = Some(vec![FINALIZER.to_owned()]);
+    let devices = Some(DeviceClaim {
+        requests: Some(requests),
+        ..DeviceClaim::default()
+    });
+    let claim = ResourceClaim {
+        metadata,
+        spec: Some(ResourceClaimSpec { devices }),
+        status: None,
+    };
+    (claim, mappings)
+}
+
+/// A request's name, its number of devices, and the containers that use it.
+type Part<'a> = (String, i64, Vec<&'a str>);
+
+/// Each long-running container has its own request. An init container borrows from those that start after it, and
+/// all init containers share one request for the rest.
+fn split<'a>(pod: &'a Pod, resource: &str) -> Vec<Part<'a>> {
+    let Some(spec) = &pod.spec else {
+        return Vec::new();
+    };
+    let init = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .map(|it| (it, is_sidecar(it)));
+    let all = init
+        .chain(spec.containers.iter().map(|it| (it, true)))
+        .enumerate();
+    let all =
+        all.filter_map(|(index, (it, lasting))| Some((index, lasting, part(index, it, resource)?)));
+    let (mut lasting, brief): (Vec<_>, Vec<_>) = all.partition(|it| it.1);
+    let mut rest: Option<Part<'a>> = None;
+    for (index, _, (name, mut missing, container)) in brief {
+        for (_, _, (_, count, users)) in lasting.iter_mut().filter(|it| it.0 > index) {
+            if missing <= 0 {
+                break;
+            }
+            missing -= *count;
+            users.extend(&container);
+        }
+        if missing > 0 {
+            let rest = rest.get_or_insert_default();
+            rest.2.extend(container);
+            if missing > rest.1 {
+                (rest.0, rest.1) = (name, missing);
+            }
+        }
+    }
+    lasting.into_iter().map(|it| it.2).chain(rest).collect()
+}
+
+fn part<'a>(index: usize, container: &'a Container, resource: &str) -> Option<Part<'a>> {
+    let requests = container.resources.as_ref()?.requests.as_ref()?;
+    let count = Some(amount(requests.get(resource)?).value()).filter(|count| *count > 0)?;
+    let position = requests.keys().position(|name| name == resource)?;
+    let name = format!("container-{index}-request-{position}");
+    Some((name, count, vec![&container.name]))
+}

@@ -1,0 +1,97 @@
+//! The writes that give a pod its claims, or take them back. Pure.
+
+use caravel_controllers::Action;
+use caravel_controllers::action::name_of;
+use caravel_controllers::devices::claims::{
+    FINALIZER, allocation, consumers, has_finalizer, is_reserved_for, reserved_for, results,
+};
+use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
+use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
+
+use crate::pod::uid_of;
+
+/// What a pod gets on its node.
+#[derive(Debug, Default)]
+pub struct Grants {
+    pub node: String,
+    /// A claim for extended resources is the last, and has no name until it is created.
+    pub claims: Vec<Grant>,
+    pub mappings: Vec<ContainerExtendedResourceRequest>,
+}
+
+#[derive(Debug)]
+pub struct Grant {
+    pub claim: std::sync::Arc<ResourceClaim>,
+    pub allocation: AllocationResult,
+    /// The scheduler has just chosen these devices.
+    pub is_new: bool,
+}
+
+impl Grants {
+    pub fn new_allocations(&self) -> impl Iterator<Item = &AllocationResult> {
+        let new = self.claims.iter().filter(|it| it.is_new);
+        new.map(|it| &it.allocation)
+    }
+}
+
+impl Grant {
+    /// The next write to the stored claim; `None` when it is allocated as decided and reserved for the pod.
+    pub fn next_write(&self, stored: &ResourceClaim, pod: &Pod) -> Result<Option<Action>, String> {
+        let meanwhile = |what| {
+            Err(format!(
+                "claim {} got {what} in the meantime",
+                name_of(stored)
+            ))
+        };
+        let uid = &self.claim.metadata.uid;
+        if stored.metadata.deletion_timestamp.is_some()
+            || (uid.is_some() && *uid != stored.metadata.uid)
+        {
+            return meanwhile("deleted");
+        }
+        match allocation(stored) {
+            Some(other) if !is_same(other, &self.allocation) => meanwhile("allocated elsewhere"),
+            Some(_) if is_reserved_for(stored, uid_of(pod)) => Ok(None),
+            Some(_) => Ok(Some(Action::update_status(&reserved_for(stored, pod)))),
+            None if !self.is_new => meanwhile("deallocated elsewhere"),
+            None if !has_finalizer(stored) => {
+                let mut claim = stored.clone();
+                claim
+                    .metadata
+                    .finalizers
+                    .get_or_insert_default()
+                    .push(FINALIZER.to_owned());
+                Ok(Some(Action::update(&claim)))
+            }
+            None => {
+                let mut claim = reserved_for(stored, pod);
+                claim.status.get_or_insert_default().allocation = Some(self.allocation.clone());
+                Ok(Some(Action::update_status(&claim)))
+            }
+        }
+    }
+}
+
+/// The API server may spell the other fields differently.
+fn is_same(a: &AllocationResult, b: &AllocationResult) -> bool {
+    let devices = |it| {
+        results(it)
+            .iter()
+            .map(|it| (&it.driver, &it.pool, &it.device, &it.share_id))
+    };
+    a.node_selector == b.node_selector && devices(a).eq(devices(b))
+}
+
+/// Ends the pod's reservation, and deallocates the claim if nobody else has one. `None` if that changes nothing.
+pub fn withdraw(claim: &ResourceClaim, pod: &str) -> Option<Action> {
+    let mut others = consumers(claim).to_vec();
+    others.retain(|it| it.uid != pod);
+    let mut changed = claim.clone();
+    let status = changed.status.get_or_insert_default();
+    if others.is_empty() {
+        *status = Default::default();
+    } else {
+        status.reserved_for = Some(others);
+    }
+    (changed.status != claim.status).then(|| Action::update_status(&changed))
+}

@@ -1,0 +1,109 @@
+//! The published devices and their allocations, kept up to date change by change.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, OnceLock};
+
+use caravel_api::ObjectName;
+use k8s_openapi::api::resource::v1::{AllocationResult, ResourceSlice};
+
+use super::pool::{Pool, selects, terms};
+use super::usage::Usage;
+use crate::cluster::NodeView;
+
+/// Driver and pool.
+pub type PoolId = (String, String);
+
+#[derive(Clone, Debug, Default)]
+struct Published {
+    slices: BTreeMap<String, Arc<ResourceSlice>>,
+    /// Built at first use: a driver publishes its slices one by one.
+    pool: OnceLock<Pool>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Inventory {
+    slices: HashMap<String, Arc<ResourceSlice>>,
+    pools: HashMap<PoolId, Published>,
+    /// The number of slices of each pool, by their `nodeName`.
+    by_node: HashMap<Option<String>, BTreeMap<PoolId, usize>>,
+    /// Stored allocations, by claim.
+    allocations: HashMap<ObjectName, AllocationResult>,
+    /// Also counts the allocations that are still to be written.
+    pub usage: Usage,
+}
+
+impl Inventory {
+    pub fn set_slice(&mut self, name: &str, slice: Option<Arc<ResourceSlice>>) {
+        if let Some(old) = self.slices.remove(name) {
+            self.unlist(name, &old);
+        }
+        let Some(slice) = slice else { return };
+        let on_node = self.by_node.entry(slice.spec.node_name.clone());
+        *on_node.or_default().entry(pool_id(&slice)).or_default() += 1;
+        let published = self.pools.entry(pool_id(&slice)).or_default();
+        published.slices.insert(name.to_owned(), slice.clone());
+        published.pool.take();
+        self.slices.insert(name.to_owned(), slice);
+    }
+
+    fn unlist(&mut self, name: &str, slice: &ResourceSlice) {
+        let id = pool_id(slice);
+        if let Some(published) = self.pools.get_mut(&id) {
+            published.slices.remove(name);
+            published.pool.take();
+            if published.slices.is_empty() {
+                self.pools.remove(&id);
+            }
+        }
+        if let Some(on_node) = self.by_node.get_mut(&slice.spec.node_name) {
+            match on_node.get_mut(&id) {
+                Some(count @ 2..) => *count -= 1,
+                _ => drop(on_node.remove(&id)),
+            }
+            if on_node.is_empty() {
+                self.by_node.remove(&slice.spec.node_name);
+            }
+        }
+    }
+
+    /// Records what a claim has. True if a device became free.
+    pub fn set_claim(&mut self, claim: &ObjectName, allocation: Option<&AllocationResult>) -> bool {
+        let old = match allocation {
+            Some(allocation) => {
+                self.usage.add(allocation);
+                self.allocations.insert(claim.clone(), allocation.clone())
+            }
+            None => self.allocations.remove(claim),
+        };
+        old.is_some_and(|old| self.usage.remove(&old))
+    }
+
+    /// The pools that may have devices for a node, by name. A faulty pool is listed if one of its slices may be for the node.
+    pub fn pools_of(&self, node: &NodeView) -> Vec<(&PoolId, &Pool)> {
+        let lists = [Some(node.name.clone()), None].map(|key| self.by_node.get(&key));
+        let ids: BTreeSet<_> = lists
+            .into_iter()
+            .flatten()
+            .flat_map(BTreeMap::keys)
+            .collect();
+        let each = ids.into_iter().filter_map(|id| {
+            let Published { slices, pool } = self.pools.get(id)?;
+            let pool = pool.get_or_init(|| Pool::build(slices));
+            let concerns = pool.fault.is_none() || slices.values().any(|it| may_serve(it, node));
+            concerns.then_some((id, pool))
+        });
+        each.collect()
+    }
+}
+
+fn pool_id(slice: &ResourceSlice) -> PoolId {
+    (slice.spec.driver.clone(), slice.spec.pool.name.clone())
+}
+
+fn may_serve(slice: &ResourceSlice, node: &NodeView) -> bool {
+    match (&slice.spec.node_name, &slice.spec.node_selector) {
+        (Some(name), _) => *name == node.name,
+        (None, Some(selector)) => selects(&terms(selector), node),
+        (None, None) => true,
+    }
+}

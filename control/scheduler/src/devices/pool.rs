@@ -1,0 +1,201 @@
+//! A pool of devices: the ResourceSlices of its newest generation, once all of them are published.
+//!
+//! Upstream: `k8s.io/dynamic-resource-allocation/structured`.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, OnceLock};
+
+use caravel_api::Quantity;
+use caravel_cel::{Value, device};
+use caravel_pod::placement::NodeTerm;
+use k8s_openapi::api::core::v1::NodeSelector;
+use k8s_openapi::api::resource::v1::{Device, DeviceAttribute, ResourceSlice};
+
+use super::capacity::amount;
+use super::usage::DeviceId;
+use crate::cluster::NodeView;
+
+#[derive(Clone, Debug, Default)]
+pub struct Pool {
+    /// Why nothing can be allocated from it.
+    pub fault: Option<Fault>,
+    /// By slice name, then in the driver's order.
+    pub offers: Vec<Arc<Offer>>,
+    /// The capacity of each shared counter, in billionths.
+    pub counters: Vec<i128>,
+}
+
+#[derive(Clone, Debug)]
+pub enum Fault {
+    Incomplete,
+    Invalid(String),
+}
+
+/// A published device.
+#[derive(Debug)]
+pub struct Offer {
+    pub id: DeviceId,
+    /// Indices into the pool's counters, with the amounts that it consumes.
+    pub consumes: Vec<(usize, i128)>,
+    slice: Arc<ResourceSlice>,
+    index: usize,
+    terms: Option<Arc<[NodeTerm]>>,
+    variable: OnceLock<device::Device>,
+}
+
+impl Pool {
+    pub fn build(slices: &BTreeMap<String, Arc<ResourceSlice>>) -> Pool {
+        let newest = slices.values().map(|it| it.spec.pool.generation).max();
+        let current = slices.values();
+        let current: Vec<_> = current
+            .filter(|it| Some(it.spec.pool.generation) == newest)
+            .collect();
+        let count = current.len() as i64;
+        let pool = match current
+            .iter()
+            .all(|it| it.spec.pool.resource_slice_count == count)
+        {
+            true => Pool::complete(&current).map_err(Fault::Invalid),
+            false => Err(Fault::Incomplete),
+        };
+        pool.unwrap_or_else(|fault| Pool {
+            fault: Some(fault),
+            ..Pool::default()
+        })
+    }
+
+    fn complete(slices: &[&Arc<ResourceSlice>]) -> Result<Pool, String> {
+        let mut pool = Pool::default();
+        let mut sets = Sets::new();
+        for set in slices
+            .iter()
+            .flat_map(|it| &it.spec.shared_counters)
+            .flatten()
+        {
+            let mut indices = HashMap::new();
+            for (name, counter) in &set.counters {
+                indices.insert(name.as_str(), pool.counters.len());
+                pool.counters.push(amount(&counter.value).nanos());
+            }
+            if sets.insert(&set.name, indices).is_some() {
+                return Err(format!("duplicate counter set name {}", set.name));
+            }
+        }
+        let mut names = HashSet::new();
+        for &slice in slices {
+            let shared_terms = slice.spec.node_selector.as_ref().map(terms);
+            for (index, device) in slice.spec.devices.iter().flatten().enumerate() {
+                if !names.insert(&device.name) {
+                    return Err(format!("duplicate device name {}", device.name));
+                }
+                let own_terms = device.node_selector.as_ref().map(terms);
+                pool.offers.push(Arc::new(Offer {
+                    id: DeviceId::new(&slice.spec.driver, &slice.spec.pool.name, &device.name),
+                    consumes: consumption(device, &sets)?,
+                    slice: slice.clone(),
+                    index,
+                    terms: own_terms.or_else(|| shared_terms.clone()),
+                    variable: OnceLock::new(),
+                }));
+            }
+        }
+        Ok(pool)
+    }
+}
+
+/// The index of each counter, by the names of its set and of itself.
+type Sets<'a> = HashMap<&'a str, HashMap<&'a str, usize>>;
+
+fn consumption(device: &Device, sets: &Sets<'_>) -> Result<Vec<(usize, i128)>, String> {
+    let mut all = Vec::new();
+    for consumed in device.consumes_counters.iter().flatten() {
+        let name = consumed.counter_set.as_str();
+        let set = sets.get(name);
+        let set = set.ok_or_else(|| format!("counter set {name} not found"))?;
+        if consumed
+            .compatibility_groups
+            .iter()
+            .flatten()
+            .next()
+            .is_some()
+        {
+            return Err("compatibilityGroups is not supported".to_owned());
+        }
+        for (counter, wanted) in &consumed.counters {
+            let index = set.get(counter.as_str());
+            let index = index
+                .ok_or_else(|| format!("counter {counter} not found in counter set {name}"))?;
+            all.push((*index, amount(&wanted.value).nanos()));
+        }
+    }
+    Ok(all)
+}
+
+pub fn terms(selector: &NodeSelector) -> Arc<[NodeTerm]> {
+    let terms = selector.node_selector_terms.iter();
+    terms.map(NodeTerm::read).collect()
+}
+
+pub fn selects(terms: &[NodeTerm], node: &NodeView) -> bool {
+    terms.iter().any(|it| it.matches(&node.name, &node.labels))
+}
+
+impl Offer {
+    pub fn device(&self) -> &Device {
+        &self.slice.spec.devices.as_deref().unwrap_or_default()[self.index]
+    }
+
+    /// Can several claims have it at once?
+    pub fn is_shared(&self) -> bool {
+        self.device().allow_multiple_allocations == Some(true)
+    }
+
+    pub fn node_name(&self) -> Option<&str> {
+        let own = self.device().node_name.as_deref();
+        own.or(self.slice.spec.node_name.as_deref())
+    }
+
+    pub fn node_selector(&self) -> Option<&NodeSelector> {
+        let own = self.device().node_selector.as_ref();
+        own.or(self.slice.spec.node_selector.as_ref())
+    }
+
+    pub fn is_available_on(&self, node: &NodeView) -> bool {
+        match (self.node_name(), &self.terms) {
+            (Some(name), _) => name == node.name,
+            (None, Some(terms)) => selects(terms, node),
+            (None, None) => self.device().all_nodes.or(self.slice.spec.all_nodes) == Some(true),
+        }
+    }
+
+    /// A single-valued attribute by its full name. A driver may omit its own domain.
+    pub fn attribute(&self, name: &str) -> Option<&DeviceAttribute> {
+        let all = self.device().attributes.as_ref()?;
+        let short = || name.strip_prefix(&self.id.driver)?.strip_prefix('/');
+        all.get(name).or_else(|| all.get(short()?)).filter(|it| {
+            it.bool.is_some() || it.int.is_some() || it.string.is_some() || it.version.is_some()
+        })
+    }
+
+    /// The variable `device` of a selector.
+    pub fn variable(&self) -> &device::Device {
+        self.variable.get_or_init(|| {
+            let attributes = self.device().attributes.iter().flatten();
+            let capacity = self.device().capacity.iter().flatten();
+            let quantity = |it: Quantity| Value::Quantity(it.into());
+            device::Device::new(
+                &self.id.driver,
+                self.is_shared(),
+                attributes.filter_map(|(name, it)| Some((name.as_str(), value(it)?))),
+                capacity.map(|(name, it)| (name.as_str(), quantity(amount(&it.value)))),
+            )
+        })
+    }
+}
+
+fn value(it: &DeviceAttribute) -> Option<Value> {
+    (it.bool.map(Value::Bool))
+        .or(it.int.map(Value::Int))
+        .or_else(|| it.string.as_ref().map(Value::text))
+        .or_else(|| Value::semver(it.version.as_ref()?))
+}

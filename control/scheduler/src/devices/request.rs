@@ -1,0 +1,157 @@
+//! An unallocated claim, with the DeviceClasses of its requests.
+
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use caravel_controllers::action::name_of;
+use k8s_openapi::api::resource::v1::{
+    DeviceClaim, DeviceClass, DeviceConstraint, DeviceRequest, DeviceSubRequest, ResourceClaim,
+};
+
+use crate::lookup::Lookup;
+
+/// The most devices in one allocation.
+pub const MAX_DEVICES: usize = 32;
+
+#[derive(Debug)]
+pub struct Wanted {
+    pub claim: Arc<ResourceClaim>,
+    /// For each request, its alternatives in order of preference.
+    pub requests: Vec<Vec<Request>>,
+}
+
+/// An exact request or a subrequest.
+#[derive(Debug)]
+pub struct Request {
+    /// `request` or `request/subrequest`.
+    pub name: String,
+    pub spec: DeviceSubRequest,
+    pub class: Arc<DeviceClass>,
+    pub admin_access: bool,
+    /// `None` for all matching devices.
+    pub count: Option<usize>,
+    /// Higher for an earlier alternative; 0 where there is no choice.
+    pub score: i64,
+    /// The claim's constraints that apply to it, by index.
+    pub constraints: Vec<usize>,
+}
+
+impl Request {
+    /// Does the `requests` field of a constraint or a configuration include it?
+    pub fn is_among(&self, names: Option<&Vec<String>>) -> bool {
+        let parent = self.name.split('/').next();
+        let named = |name: &String| *name == self.name || Some(name.as_str()) == parent;
+        names.is_none_or(|names| names.is_empty() || names.iter().any(named))
+    }
+}
+
+impl Wanted {
+    /// The error says why no node can satisfy the claim.
+    pub fn read(claim: Arc<ResourceClaim>, objects: &impl Lookup) -> Result<Wanted, String> {
+        let class = |name: &str| objects.get(&ObjectName::cluster(name)).ok().flatten();
+        Wanted::with_classes(claim, &class)
+    }
+
+    pub fn with_classes(
+        claim: Arc<ResourceClaim>,
+        class: &dyn Fn(&str) -> Option<Arc<DeviceClass>>,
+    ) -> Result<Wanted, String> {
+        let mut wanted = Wanted {
+            claim: claim.clone(),
+            requests: Vec::new(),
+        };
+        for request in spec(&claim).iter().flat_map(|it| &it.requests).flatten() {
+            let choices = alternatives(request).into_iter();
+            let choices = choices.map(|(name, spec, score)| {
+                let admin_access = request.exactly.as_ref().and_then(|it| it.admin_access);
+                wanted.request(name, spec, score, admin_access == Some(true), class)
+            });
+            let choices = choices.collect::<Result<_, _>>()?;
+            wanted.requests.push(choices);
+        }
+        match wanted.fewest(|_| true) {
+            ..=MAX_DEVICES => Ok(wanted),
+            fewest => Err(too_many(&claim, fewest)),
+        }
+    }
+
+    fn request(
+        &self,
+        name: String,
+        spec: DeviceSubRequest,
+        score: i64,
+        admin_access: bool,
+        class: &dyn Fn(&str) -> Option<Arc<DeviceClass>>,
+    ) -> Result<Request, String> {
+        if spec.derived_attributes.iter().flatten().next().is_some() {
+            return Err(format!(
+                "request {name}: derivedAttributes is not supported"
+            ));
+        }
+        let class_name = &spec.device_class_name;
+        let class = class(class_name)
+            .ok_or_else(|| format!("request {name}: device class {class_name} does not exist"))?;
+        let count = usize::try_from(spec.count.unwrap_or(1)).unwrap_or(usize::MAX);
+        let mut request = Request {
+            count: (spec.allocation_mode.as_deref() != Some("All")).then_some(count),
+            constraints: Vec::new(),
+            name,
+            spec,
+            class,
+            admin_access,
+            score,
+        };
+        let all = self.constraints().iter().enumerate();
+        let applying = all.filter(|(_, it)| request.is_among(it.requests.as_ref()));
+        request.constraints = applying.map(|(index, _)| index).collect();
+        Ok(request)
+    }
+
+    pub fn constraints(&self) -> &[DeviceConstraint] {
+        let all = spec(&self.claim).and_then(|it| it.constraints.as_deref());
+        all.unwrap_or_default()
+    }
+
+    /// The fewest devices that satisfy it, of the requests that `count`.
+    pub fn fewest(&self, counts: impl Fn(&Request) -> bool) -> usize {
+        let size = |it: &Request| if counts(it) { it.count.unwrap_or(1) } else { 0 };
+        let least = |choices: &Vec<Request>| choices.iter().map(size).min().unwrap_or(0);
+        self.requests
+            .iter()
+            .map(least)
+            .fold(0, usize::saturating_add)
+    }
+}
+
+pub fn spec(claim: &ResourceClaim) -> Option<&DeviceClaim> {
+    claim.spec.as_ref()?.devices.as_ref()
+}
+
+pub fn too_many(claim: &ResourceClaim, count: usize) -> String {
+    format!(
+        "claim {}: number of requested devices {count} exceeds the claim limit of {MAX_DEVICES}",
+        name_of(claim)
+    )
+}
+
+/// Names, specs and scores.
+fn alternatives(request: &DeviceRequest) -> Vec<(String, DeviceSubRequest, i64)> {
+    let Some(exact) = request.exactly.clone() else {
+        let listed = request.first_available.iter().flatten().zip((1..=8).rev());
+        let named = |it: &DeviceSubRequest| format!("{}/{}", request.name, it.name);
+        return listed
+            .map(|(it, score)| (named(it), it.clone(), score))
+            .collect();
+    };
+    let spec = DeviceSubRequest {
+        name: String::new(),
+        allocation_mode: exact.allocation_mode,
+        capacity: exact.capacity,
+        count: exact.count,
+        derived_attributes: exact.derived_attributes,
+        device_class_name: exact.device_class_name,
+        selectors: exact.selectors,
+        tolerations: exact.tolerations,
+    };
+    vec![(request.name.clone(), spec, 0)]
+}

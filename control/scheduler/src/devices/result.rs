@@ -1,0 +1,137 @@
+//! A claim's `status.allocation` from the picked devices.
+
+use caravel_api::{generate, time};
+use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
+use k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult,
+    DeviceRequestAllocationResult,
+};
+
+use super::request::{Request, Wanted, spec};
+use super::search::Pick;
+
+pub fn allocation(wanted: &Wanted, picks: &[&Pick], node: &str) -> AllocationResult {
+    let request = |pick: &Pick| &wanted.requests[pick.request.0][pick.request.1];
+    let mut chosen: Vec<&Request> = picks.iter().map(|pick| request(pick)).collect();
+    chosen.dedup_by_key(|it| it.name.clone());
+    AllocationResult {
+        allocation_timestamp: Some(time::time(time::now())),
+        devices: Some(DeviceAllocationResult {
+            config: listed(config(wanted, &chosen)),
+            results: listed(
+                picks
+                    .iter()
+                    .map(|pick| result(request(pick), pick))
+                    .collect(),
+            ),
+        }),
+        node_selector: node_selector(picks, node),
+    }
+}
+
+fn listed<T>(items: Vec<T>) -> Option<Vec<T>> {
+    Some(items).filter(|items| !items.is_empty())
+}
+
+fn result(request: &Request, pick: &Pick) -> DeviceRequestAllocationResult {
+    let (id, device) = (pick.offer.id.clone(), pick.offer.device());
+    DeviceRequestAllocationResult {
+        request: request.name.clone(),
+        driver: id.driver,
+        pool: id.pool,
+        device: id.device,
+        admin_access: request.admin_access.then_some(true),
+        tolerations: request.spec.tolerations.clone(),
+        share_id: pick.offer.is_shared().then(|| generate::uid().to_string()),
+        consumed_capacity: Some(caravel_pod::resources::written(&pick.consumed))
+            .filter(|all| !all.is_empty()),
+        binding_conditions: device.binding_conditions.clone(),
+        binding_failure_conditions: device.binding_failure_conditions.clone(),
+        skip_node_operations: None,
+    }
+}
+
+/// Each class's once, then the claim's, which drivers let win.
+fn config(wanted: &Wanted, chosen: &[&Request]) -> Vec<DeviceAllocationConfiguration> {
+    let mut all = Vec::new();
+    for (index, request) in chosen.iter().enumerate() {
+        let same_class =
+            |it: &&&Request| it.spec.device_class_name == request.spec.device_class_name;
+        if chosen[..index].iter().any(|it| same_class(&it)) {
+            continue;
+        }
+        let names: Vec<_> = chosen
+            .iter()
+            .filter(same_class)
+            .map(|it| it.name.clone())
+            .collect();
+        let of_class = request
+            .class
+            .spec
+            .iter()
+            .flat_map(|it| &it.config)
+            .flatten();
+        all.extend(of_class.map(|it| DeviceAllocationConfiguration {
+            source: "FromClass".to_owned(),
+            requests: Some(names.clone()),
+            opaque: it.opaque.clone(),
+        }));
+    }
+    let of_claim = spec(&wanted.claim)
+        .into_iter()
+        .flat_map(|it| &it.config)
+        .flatten();
+    let applying = of_claim.filter(|config| {
+        config.requests.is_none()
+            || chosen
+                .iter()
+                .any(|it| it.is_among(config.requests.as_ref()))
+    });
+    all.extend(applying.map(|it| DeviceAllocationConfiguration {
+        source: "FromClaim".to_owned(),
+        requests: it.requests.clone(),
+        opaque: it.opaque.clone(),
+    }));
+    all
+}
+
+/// The nodes from which all of the devices can be used; `None` for every node.
+fn node_selector(picks: &[&Pick], node: &str) -> Option<NodeSelector> {
+    let (mut fields, mut expressions) = (Vec::new(), Vec::new());
+    for Pick { offer, .. } in picks {
+        if offer.node_name().is_some() || offer.device().binds_to_node == Some(true) {
+            expressions.clear();
+            fields = vec![NodeSelectorRequirement {
+                key: "metadata.name".to_owned(),
+                operator: "In".to_owned(),
+                values: Some(vec![node.to_owned()]),
+            }];
+            break;
+        }
+        // Validation allows one term.
+        for term in offer
+            .node_selector()
+            .iter()
+            .flat_map(|it| &it.node_selector_terms)
+        {
+            add_new(&mut fields, &term.match_fields);
+            add_new(&mut expressions, &term.match_expressions);
+        }
+    }
+    let term = NodeSelectorTerm {
+        match_fields: listed(fields),
+        match_expressions: listed(expressions),
+    };
+    (term != NodeSelectorTerm::default()).then(|| NodeSelector {
+        node_selector_terms: vec![term],
+    })
+}
+
+fn add_new(all: &mut Vec<NodeSelectorRequirement>, more: &Option<Vec<NodeSelectorRequirement>>) {
+    let known = all.len();
+    for requirement in more.iter().flatten() {
+        if !all[..known].contains(requirement) {
+            all.push(requirement.clone());
+        }
+    }
+}

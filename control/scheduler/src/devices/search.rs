@@ -1,0 +1,299 @@
+//! Chooses devices for a pod's claims on one node: a depth-first search, in the order in which drivers publish them.
+//!
+//! The problem is NP-hard and a tenant writes the input, so the search has a limit of steps. Upstream has a time limit instead.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+
+use caravel_api::Quantity;
+use caravel_cel::Budget;
+use caravel_controllers::action::name_of;
+use k8s_openapi::api::resource::v1::{DeviceAttribute, DeviceTaintRule};
+
+use super::inventory::{Inventory, PoolId};
+use super::pool::{Fault, Offer, Pool};
+use super::request::{MAX_DEVICES, Request, Wanted, too_many};
+use super::usage::{Usage, Use};
+use crate::cluster::NodeView;
+
+mod candidate;
+
+/// A step is about one look at one device.
+const STEPS_PER_NODE: usize = 200_000;
+const STEPS_PER_POD: usize = 2_000_000;
+const NO_DEVICES: &str = "cannot allocate all claims";
+
+/// Why there is no allocation.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Stop {
+    /// On this node.
+    Unfit(String),
+    /// A selector failed. The pod is not scheduled anywhere, so that the mistake is noticed.
+    Error(String),
+}
+
+/// What the searches for one pod share.
+#[derive(Debug, Default)]
+pub struct Effort {
+    steps: usize,
+    selectors: Budget,
+    /// Whether selectors match, by the addresses of the request and of the device.
+    matches: HashMap<(usize, usize), bool>,
+}
+
+/// A chosen device.
+#[derive(Clone, Debug)]
+pub struct Pick {
+    pub claim: usize,
+    /// The request, and which of its alternatives.
+    pub request: (usize, usize),
+    pub offer: Arc<Offer>,
+    /// Empty unless the device is shared.
+    pub consumed: BTreeMap<String, Quantity>,
+}
+
+#[derive(Clone, Copy)]
+struct At<'a> {
+    claim: usize,
+    index: (usize, usize),
+    request: &'a Request,
+}
+
+struct Candidate<'a> {
+    offer: &'a Arc<Offer>,
+    /// An index into the search's pools.
+    pool: usize,
+    used: Option<&'a Use>,
+    /// Indices of its picks.
+    picks: Vec<usize>,
+}
+
+struct Search<'a> {
+    claims: &'a [Arc<Wanted>],
+    rules: &'a [Arc<DeviceTaintRule>],
+    usage: &'a Usage,
+    effort: &'a mut Effort,
+    /// Of `effort.steps`.
+    limit: usize,
+    pools: Vec<(&'a PoolId, &'a Pool)>,
+    candidates: Vec<Candidate<'a>>,
+    picks: Vec<Pick>,
+    /// What is left of each pool's counters; filled at first use.
+    counters: HashMap<usize, Vec<i128>>,
+    /// The attributes of the picked devices, by claim and constraint.
+    constrained: HashMap<(usize, usize), Vec<&'a DeviceAttribute>>,
+}
+
+pub fn allocate(
+    claims: &[Arc<Wanted>],
+    rules: &[Arc<DeviceTaintRule>],
+    node: &NodeView,
+    inventory: &Inventory,
+    effort: &mut Effort,
+) -> Result<Vec<Pick>, Stop> {
+    let mut search = Search {
+        claims,
+        rules,
+        usage: &inventory.usage,
+        limit: STEPS_PER_POD.min(effort.steps + STEPS_PER_NODE),
+        effort,
+        pools: inventory.pools_of(node),
+        candidates: Vec::new(),
+        picks: Vec::new(),
+        counters: HashMap::new(),
+        constrained: HashMap::new(),
+    };
+    search.gather(node)?;
+    if search.has_enough() && caravel_cel::with_stack(|| search.run())? {
+        return Ok(search.picks);
+    }
+    let invalid = search
+        .pools
+        .iter()
+        .find_map(|(id, pool)| match &pool.fault {
+            Some(Fault::Invalid(why)) => Some(format!(
+                "invalid resource pools were encountered: {}/{}: {why}",
+                id.0, id.1
+            )),
+            _ => None,
+        });
+    Err(Stop::Unfit(
+        invalid.unwrap_or_else(|| NO_DEVICES.to_owned()),
+    ))
+}
+
+impl<'a> Search<'a> {
+    fn step(&mut self, steps: usize) -> Result<(), Stop> {
+        self.effort.steps += steps;
+        match self.effort.steps > self.limit {
+            true => Err(Stop::Unfit("timed out trying to allocate devices".into())),
+            false => Ok(()),
+        }
+    }
+
+    /// Pools with binding conditions come last: their devices take time to become ready.
+    fn gather(&mut self, node: &NodeView) -> Result<(), Stop> {
+        let mut slow = Vec::new();
+        for index in 0..self.pools.len() {
+            let pool = self.pools[index].1;
+            self.step(1 + pool.offers.len() / 4)?;
+            let here = pool.offers.iter().filter(|it| it.is_available_on(node));
+            let here = here.map(|offer| Candidate {
+                offer,
+                pool: index,
+                used: self.usage.of(&offer.id),
+                picks: Vec::new(),
+            });
+            let here: Vec<_> = here.collect();
+            match here
+                .iter()
+                .any(|it| it.offer.device().binding_conditions.is_some())
+            {
+                true => slow.extend(here),
+                false => self.candidates.extend(here),
+            }
+        }
+        self.candidates.extend(slow);
+        Ok(())
+    }
+
+    /// A count that spares the search every combination of too few devices.
+    fn has_enough(&self) -> bool {
+        let ordinary = |it: &Arc<Wanted>| it.fewest(|request| !request.admin_access);
+        let free = self.candidates.iter().filter(|it| it.used.is_none());
+        free.count() >= self.claims.iter().map(ordinary).sum()
+            || self.candidates.iter().any(|it| it.offer.is_shared())
+    }
+
+    /// First checks each request alone, for the same reason.
+    fn run(&mut self) -> Result<bool, Stop> {
+        let claims = self.claims;
+        for (claim, wanted) in claims.iter().enumerate() {
+            'requests: for index in 0..wanted.requests.len() {
+                for at in alternatives(claims, claim, index) {
+                    let (mut found, count) = (VecDeque::new(), at.request.count.unwrap_or(0));
+                    if self.fill(at, &mut found, count, &mut 0)? {
+                        continue 'requests;
+                    }
+                }
+                return Ok(false);
+            }
+        }
+        self.satisfy(0, 0)
+    }
+
+    /// Satisfies this request and all later ones, or leaves the picks as they were.
+    fn satisfy(&mut self, claim: usize, index: usize) -> Result<bool, Stop> {
+        self.step(1)?;
+        let Some(wanted) = self.claims.get(claim) else {
+            return Ok(true);
+        };
+        if index == wanted.requests.len() {
+            return self.satisfy(claim + 1, 0);
+        }
+        let picked = self.picks.iter().rev().take_while(|it| it.claim == claim);
+        let room = MAX_DEVICES - picked.count();
+        for at in alternatives(self.claims, claim, index) {
+            let found = match at.request.count {
+                Some(count) => count <= room && self.some(at, count, 0)?,
+                None => self.all(at, room)?,
+            };
+            if found {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Extends `found` to `count` usable candidates, from `next` on.
+    fn fill(
+        &mut self,
+        at: At<'a>,
+        found: &mut VecDeque<usize>,
+        count: usize,
+        next: &mut usize,
+    ) -> Result<bool, Stop> {
+        while found.len() < count && *next < self.candidates.len() {
+            self.step(1)?;
+            if self.is_free(at, *next) && self.matches(at, *next)? && self.fits(at, *next)? {
+                found.push_back(*next);
+            }
+            *next += 1;
+        }
+        Ok(found.len() == count)
+    }
+
+    /// Picks `count` more devices in rising order, since their order does not matter.
+    fn some(&mut self, at: At<'a>, count: usize, mut next: usize) -> Result<bool, Stop> {
+        if count == 0 {
+            return self.satisfy(at.claim, at.index.0 + 1);
+        }
+        let mut usable = VecDeque::new();
+        while self.fill(at, &mut usable, count, &mut next)?
+            && let Some(first) = usable.pop_front()
+        {
+            self.pick(at, first);
+            if self.some(at, count - 1, first + 1)? {
+                return Ok(true);
+            }
+            self.unpick(at, first);
+        }
+        Ok(false)
+    }
+
+    fn all(&mut self, at: At<'a>, room: usize) -> Result<bool, Stop> {
+        let wanted = &self.claims[at.claim];
+        if let Some(((driver, name), pool)) = self.pools.iter().find(|it| it.1.fault.is_some()) {
+            let state = match pool.fault {
+                Some(Fault::Incomplete) => "being updated",
+                _ => "invalid",
+            };
+            return Err(Stop::Unfit(format!(
+                "claim {}, request {}: asks for all devices, but resource pool {driver}/{name} is currently {state}",
+                name_of(&*wanted.claim),
+                at.request.name
+            )));
+        }
+        let mut matching = Vec::new();
+        for index in 0..self.candidates.len() {
+            self.step(1)?;
+            if self.matches(at, index)? {
+                matching.push(index);
+            }
+        }
+        if matching.len() > MAX_DEVICES && wanted.requests[at.index.0].len() == 1 {
+            return Err(Stop::Unfit(too_many(&wanted.claim, matching.len())));
+        }
+        if matching.is_empty() || matching.len() > room {
+            return Ok(false);
+        }
+        let mut picked = 0;
+        while let Some(&index) = matching.get(picked)
+            && self.is_free(at, index)
+            && self.fits(at, index)?
+        {
+            self.pick(at, index);
+            picked += 1;
+        }
+        if picked == matching.len() && self.satisfy(at.claim, at.index.0 + 1)? {
+            return Ok(true);
+        }
+        for &index in matching[..picked].iter().rev() {
+            self.unpick(at, index);
+        }
+        Ok(false)
+    }
+}
+
+fn alternatives(
+    claims: &[Arc<Wanted>],
+    claim: usize,
+    index: usize,
+) -> impl Iterator<Item = At<'_>> {
+    let choices = claims[claim].requests[index].iter().enumerate();
+    choices.map(move |(choice, request)| At {
+        claim,
+        index: (index, choice),
+        request,
+    })
+}

@@ -1,0 +1,226 @@
+//! Whether one device can be added to the picks so far, and what picking it uses up.
+
+use std::ptr;
+
+use caravel_cel::device;
+use caravel_controllers::action::name_of;
+use caravel_controllers::devices::taints;
+use k8s_openapi::api::resource::v1::DeviceAttribute;
+
+use super::{At, Pick, Search, Stop};
+use crate::devices::capacity::{amount, consumption};
+
+impl<'a> Search<'a> {
+    /// Is it not taken by another claim or by an earlier pick?
+    pub(super) fn is_free(&self, at: At<'a>, index: usize) -> bool {
+        let it = &self.candidates[index];
+        match (at.request.admin_access, it.offer.is_shared()) {
+            (true, true) => true,
+            (true, false) => it
+                .picks
+                .last()
+                .is_none_or(|pick| self.picks[*pick].claim != at.claim),
+            (false, true) => it.used.is_none_or(|used| !used.is_exclusive()),
+            (false, false) => it.used.is_none() && it.picks.is_empty(),
+        }
+    }
+
+    /// Is it the kind of device that is requested?
+    pub(super) fn matches(&mut self, at: At<'a>, index: usize) -> Result<bool, Stop> {
+        let offer = self.candidates[index].offer;
+        let key = (
+            ptr::from_ref(at.request).addr(),
+            ptr::from_ref(&**offer).addr(),
+        );
+        if let Some(known) = self.effort.matches.get(&key) {
+            return Ok(*known);
+        }
+        let capacity = at.request.spec.capacity.as_ref();
+        let matches = self.is_selected(at, index)?
+            && (capacity.is_none() || consumption(capacity, offer.device()).is_some());
+        self.effort.matches.insert(key, matches);
+        Ok(matches)
+    }
+
+    fn is_selected(&mut self, at: At<'a>, index: usize) -> Result<bool, Stop> {
+        let (offer, class) = (self.candidates[index].offer, &at.request.class);
+        let of_class = class.spec.as_ref().and_then(|it| it.selectors.as_ref());
+        for (selectors, is_class) in [
+            (of_class, true),
+            (at.request.spec.selectors.as_ref(), false),
+        ] {
+            for (number, selector) in selectors.into_iter().flatten().enumerate() {
+                let expression = selector.cel.as_ref().map_or("", |it| &it.expression);
+                let matches =
+                    device::matches(expression, offer.variable(), &mut self.effort.selectors);
+                let matches = matches.map_err(|why| {
+                    let owner = match is_class {
+                        true => format!("class {}", name_of(&**class).name),
+                        false => format!("claim {}", name_of(&*self.claims[at.claim].claim)),
+                    };
+                    Stop::Error(format!("{owner}: selector #{number}: {why}"))
+                });
+                if !matches? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Do its taints, the claim's constraints, its capacity and its counters allow it?
+    pub(super) fn fits(&mut self, at: At<'a>, index: usize) -> Result<bool, Stop> {
+        let it = &self.candidates[index];
+        let capacities = it
+            .offer
+            .device()
+            .capacity
+            .as_ref()
+            .filter(|_| it.offer.is_shared());
+        let capacities = capacities.map_or(0, |all| all.len() * (1 + it.picks.len()));
+        let checks = at.request.constraints.len() + it.offer.consumes.len() + self.rules.len();
+        self.step(capacities + checks / 2)?;
+        Ok(self.is_tolerated(at, index)
+            && self.meets_constraints(at, index)
+            && self.has_capacity(at, index)
+            && self.has_counters(index)?)
+    }
+
+    fn is_tolerated(&self, at: At<'a>, index: usize) -> bool {
+        let offer = self.candidates[index].offer;
+        let tolerations = at.request.spec.tolerations.as_deref().unwrap_or_default();
+        let id = (&*offer.id.driver, &*offer.id.pool, &*offer.id.device);
+        taints::of_device(id, Some(offer.device()), self.rules)
+            .filter(|taint| matches!(&*taint.effect, "NoSchedule" | "NoExecute"))
+            .all(|taint| tolerations.iter().any(|it| taints::tolerates(it, taint)))
+    }
+
+    fn attribute(
+        &self,
+        at: At<'a>,
+        constraint: usize,
+        index: usize,
+    ) -> Option<&'a DeviceAttribute> {
+        let it = &self.claims[at.claim].constraints()[constraint];
+        let name = it
+            .match_attribute
+            .as_ref()
+            .or(it.distinct_attribute.as_ref())?;
+        self.candidates[index].offer.attribute(name)
+    }
+
+    fn meets_constraints(&self, at: At<'a>, index: usize) -> bool {
+        at.request.constraints.iter().all(|&constraint| {
+            let Some(value) = self.attribute(at, constraint, index) else {
+                return false;
+            };
+            let others = self.constrained.get(&(at.claim, constraint));
+            let others = others.map_or(&[][..], Vec::as_slice);
+            match self.claims[at.claim].constraints()[constraint].match_attribute {
+                Some(_) => others.first().is_none_or(|first| *first == value),
+                None => !others.contains(&value),
+            }
+        })
+    }
+
+    fn has_capacity(&self, at: At<'a>, index: usize) -> bool {
+        let it = &self.candidates[index];
+        if !it.offer.is_shared() || at.request.admin_access {
+            return true;
+        }
+        let Some(wanted) = consumption(at.request.spec.capacity.as_ref(), it.offer.device()) else {
+            return false;
+        };
+        it.offer
+            .device()
+            .capacity
+            .iter()
+            .flatten()
+            .all(|(name, capacity)| {
+                let picked = it.picks.iter().map(|pick| &self.picks[*pick].consumed);
+                let amounts = picked.chain([&wanted]).filter_map(|all| all.get(name));
+                let used = it.used.map_or(0, |used| used.consumed(name));
+                let sum = amounts.fold(used, |sum, it| sum.saturating_add(it.nanos()));
+                sum <= amount(&capacity.value).nanos()
+            })
+    }
+
+    /// A device consumes its counters once, however many claims have it.
+    fn charges_counters(&self, index: usize) -> bool {
+        let it = &self.candidates[index];
+        !it.offer.consumes.is_empty() && it.used.is_none() && it.picks.is_empty()
+    }
+
+    fn has_counters(&mut self, index: usize) -> Result<bool, Stop> {
+        if !self.charges_counters(index) {
+            return Ok(true);
+        }
+        let (offer, number) = (self.candidates[index].offer, self.candidates[index].pool);
+        let pool = self.pools[number].1;
+        if !self.counters.contains_key(&number) {
+            self.step(pool.offers.len() + pool.counters.len() / 16)?;
+        }
+        let left = self.counters.entry(number).or_insert_with(|| {
+            // Devices of other nodes count too.
+            let allocated = pool
+                .offers
+                .iter()
+                .filter(|it| self.usage.of(&it.id).is_some());
+            let mut left = pool.counters.clone();
+            for &(counter, consumed) in allocated.flat_map(|it| &it.consumes) {
+                left[counter] = left[counter].saturating_sub(consumed);
+            }
+            left
+        });
+        Ok(offer
+            .consumes
+            .iter()
+            .all(|&(counter, wanted)| wanted <= left[counter]))
+    }
+
+    fn charge_counters(&mut self, index: usize, sign: i128) {
+        let it = &self.candidates[index];
+        if self.charges_counters(index)
+            && let Some(left) = self.counters.get_mut(&it.pool)
+        {
+            for &(counter, consumed) in &it.offer.consumes {
+                left[counter] = left[counter].saturating_sub(consumed.saturating_mul(sign));
+            }
+        }
+    }
+
+    /// Only for a candidate that fits.
+    pub(super) fn pick(&mut self, at: At<'a>, index: usize) {
+        self.charge_counters(index, 1);
+        for &constraint in &at.request.constraints {
+            let value = self.attribute(at, constraint, index);
+            self.constrained
+                .entry((at.claim, constraint))
+                .or_default()
+                .extend(value);
+        }
+        let offer = self.candidates[index].offer;
+        let consumed = (offer.is_shared() && !at.request.admin_access)
+            .then(|| consumption(at.request.spec.capacity.as_ref(), offer.device()));
+        self.candidates[index].picks.push(self.picks.len());
+        self.picks.push(Pick {
+            claim: at.claim,
+            request: at.index,
+            offer: offer.clone(),
+            consumed: consumed.flatten().unwrap_or_default(),
+        });
+    }
+
+    /// Takes back the last pick.
+    pub(super) fn unpick(&mut self, at: At<'a>, index: usize) {
+        self.picks.pop();
+        self.candidates[index].picks.pop();
+        for &constraint in &at.request.constraints {
+            self.constrained
+                .entry((at.claim, constraint))
+                .or_default()
+                .pop();
+        }
+        self.charge_counters(index, -1);
+    }
+}

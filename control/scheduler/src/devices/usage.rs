@@ -1,0 +1,103 @@
+//! Which devices are allocated. Uses are counted, so an allocation may be added both as reserved and as stored.
+
+use std::collections::{BTreeMap, HashMap};
+
+use caravel_controllers::devices::claims::results;
+use k8s_openapi::api::resource::v1::{AllocationResult, DeviceRequestAllocationResult};
+
+use super::capacity::amount;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct DeviceId {
+    pub driver: String,
+    pub pool: String,
+    pub device: String,
+}
+
+impl DeviceId {
+    pub fn new(driver: &str, pool: &str, device: &str) -> DeviceId {
+        DeviceId {
+            driver: driver.to_owned(),
+            pool: pool.to_owned(),
+            device: device.to_owned(),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Use {
+    /// Uses by share ID; `None` has the whole device.
+    shares: HashMap<Option<String>, usize>,
+    /// In billionths, by capacity.
+    consumed: BTreeMap<String, i128>,
+}
+
+impl Use {
+    pub fn is_exclusive(&self) -> bool {
+        self.shares.contains_key(&None)
+    }
+
+    pub fn consumed(&self, capacity: &str) -> i128 {
+        self.consumed.get(capacity).copied().unwrap_or(0)
+    }
+
+    fn consume(&mut self, result: &DeviceRequestAllocationResult, sign: i128) {
+        for (name, quantity) in result.consumed_capacity.iter().flatten() {
+            let sum = self.consumed.entry(name.clone()).or_default();
+            *sum = sum.saturating_add(amount(quantity).nanos().saturating_mul(sign));
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Usage(HashMap<DeviceId, Use>);
+
+impl Usage {
+    pub fn of(&self, device: &DeviceId) -> Option<&Use> {
+        self.0.get(device)
+    }
+
+    pub fn add(&mut self, allocation: &AllocationResult) {
+        for (id, result) in counted(allocation) {
+            let used = self.0.entry(id).or_default();
+            let count = used.shares.entry(result.share_id.clone()).or_default();
+            *count += 1;
+            if *count == 1 {
+                used.consume(result, 1);
+            }
+        }
+    }
+
+    /// True if a device or a share became free.
+    pub fn remove(&mut self, allocation: &AllocationResult) -> bool {
+        let mut freed = false;
+        for (id, result) in counted(allocation) {
+            let Some(used) = self.0.get_mut(&id) else {
+                continue;
+            };
+            match used.shares.get_mut(&result.share_id) {
+                Some(count @ 2..) => *count -= 1,
+                Some(_) => {
+                    used.shares.remove(&result.share_id);
+                    used.consume(result, -1);
+                    freed = true;
+                }
+                None => {}
+            }
+            if used.shares.is_empty() {
+                self.0.remove(&id);
+            }
+        }
+        freed
+    }
+}
+
+/// Admin access leaves a device available.
+fn counted(
+    allocation: &AllocationResult,
+) -> impl Iterator<Item = (DeviceId, &DeviceRequestAllocationResult)> {
+    let ordinary = results(allocation).iter();
+    ordinary
+        .filter(|it| it.admin_access != Some(true))
+        .map(|it| (DeviceId::new(&it.driver, &it.pool, &it.device), it))
+}

@@ -1,0 +1,326 @@
+//! A pod's ResourceClaims from the decision to the binding: devices are held, the claims written, and binding conditions awaited.
+//!
+//! A chosen device counts as allocated from the decision until the store shows the outcome of the write, so it is never chosen twice.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::{Kind, ObjectName, Revision, time};
+use caravel_controllers::Action;
+use caravel_controllers::action::name_of;
+use caravel_controllers::devices::claims;
+use caravel_store::{Entry, Snapshot};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
+use tokio::time::Instant;
+
+use super::Scheduler;
+use crate::decide::Refusal;
+use crate::devices::grant::{Grants, withdraw};
+use crate::devices::{PLUGIN, binding, extended};
+use crate::explain::explain;
+use crate::pod::{PodView, uid_of};
+use crate::step::{Claimed, Work};
+use crate::tell;
+
+#[derive(Default)]
+pub struct Claiming {
+    /// Decided, for pods that still wait for their volumes.
+    decided: HashMap<ObjectName, Grants>,
+    /// Claims whose allocation is decided and not yet stored.
+    pending: HashSet<ObjectName>,
+    /// Allocations that were written, until the watch reaches their revision.
+    written: BTreeMap<Revision, Vec<Grants>>,
+    /// The newest change of a claim that the watch has reported.
+    watched: Revision,
+    /// The number of pods whose claims are being written.
+    writing: usize,
+    /// Pods that wait for binding conditions.
+    unready: HashMap<ObjectName, Unready>,
+}
+
+struct Unready {
+    pod: Arc<Pod>,
+    node: String,
+    claims: BTreeSet<String>,
+    timeout: Duration,
+    until: Instant,
+}
+
+impl Claiming {
+    pub fn is_pending(&self, claim: &ObjectName) -> bool {
+        self.pending.contains(claim)
+    }
+
+    pub fn next_due(&self) -> Option<Instant> {
+        self.unready.values().map(|it| it.until).min()
+    }
+}
+
+impl Scheduler {
+    pub fn is_writing_claims(&self) -> bool {
+        self.claiming.writing > 0
+    }
+
+    /// A claim, a slice, a class or a taint rule changed.
+    pub fn devices_changed(
+        &mut self,
+        entry: &Arc<Entry>,
+        deleted: bool,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
+        if ResourceClaim::row().prefix(None).contains(&entry.key) {
+            return self.claim_changed(entry, deleted, snapshot, now);
+        }
+        if ResourceSlice::row().prefix(None).contains(&entry.key) {
+            let slice = entry.decode().ok().filter(|_| !deleted);
+            self.cluster.devices.set_slice(&entry.meta.name, slice);
+        }
+        self.wake_if(now, PodView::may_need_devices);
+    }
+
+    fn claim_changed(
+        &mut self,
+        entry: &Arc<Entry>,
+        deleted: bool,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
+        let claim = match entry.decode::<ResourceClaim>() {
+            Ok(claim) => claim,
+            Err(error) => return tracing::error!(%error, "a resource claim cannot be read"),
+        };
+        let name = entry.key.object();
+        let allocation = claims::allocation(&claim).filter(|_| !deleted);
+        let freed = self.cluster.devices.set_claim(&name, allocation);
+        self.wake_if(now, |pod| {
+            (freed && pod.may_need_devices()) || pod.has_claim(&name)
+        });
+        self.claiming.watched = self.claiming.watched.max(entry.revision);
+        self.drop_watched(now);
+        let unready = self.claiming.unready.iter();
+        let concerned = unready
+            .filter(|(pod, it)| pod.namespace == name.namespace && it.claims.contains(&name.name));
+        for pod in concerned.map(|(pod, _)| pod.clone()).collect::<Vec<_>>() {
+            self.check_conditions(&pod, snapshot, now);
+        }
+    }
+
+    fn wake_if(&mut self, now: Instant, wanted: impl Fn(&PodView) -> bool) {
+        for name in self.parked.take_if(wanted) {
+            self.queue.wake(&name, now);
+        }
+    }
+
+    /// Holds the devices that the pod gets on its node.
+    pub(super) fn hold_devices(&mut self, view: &PodView, node: &str) {
+        let Some(grants) = view.devices.demand.as_ref().and_then(|it| it.grants(node)) else {
+            return;
+        };
+        for allocation in grants.new_allocations() {
+            self.cluster.devices.usage.add(allocation);
+        }
+        self.claiming.pending.extend(new_claims(&grants));
+        self.claiming.decided.insert(view.name.clone(), grants);
+    }
+
+    /// The step that follows when a pod has its volumes.
+    pub(super) fn bind(&mut self, pod: &Pod, node: String) -> Work {
+        let grants = self.claiming.decided.remove(&name_of(pod));
+        if grants.is_none() && claims::extended_name(pod).is_none() {
+            return Work::Bind(node);
+        }
+        self.claiming.writing += 1;
+        Work::Claim(grants.unwrap_or(Grants {
+            node,
+            ..Grants::default()
+        }))
+    }
+
+    /// The pod will not be bound as decided. Devices that are being written stay held until the write ends.
+    pub(super) fn release_devices(&mut self, name: &ObjectName, now: Instant) {
+        self.claiming.unready.remove(name);
+        if let Some(grants) = self.claiming.decided.remove(name) {
+            self.end_pending(&grants, now);
+            self.unhold(&grants, now);
+        }
+    }
+
+    fn end_pending(&mut self, grants: &Grants, now: Instant) {
+        for claim in new_claims(grants) {
+            self.claiming.pending.remove(&claim);
+            self.wake_if(now, |pod| pod.has_claim(&claim));
+        }
+    }
+
+    fn unhold(&mut self, grants: &Grants, now: Instant) {
+        let usage = &mut self.cluster.devices.usage;
+        if grants
+            .new_allocations()
+            .filter(|it| usage.remove(it))
+            .count()
+            > 0
+        {
+            self.wake_if(now, PodView::may_need_devices);
+        }
+    }
+
+    /// From here on the stored claims account for these devices.
+    fn drop_watched(&mut self, now: Instant) {
+        while let Some(first) = self.claiming.written.first_entry()
+            && *first.key() <= self.claiming.watched
+        {
+            first
+                .remove()
+                .iter()
+                .for_each(|grants| self.unhold(grants, now));
+        }
+    }
+
+    pub(super) fn claimed(
+        &mut self,
+        pod: &Arc<Pod>,
+        claimed: Claimed,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
+        let Claimed {
+            grants,
+            revision,
+            result,
+        } = claimed;
+        let (name, node) = (name_of(&**pod), grants.node.clone());
+        self.claiming.writing -= 1;
+        self.end_pending(&grants, now);
+        self.claiming
+            .written
+            .entry(revision)
+            .or_default()
+            .push(grants);
+        self.drop_watched(now);
+        if !self.is_waiting(&name, pod) {
+            return;
+        }
+        let claims = match result {
+            Ok(claims) => claims,
+            Err(why) => return self.fail(pod, &pre_bind(&why), now),
+        };
+        let timeout = self.config.profile(pod).map(|it| it.args.binding_timeout);
+        let unready = Unready {
+            pod: pod.clone(),
+            node: node.clone(),
+            claims,
+            timeout: timeout.unwrap_or_default(),
+            until: now,
+        };
+        self.claiming.unready.insert(name.clone(), unready);
+        self.check_conditions(&name, snapshot, now);
+        if self.claiming.unready.contains_key(&name) {
+            self.ask(pod, Work::Note(Box::new(tell::awaits_devices(pod, &node))));
+        }
+    }
+
+    fn check_conditions(&mut self, name: &ObjectName, snapshot: &Snapshot, now: Instant) {
+        let Some(mut unready) = self.claiming.unready.remove(name) else {
+            return;
+        };
+        let awaited = unready.claims.iter().map(|claim| {
+            let stored =
+                snapshot.get::<ResourceClaim>(&ObjectName::new(name.namespace.clone(), claim));
+            let stored = stored
+                .ok()
+                .flatten()
+                .filter(|it| claims::is_reserved_for(it, uid_of(&unready.pod)));
+            let stored =
+                stored.ok_or_else(|| format!("claim {claim} is no longer reserved for the pod"))?;
+            binding::awaited(&stored, unready.timeout, time::now())
+        });
+        match awaited
+            .collect::<Result<Vec<_>, _>>()
+            .map(|all| all.into_iter().flatten().min())
+        {
+            Ok(None) => self.ask(&unready.pod, Work::Bind(unready.node)),
+            Ok(Some(left)) => {
+                unready.until = now + left;
+                self.claiming.unready.insert(name.clone(), unready);
+            }
+            Err(why) => self.fail(&unready.pod, &pre_bind(&why), now),
+        }
+    }
+
+    pub(super) fn end_overdue_bindings(&mut self, now: Instant) {
+        let late = self.claiming.unready.values().filter(|it| it.until <= now);
+        for pod in late.map(|it| it.pod.clone()).collect::<Vec<_>>() {
+            self.fail(&pod, &pre_bind("device binding timeout"), now);
+        }
+    }
+
+    /// Deletes the claim for extended resources that an earlier attempt has left. True if there is one.
+    pub(super) fn discard_leftovers(&mut self, pod: &Arc<Pod>, snapshot: &Snapshot) -> bool {
+        let all = ResourceClaim::row().prefix(None);
+        let owned = snapshot.owned_by(uid_of(pod));
+        let owned = owned
+            .filter(|it| all.contains(&it.key) && it.meta.namespace == name_of(&**pod).namespace);
+        let mut actions = Vec::new();
+        for claim in owned.filter_map(|it| it.decode::<ResourceClaim>().ok()) {
+            let annotations = claim.metadata.annotations.as_ref();
+            if annotations.is_some_and(|it| it.contains_key(extended::ANNOTATION)) {
+                actions.extend(withdraw(&claim, uid_of(pod)));
+                let exists = claim.metadata.deletion_timestamp.is_none();
+                actions.extend(exists.then(|| Action::delete(&*claim)));
+            }
+        }
+        let found = !actions.is_empty();
+        if found {
+            self.ask(pod, Work::Release(actions));
+        }
+        found
+    }
+
+    /// PostFilter: gives up the allocations that keep the pod off nodes. True if there is one.
+    pub(super) fn deallocate(&mut self, pod: &Arc<Pod>, view: &PodView, refusal: &Refusal) -> bool {
+        let claims = view.devices.demand.iter().flat_map(|it| it.unavailable());
+        let actions: Vec<_> = claims.filter_map(|it| withdraw(&it, &view.uid)).collect();
+        let found = !actions.is_empty();
+        if found {
+            let message = format!(
+                "{} deallocation of ResourceClaim completed",
+                explain(refusal, "")
+            );
+            self.tell(pod, tell::UNSCHEDULABLE, &message);
+            self.ask(pod, Work::Release(actions));
+        }
+        found
+    }
+
+    /// A selector fails the same way until a claim, a class or a slice changes.
+    pub(super) fn selector_failed(
+        &mut self,
+        pod: &Arc<Pod>,
+        view: PodView,
+        error: &str,
+        now: Instant,
+    ) {
+        self.tell(
+            pod,
+            tell::ERROR,
+            &format!("running {PLUGIN:?} filter plugin: {error}"),
+        );
+        self.queue.hopeless(&view.name, now);
+        self.parked.add(view, &Refusal::default());
+    }
+}
+
+fn new_claims(grants: &Grants) -> impl Iterator<Item = ObjectName> {
+    let new = grants
+        .claims
+        .iter()
+        .filter(|it| it.is_new && it.claim.metadata.name.is_some());
+    new.map(|it| name_of(&*it.claim))
+}
+
+fn pre_bind(why: &str) -> String {
+    format!("running PreBind plugin {PLUGIN:?}: {why}")
+}

@@ -1,0 +1,142 @@
+//! Writes a pod's allocations and reservations. Pods that share a claim conflict, so each write is decided on the stored claim.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::{ApiError, Kind, ObjectName, Revision};
+use caravel_controllers::Action;
+use caravel_controllers::action::name_of;
+use caravel_store::Snapshot;
+use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus};
+use k8s_openapi::api::resource::v1::ResourceClaim;
+use tokio::time::{Instant, sleep};
+
+use super::{DEADLINE, POLL, World};
+use crate::devices::grant::Grants;
+use crate::pod::{needs_node, uid_of};
+use crate::step::Claimed;
+
+/// Writes to one object, of which all but two are conflicts.
+const WRITES: u32 = 40;
+
+impl World {
+    pub(super) async fn claim(&self, pod: &Pod, grants: Grants) -> Claimed {
+        let mut revision = Revision(0);
+        let result = self.grant(pod, &grants, &mut revision).await;
+        Claimed {
+            grants,
+            revision,
+            result,
+        }
+    }
+
+    /// `seen` becomes the newest revision of the claims.
+    async fn grant(
+        &self,
+        pod: &Pod,
+        grants: &Grants,
+        seen: &mut Revision,
+    ) -> Result<BTreeSet<String>, String> {
+        let (mut names, mut extended) = (BTreeSet::new(), None);
+        for grant in &grants.claims {
+            let mut name = name_of(&*grant.claim);
+            if name.name.is_empty() {
+                name.name = self.create(&grant.claim).await?;
+                extended = Some(PodExtendedResourceClaimStatus {
+                    resource_claim_name: name.name.clone(),
+                    request_mappings: grants.mappings.clone(),
+                });
+            }
+            let next = |snapshot: &Snapshot| {
+                let entry = snapshot.entry(&ResourceClaim::row().key(&name.namespace, &name.name));
+                let entry =
+                    entry.ok_or_else(|| format!("claim {name} got deleted in the meantime"))?;
+                *seen = entry.revision.max(*seen);
+                let stored = entry
+                    .decode::<ResourceClaim>()
+                    .map_err(|it| it.to_string())?;
+                waiting(pod, snapshot)?;
+                grant.next_write(&stored, pod)
+            };
+            self.converge(&name, next).await?;
+            names.insert(name.name);
+        }
+        let next = |snapshot: &Snapshot| {
+            let mut pod = Pod::clone(&*waiting(pod, snapshot)?);
+            let status = &mut pod
+                .status
+                .get_or_insert_default()
+                .extended_resource_claim_status;
+            let differs = std::mem::replace(status, extended.clone()) != extended;
+            Ok(differs.then(|| Action::update_status(&pod)))
+        };
+        self.converge(&name_of(pod), next).await?;
+        Ok(names)
+    }
+
+    async fn create(&self, claim: &ResourceClaim) -> Result<String, String> {
+        let created = self.apply(Action::create(claim)).await;
+        let created = created.map_err(|it| format!("create claim for extended resources: {it}"))?;
+        let _ = self
+            .store
+            .at_least(created.revision, Instant::now() + DEADLINE)
+            .await;
+        Ok(created.name)
+    }
+
+    /// Writes what `next` asks for until it asks for nothing.
+    async fn converge(
+        &self,
+        name: &ObjectName,
+        mut next: impl FnMut(&Snapshot) -> Result<Option<Action>, String>,
+    ) -> Result<(), String> {
+        let mut writes = 0;
+        while let Some(action) = { next(&self.store.snapshot())? } {
+            if writes == WRITES {
+                return Err(format!("{name} keeps being modified"));
+            }
+            writes += 1;
+            let line = action.to_string();
+            match self.write(action).await {
+                // Until this replica shows the write, its devices must stay held.
+                Ok(revision) => {
+                    while self
+                        .store
+                        .at_least(revision, Instant::now() + DEADLINE)
+                        .await
+                        .is_err()
+                    {
+                        sleep(POLL).await;
+                    }
+                }
+                Err(error) if error.is_conflict() => {
+                    let pause = rand::random_range(0..10 * u64::from(writes));
+                    sleep(Duration::from_millis(pause)).await;
+                    let _ = self.store.fresh_snapshot().await;
+                }
+                // It may yet be committed. Another write at the same revision settles that.
+                Err(error) if is_undecided(&error) => {
+                    writes -= 1;
+                    sleep(Duration::from_secs(1)).await;
+                }
+                Err(error) => return Err(format!("{line}: {error}")),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The pod as it is stored, if it still needs a node.
+fn waiting(pod: &Pod, snapshot: &Snapshot) -> Result<Arc<Pod>, String> {
+    let stored = snapshot
+        .by_uid(uid_of(pod))
+        .and_then(|it| it.decode::<Pod>().ok());
+    stored
+        .filter(|it| needs_node(it))
+        .ok_or_else(|| "the pod no longer waits for a node".to_owned())
+}
+
+fn is_undecided(error: &ApiError) -> bool {
+    error.code == 504
+}
