@@ -9,7 +9,7 @@ IMAGES := /var/lib/caravel-lab/images
 export CARAVEL LAB IMAGES
 no_sabotage = ! grep -q CARAVEL_SABOTAGE $(1) || { echo "$(1) was built with the feature sabotage" >&2; exit 1; }
 
-.PHONY: help build up down test test-release sim fuzz lint conformance bench chaos vm deps images package
+.PHONY: help build up down test test-release sim fuzz lint conformance bench chaos soak vm deps images package
 
 help:
 	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer"
@@ -22,6 +22,7 @@ help:
 	@echo "make conformance  Kubernetes' own suite: E2E_TEST=program E2E_IMAGES=directory FOCUS=pattern"
 	@echo "make bench  speed beside a peer measured in the same run"
 	@echo "make chaos  every fault under load, at length; ARGS='--kills 1000' for more"
+	@echo "make soak   churn with kills and reboots for MINUTES=60; fails if anything leaks"
 	@echo "make vm     a pod under systemd and cgroup v2, in an emulated machine (minutes)"
 	@echo "make build  the release program: $(CARAVEL)"
 	@echo "make package  a Debian package of a size-optimized build, in $(TARGET)/package"
@@ -83,6 +84,11 @@ bench: build images
 chaos: build images
 	cargo build $(TEST_BUILD) --bin caravel-chaos
 	@tests/chaos/long $(ARGS)
+
+MINUTES ?= 60
+soak: build images
+	@deploy/setup/install-packages test
+	@python3 -B tests/soak/soak.py $(MINUTES)
 
 vm: build images
 	@deploy/vm/run

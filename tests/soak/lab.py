@@ -1,0 +1,88 @@
+"""The soak test's lab: its hosts, and the test CSI driver and device plugin on each node."""
+
+import base64
+import json
+import os
+import shutil
+import signal
+import ssl
+import subprocess
+from pathlib import Path
+
+from api import Failure, Server
+
+# A restart hides a daemon's leaks, and a reboot hides the kernel's, so each fault has a host of its own.
+STEADY_NODE, KILLED_NODE, REBOOTED_NODE = NODES = ("node-1", "node-2", "node-3")
+# The first server starts as the leader, and so runs the controllers and the scheduler.
+STEADY_SERVER, KILLED_SERVER, _ = SERVERS = ("server-1", "server-2", "server-3")
+RESTARTED = (KILLED_NODE, REBOOTED_NODE, KILLED_SERVER)
+
+PLUGINS = f"/var/lib/caravel-tests/grpc/bin/python {Path(__file__).resolve().parents[1]}/e2e/node_plugins.py"
+CDI_SPEC = {
+    "cdiVersion": "0.6.0",
+    "kind": "example.com/widget",
+    "devices": [{"name": "all", "containerEdits": {"env": ["FROM_CDI=yes"]}}],
+}
+
+
+def run(*command: str | Path, stdin: str = "") -> str:
+    try:
+        done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=300, check=False)
+    except subprocess.TimeoutExpired as error:
+        raise Failure(str(error)) from error
+    if done.returncode:
+        raise Failure(f"{' '.join(map(str, command))}: {done.stderr[-500:]}")
+    return done.stdout
+
+
+class Lab:
+    def __init__(self, work: Path, program: Path) -> None:
+        self.work, self.dir = work, work / "lab"
+        # A copy: daemons run their own file again, which a later build would replace.
+        self.program = Path(shutil.copy(program, work / "caravel"))
+        self.plugins: dict[str, list[int]] = {}
+
+    def command(self, verb: str, *arguments: str) -> str:
+        return run(self.program, "lab", verb, "--dir", self.dir, *arguments)
+
+    def shell(self, host: str, script: str) -> str:
+        return self.command("exec", host, "--", "sh", "-ec", script)
+
+    def kubectl(self, *arguments: str) -> list[str]:
+        return ["kubectl", f"--kubeconfig={self.dir}/kubeconfig.yaml", f"--cache-dir={self.work}/kubectl", *arguments]
+
+    def up(self, images: Path) -> None:
+        # Slow elections, so that a starved CPU does not move the leader.
+        timing = ["--server-config=heartbeat-interval: 500", "--server-config=election-timeout: 5000"]
+        self.command("up", "--isolated", f"--servers={len(SERVERS)}", f"--nodes={len(NODES)}", f"--images={images}/busybox.tar", *timing)
+        record = json.loads((self.dir / "lab.json").read_text())
+        self.cgroup = f"caravel-lab-{record['id']}"
+        tls = self.credentials()
+        self.servers = {host["name"]: Server(f"{host['address']}:6443", tls) for host in record["hosts"] if host["name"] in SERVERS}
+        self.server = self.servers[STEADY_SERVER]
+        for node in NODES:
+            self.start_plugins(node)
+
+    def credentials(self) -> ssl.SSLContext:
+        config = json.loads(run(*self.kubectl("config", "view", "--raw", "--minify", "--output=json")))
+        user, identity = config["users"][0]["user"], self.work / "client.pem"
+        identity.write_bytes(b"\n".join(base64.b64decode(user[f"client-{part}-data"]) for part in ("certificate", "key")))
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.load_verify_locations(cadata=base64.b64decode(config["clusters"][0]["cluster"]["certificate-authority-data"]).decode())
+        tls.load_cert_chain(identity)
+        return tls
+
+    def daemon(self, host: str) -> int:
+        return int((self.dir / "pids" / host).read_text().split()[0])
+
+    def start_plugins(self, node: str) -> None:
+        """Each is restarted when it exits, as in a DaemonSet, and has a process group of its own. They end with their host."""
+        script = f"mkdir -p /var/run/cdi; echo '{json.dumps(CDI_SPEC)}' > /var/run/cdi/widget.json"
+        for kind in ("csi", "devices"):
+            loop = f"while :; do {PLUGINS} {kind} {self.work} {node}; sleep 1; done"
+            script += f"\nsetsid sh -c '{loop}' >> {self.dir}/logs/plugin.log 2>&1 < /dev/null & echo $!"
+        self.plugins[node] = [int(pid) for pid in self.shell(node, script).split()]
+
+    def kill_plugins(self, node: str) -> None:
+        for pid in self.plugins.pop(node):
+            os.killpg(pid, signal.SIGKILL)
