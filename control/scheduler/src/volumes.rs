@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::ObjectName;
 use caravel_api::selector::Selector;
 use caravel_api::storage::{
     SELECTED_NODE, annotation, claim_class, claim_of, volume_class, waits_for_consumer,
 };
+use caravel_api::{Kind, ObjectName};
 use caravel_controllers::Action;
+use caravel_controllers::storage::local_path::{Fit, Ledger, Request};
 use caravel_controllers::storage::{binding, local_path, matching};
 use caravel_pod::placement::NodeTerm;
 use caravel_store::Undecodable;
@@ -23,7 +24,7 @@ use crate::lookup::Lookup;
 
 const ELSEWHERE: &str = "node(s) had volume node affinity conflict";
 const NONE_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";
-const NO_ROOM: &str = "node(s) did not have enough free storage";
+pub(crate) const NO_ROOM: &str = "node(s) did not have enough free storage";
 const GONE: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
@@ -41,6 +42,8 @@ pub struct Volumes {
     /// Claims that no other pod may use beside this one.
     pub alone: Vec<String>,
     pub(crate) limits: csi::Limits,
+    /// Present if an open claim is of the built-in provisioner.
+    ledger: Option<Arc<Ledger>>,
 }
 
 /// What volumes need to know of a node.
@@ -63,6 +66,8 @@ struct Open {
     class: Option<Arc<StorageClass>>,
     /// Where a new volume has room. `None` is everywhere.
     room: Option<Vec<Selector>>,
+    /// For the built-in provisioner, until a node is selected.
+    request: Option<Request>,
 }
 
 /// How a claim gets its volume on a node.
@@ -109,6 +114,9 @@ impl Volumes {
             found.add(claim, cluster, is_taken)?;
         }
         found.limits = csi::Limits::read(&claims, cluster)?;
+        if found.open.iter().any(|open| open.request.is_some()) {
+            found.ledger = Some(Arc::new(ledger(cluster)?));
+        }
         found
             .open
             .sort_by_key(|open| matching::requested(&open.claim));
@@ -145,7 +153,9 @@ impl Volumes {
         }
         let volumes = matching::candidates(volumes, &claim, false);
         let room = class.as_ref().map(|it| csi::room(&claim, it, cluster));
+        let request = class.as_ref().and_then(|it| Request::of(&claim, it));
         self.open.push(Open {
+            request: request.filter(|_| annotation(&claim.metadata, SELECTED_NODE).is_none()),
             room: room.transpose()?.flatten(),
             selected: annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned),
             volumes: volumes
@@ -181,12 +191,43 @@ impl Volumes {
         };
         match self.choose(node) {
             None => reasons.push(NONE_TO_BIND),
-            Some(chosen) => reasons.extend(chosen.iter().any(lacks_room).then_some(NO_ROOM)),
+            Some(chosen) => {
+                // Free space is left to the provisioner: a change of it does not wake waiting pods.
+                let refuses =
+                    |(it, fit): &(&Request, Fit)| !it.overcommit && *fit == Fit::Overcommitted;
+                if chosen.iter().any(lacks_room) || self.fits(node, &chosen).iter().any(refuses) {
+                    reasons.push(NO_ROOM);
+                }
+            }
         }
         if self.gone {
             reasons.push(GONE);
         }
         reasons
+    }
+
+    /// Does the pod need a new local-path volume?
+    pub fn need_space(&self) -> bool {
+        self.ledger.is_some()
+    }
+
+    /// The worst fit among the pod's new local-path volumes on this node.
+    pub fn fit(&self, node: Location<'_>) -> Fit {
+        let fits = self.fits(node, &self.choose(node).unwrap_or_default());
+        fits.iter().map(|(_, fit)| *fit).max().unwrap_or(Fit::Fits)
+    }
+
+    fn fits<'a>(
+        &self,
+        node: Location<'_>,
+        chosen: &[(&'a Open, Choice<'_>)],
+    ) -> Vec<(&'a Request, Fit)> {
+        let new = chosen
+            .iter()
+            .filter(|(_, choice)| matches!(choice, Choice::Make));
+        let requests = Vec::from_iter(new.filter_map(|(open, _)| open.request.as_ref()));
+        let fits = self.ledger.as_ref().map(|it| it.fits(node.name, &requests));
+        requests.into_iter().zip(fits.unwrap_or_default()).collect()
     }
 
     /// A volume for every open claim on this node, or `None`.
@@ -239,6 +280,16 @@ impl Volumes {
         }
         (actions, promised)
     }
+}
+
+fn ledger(cluster: &impl Lookup) -> Result<Ledger, Undecodable> {
+    fn list<K: Kind>(cluster: &impl Lookup) -> Result<Vec<Arc<K>>, Undecodable> {
+        cluster.all(None).collect()
+    }
+    let volumes = list(cluster)?;
+    let mut ledger = Ledger::new(&list(cluster)?, &volumes);
+    ledger.add_pending(list(cluster)?.iter(), &list(cluster)?, &volumes);
+    Ok(ledger)
 }
 
 /// The claim, if pods may have it at all.

@@ -64,8 +64,7 @@ pub(crate) async fn bootstrap(
         bundle,
     )
     .await?;
-    let class = local_path(api.store())?;
-    ensure(&verbs, "storage.k8s.io", "storageclasses", "", class).await
+    local_path(&verbs, api.store()).await
 }
 
 /// The default ServiceCIDR. A second IP family may be added to a cluster; its first one stays.
@@ -98,19 +97,38 @@ async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) ->
 }
 
 /// The class of directories on nodes: the default one, unless the cluster has another by now.
-fn local_path(store: &Store) -> Result<Value> {
+async fn local_path(verbs: &Internal, store: &Store) -> Result<()> {
     let mut default = true;
     for class in store.snapshot().all::<StorageClass>(None) {
         default &= !is_default(&class?.metadata);
     }
-    Ok(json!({
+    let class: StorageClass = caravel_codec::from_value(&json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
         "metadata": {
             "name": "local-path",
             "annotations": { "storageclass.kubernetes.io/is-default-class": default.to_string() },
         },
         "provisioner": LOCAL_PATH, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
-    }))
+        "allowVolumeExpansion": true,
+    }))?;
+    let found = store.snapshot().get::<StorageClass>(&name(&class))?;
+    // Earlier releases left the field unset.
+    restore(verbs, &class, found.as_deref(), |found| {
+        found.provisioner == LOCAL_PATH && found.allow_volume_expansion.replace(true).is_none()
+    })
+    .await?;
+
+    // Nodes report the free space of each class's directory.
+    let (group, name) = ("rbac.authorization.k8s.io", "system:local-path-node");
+    let rule = json!({"apiGroups": ["storage.k8s.io"], "resources": ["storageclasses"], "verbs": ["list", "watch"]});
+    let role = json!({"metadata": {"name": name}, "rules": [rule]});
+    ensure(verbs, group, "clusterroles", "", role).await?;
+    let binding = json!({
+        "metadata": {"name": name},
+        "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": name},
+        "subjects": [{"apiGroup": group, "kind": "Group", "name": "system:nodes"}],
+    });
+    ensure(verbs, group, "clusterrolebindings", "", binding).await
 }
 
 /// How the server behind an APIService knows our proxy, and the user that it speaks for.

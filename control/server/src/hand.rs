@@ -2,13 +2,12 @@
 //! asks the API for the autoscaler.
 
 use async_trait::async_trait;
-use caravel_api::{ApiError, Kind, Revision};
+use caravel_api::{ApiError, Revision};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal, Propagation};
 use caravel_auth::UserInfo;
 use caravel_controllers::autoscaling::{self, Api};
 use caravel_controllers::{Action, Applied, Deletion, Errand, Hand};
 use caravel_store::Epoch;
-use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
 use std::sync::Arc;
 
@@ -125,17 +124,7 @@ impl Hand for ApiHand {
                     .bind(&pod.namespace, &pod.name, uid, node.as_str())
                     .await?
             }
-            Action::Provision { node, mut volume } => {
-                let path = &mut volume["spec"]["local"]["path"];
-                let directory = path.as_str().unwrap_or_default().to_owned();
-                *path = verbs
-                    .make_directory(node.as_str(), &directory)
-                    .await?
-                    .into();
-                verbs
-                    .create(<PersistentVolume as Kind>::row(), "", volume)
-                    .await?
-            }
+            Action::Provision { node, volume } => verbs.provision(node.as_str(), volume).await?,
             Action::Discard { node, path } => {
                 verbs.remove_directory(node.as_str(), &path).await?;
                 return Ok(Applied {

@@ -69,6 +69,12 @@ pub enum Cause {
         /// What the system said.
         source: std::io::Error,
     },
+    /// A block device cannot be formatted or mounted.
+    #[error("device {0}: {1}")]
+    Device(PathBuf, String),
+    /// The operation has passed its deadline and continues in the background.
+    #[error("timed out waiting for the volume's server or disk; the operation continues")]
+    Blocked,
     /// The kernel has no such file system.
     #[error("this machine's kernel cannot mount {0}")]
     NoFileSystem(&'static str),

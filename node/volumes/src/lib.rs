@@ -5,21 +5,28 @@
 //! deletes through a mount. The kernel's mount table is an edge: `Mounter`, with a fake.
 
 pub mod content;
+mod device;
 pub mod downward;
 mod error;
 mod host_path;
 pub mod image;
+mod local;
 pub mod local_path;
+mod mount_options;
 pub mod mounter;
 mod needs;
 mod nfs;
 mod ownership;
 mod persistent;
+mod quota;
 mod setup;
+pub mod space;
 mod sub_path;
+mod tasks;
 mod teardown;
 mod writer;
 
+pub use caravel_tree::usage;
 pub use downward::Facts;
 pub use error::{Cause, VolumeError};
 pub use mounter::{FakeMounter, FileSystem, KernelMounter, Mounter};
@@ -28,4 +35,5 @@ pub use ownership::apply_fs_group;
 pub use persistent::source as bound_volume;
 pub use setup::{refresh, setup};
 pub use sub_path::sub_path;
+pub use tasks::{Operation, detached};
 pub use teardown::teardown;

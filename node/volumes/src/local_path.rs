@@ -1,34 +1,86 @@
-//! Directories of the built-in provisioner: one for each volume, all in one place of this machine.
+//! Directories of the built-in provisioner: one for each volume, in `volumes` of the node's data directory or of a `nodePath`.
 //!
 //! Made before the volume is known to the cluster and moved aside before it is forgotten; never made again where data is missed.
 //! Each is then deleted by itself, so that one that is huge, or cannot be deleted, holds up no other.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use crate::quota;
+
+/// The name of every root of volumes.
+pub const DIRECTORY: &str = "volumes";
+/// Marks a root below a `nodePath` as the provisioner's. It is missing while the disk is not mounted.
+const MARKER: &str = ".local-path";
 /// What is being deleted is stored here: a large directory may take longer than the machine stays up.
 const GOING: &str = ".going";
 /// Held while that directory must not be removed.
 static GOING_IN_USE: std::sync::Mutex<()> = std::sync::Mutex::new(());
 
-/// The directory `name` below `root`, which anyone in a pod may write.
+/// A volume's directory.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Directory {
+    pub path: PathBuf,
+    /// It has a project quota.
+    pub is_limited: bool,
+}
+
+/// The directory `name` below `root`, which anyone in a pod may write. Limited to `bytes` if the file system can do that.
 ///
 /// # Errors
 /// A name that is no single part of a path, or what the system said.
-pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
+pub fn make(root: &Path, name: &str, bytes: Option<u64>) -> io::Result<Directory> {
     let path = place(root, name)?;
-    fs::create_dir_all(root)?;
+    create(root)?;
     // Only pods reach the volumes, through their own mounts.
     fs::set_permissions(root, Permissions::from_mode(0o700))?;
-    match fs::create_dir(&path) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
-    }
+    create(&path)?;
     fs::set_permissions(&path, Permissions::from_mode(0o777))?;
-    fs::File::open(root)?.sync_all()?;
-    Ok(path)
+    let (parent, directory) = (File::open(root)?, File::open(&path)?);
+    let is_limited = match bytes.filter(|_| quota::is_available(&parent)) {
+        None => false,
+        Some(bytes) if fs::read_dir(&path)?.next().is_none() => {
+            quota::assign(&directory, bytes).map(|()| true)?
+        }
+        // Data that was written without a limit never gets one.
+        Some(bytes) => quota::resize(&directory, Some(bytes))?,
+    };
+    parent.sync_all()?;
+    Ok(Directory { path, is_limited })
+}
+
+fn create(directory: &Path) -> io::Result<()> {
+    match fs::create_dir(directory) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Prepares a root below a `nodePath`, which must exist.
+///
+/// # Errors
+/// What the system said.
+pub fn mark(root: &Path) -> io::Result<()> {
+    create(root)?;
+    File::create(root.join(MARKER)).map(drop)
+}
+
+/// Whether [`mark`] has prepared this root.
+pub fn is_marked(root: &Path) -> bool {
+    root.join(MARKER).exists()
+}
+
+/// Changes the limit of an existing directory.
+///
+/// # Errors
+/// As [`make`].
+pub fn resize(root: &Path, name: &str, bytes: u64) -> io::Result<Directory> {
+    let path = place(root, name)?;
+    let is_limited =
+        quota::is_available(&File::open(root)?) && quota::resize(&File::open(&path)?, Some(bytes))?;
+    Ok(Directory { path, is_limited })
 }
 
 /// Moves it aside, for [`purge`]. One that is not there is no error. Returns the path that it had.
@@ -37,15 +89,27 @@ pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
 /// As [`make`].
 pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
     let path = place(root, name)?;
-    let _shared = GOING_IN_USE.lock();
+    let shared = GOING_IN_USE.lock();
     match fs::symlink_metadata(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(path),
         found => found?,
     };
-    fs::create_dir_all(root.join(GOING))?;
-    fs::rename(&path, root.join(GOING).join(name))?;
-    fs::File::open(root)?.sync_all()?;
+    let going = root.join(GOING);
+    let moved = create(&going).and_then(|()| fs::rename(&path, going.join(name)));
+    drop(shared);
+    match moved.as_ref().map_err(io::Error::kind) {
+        // Deleting a volume is how a full disk gets space again.
+        Err(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => delete(&path)?,
+        _ => moved?,
+    }
+    File::open(root)?.sync_all()?;
     Ok(path)
+}
+
+fn delete(path: &Path) -> io::Result<()> {
+    // This fails if quotas have been turned off, and the data must be deleted all the same.
+    let _ = File::open(path).and_then(|directory| quota::resize(&directory, None));
+    caravel_tree::remove(path)
 }
 
 /// The names that are retired and not purged yet.
@@ -64,7 +128,7 @@ pub fn retired(root: &Path) -> Vec<String> {
 /// # Errors
 /// As [`make`]; what was begun goes on with the next call.
 pub fn purge(root: &Path, name: &str) -> io::Result<()> {
-    caravel_tree::remove(&place(&root.join(GOING), name)?)?;
+    delete(&place(&root.join(GOING), name)?)?;
     let _shared = GOING_IN_USE.lock();
     let _ = fs::remove_dir(root.join(GOING));
     Ok(())
@@ -89,6 +153,10 @@ fn place(root: &Path, name: &str) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
+        super::make(root, name, Some(1 << 20)).map(|it| it.path)
+    }
 
     fn remove(root: &Path, name: &str) -> io::Result<PathBuf> {
         let path = retire(root, name)?;

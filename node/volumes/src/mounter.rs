@@ -4,8 +4,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+
+use crate::error::Cause;
+use crate::tasks::{self, Operation};
+
+/// The argument of [`Mounter::with_deadline`].
+pub type Work = Box<dyn FnOnce(&mut dyn Mounter) -> Result<(), Cause> + Send>;
 
 /// Mounts and unmounts. Both are idempotent.
 pub trait Mounter: Send {
@@ -19,6 +26,33 @@ pub trait Mounter: Send {
     fn below(&mut self, top: &Path) -> io::Result<Vec<PathBuf>>;
     /// Takes the topmost mount off `target`.
     fn unmount(&mut self, target: &Path) -> io::Result<()>;
+    /// Runs `work`, which a dead server or disk may block. Fails with [`Cause::Blocked`] if it takes too long; call again for its result.
+    fn with_deadline(&mut self, operation: Operation, path: &Path, work: Work)
+    -> Result<(), Cause>;
+
+    /// As `unmount`, where releasing the file system may block.
+    fn unmount_external(&mut self, target: &Path) -> io::Result<()> {
+        self.unmount(target)
+    }
+
+    /// Reads only the mount table, so it never waits for the file system.
+    fn is_mounted(&mut self, target: &Path) -> io::Result<bool> {
+        Ok(self.below(target)?.iter().any(|it| it == target))
+    }
+}
+
+/// Whether a path belongs to a volume that is not the node's own memory or disk.
+pub(crate) fn is_external(path: &Path) -> bool {
+    const OWN: [&str; 5] = [
+        "projected",
+        "secret",
+        "configmap",
+        "downward-api",
+        "empty-dir",
+    ];
+    let kind = path.parent().and_then(|it| it.file_name()?.to_str());
+    let kind = kind.and_then(|it| it.strip_prefix("kubernetes.io~"));
+    !kind.is_some_and(|kind| OWN.contains(&kind))
 }
 
 /// What `mount(2)` is told of a file system.
@@ -40,7 +74,7 @@ pub struct KernelMounter;
 
 impl Mounter for KernelMounter {
     fn tmpfs(&mut self, target: &Path, bytes: Option<u64>) -> io::Result<()> {
-        if self.below(target)?.iter().any(|m| m == target) {
+        if self.is_mounted(target)? {
             return Ok(());
         }
         let options = bytes.map(|b| format!("size={b}"));
@@ -56,7 +90,7 @@ impl Mounter for KernelMounter {
     }
 
     fn bind(&mut self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()> {
-        if self.below(target)?.iter().any(|m| m == target) {
+        if self.is_mounted(target)? {
             return Ok(());
         }
         let source = format!("/proc/self/fd/{}", source.as_raw_fd());
@@ -71,7 +105,7 @@ impl Mounter for KernelMounter {
     }
 
     fn file_system(&mut self, what: &FileSystem, target: &Path) -> io::Result<()> {
-        if self.below(target)?.iter().any(|m| m == target) {
+        if self.is_mounted(target)? {
             return Ok(());
         }
         mount(
@@ -101,6 +135,29 @@ impl Mounter for KernelMounter {
         match umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => Ok(()),
             Err(error) => Err(error.into()),
+        }
+    }
+
+    fn with_deadline(
+        &mut self,
+        operation: Operation,
+        path: &Path,
+        work: Work,
+    ) -> Result<(), Cause> {
+        tasks::run(operation, path, || work(&mut KernelMounter))
+    }
+
+    /// In another process if possible. The last unmount flushes the file system and cannot be killed: a thread blocked there would keep
+    /// the daemon from exiting, and its ports and locks from the next daemon.
+    fn unmount_external(&mut self, target: &Path) -> io::Result<()> {
+        // Lazily, without resolving the path, and without a helper program.
+        let umount = Command::new("umount")
+            .args(["-l", "-c", "-i"])
+            .arg(target)
+            .output();
+        match umount {
+            Ok(output) if output.status.success() => Ok(()),
+            _ => self.unmount(target),
         }
     }
 }
@@ -178,6 +235,10 @@ impl Mounter for FakeMounter {
         self.mounts.remove(target);
         Ok(())
     }
+
+    fn with_deadline(&mut self, _: Operation, _: &Path, work: Work) -> Result<(), Cause> {
+        work(self)
+    }
 }
 
 #[cfg(test)]
@@ -200,6 +261,8 @@ mod tests {
         }
         assert!(mounter.tmpfs(&top.path().join("none"), None).is_err());
         assert_eq!(mounter.below(top.path()).unwrap(), [b.clone(), a.clone()]);
+        mounter.unmount_external(&b).unwrap();
+        assert!(!mounter.is_mounted(&b).unwrap());
         for path in [&b, &a, &a] {
             mounter.unmount(path).unwrap();
         }

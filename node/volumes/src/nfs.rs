@@ -1,141 +1,161 @@
 //! NFS, mounted by the kernel alone: no helper program is needed on the machine.
 //!
-//! The server is tried first with a deadline, because a mount that waits for it cannot be called back. Without a version in
-//! the options the newest is taken that the server has, as `mount.nfs` does.
+//! The server is pinged first, because a mount that waits for it cannot be cancelled. Without a version in the options the newest is
+//! taken that the server has, as `mount.nfs` does. A path that is already mounted is not touched: its server may be down.
 
-use std::io;
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::path::Path;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::NFSVolumeSource;
+use nix::libc::{EINVAL, ENODEV, ENOENT, EOPNOTSUPP, EPERM, EPROTONOSUPPORT};
 use nix::mount::MsFlags;
 
 use crate::error::{Cause, io as failed};
+use crate::mount_options;
 use crate::mounter::{FileSystem, Mounter};
+use crate::tasks::Operation;
 
 const PORT: u16 = 2049;
-const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+const ANSWERS_WITHIN: Duration = Duration::from_secs(8);
 /// Newest first.
 const VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
-/// Options that are flags to the kernel.
-const FLAGS: &[(&str, MsFlags, bool)] = &[
-    ("ro", MsFlags::MS_RDONLY, true),
-    ("rw", MsFlags::MS_RDONLY, false),
-    ("nosuid", MsFlags::MS_NOSUID, true),
-    ("nodev", MsFlags::MS_NODEV, true),
-    ("noexec", MsFlags::MS_NOEXEC, true),
-    ("sync", MsFlags::MS_SYNCHRONOUS, true),
-    ("noatime", MsFlags::MS_NOATIME, true),
-    ("nodiratime", MsFlags::MS_NODIRATIME, true),
-    ("relatime", MsFlags::MS_RELATIME, true),
-];
-/// Options of `mount.nfs` itself, which mean nothing here.
-const HELPERS: &[&str] = &[
-    "defaults", "auto", "noauto", "bg", "fg", "_netdev", "nofail",
-];
+/// An RPC call of NFS's NULL procedure (RFC 5531): record mark, ID, CALL, RPC 2, program, version 4, procedure 0, no credentials.
+/// A server without version 4 replies too, with a refusal.
+const PING: [u32; 11] = [0x8000_0028, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
 
+/// Creates `target` and mounts the export there.
 pub(crate) fn mount(
     source: &NFSVolumeSource,
     options: &[String],
     target: &Path,
     mounter: &mut dyn Mounter,
 ) -> Result<(), Cause> {
-    if mounter
-        .below(target)
-        .map_err(failed("look at", target))?
-        .iter()
-        .any(|mounted| mounted == target)
-    {
+    if (mounter.is_mounted(target)).map_err(failed("look up", target))? {
         return Ok(());
     }
-    let server = reach(&source.server, port(options)).map_err(|source_error| Cause::Server {
-        server: source.server.clone(),
-        source: source_error,
-    })?;
-    let mut last = io::Error::from(io::ErrorKind::Unsupported);
+    std::fs::create_dir_all(target).map_err(failed("create", target))?;
+    let (source, options, own) = (source.clone(), options.to_vec(), target.to_owned());
+    let work = move |it: &mut dyn Mounter| {
+        negotiate(&source, &options, &own, it).map_err(|error| match error.raw_os_error() {
+            Some(ENODEV) => Cause::NoFileSystem("nfs"),
+            _ => Cause::Server {
+                server: source.server,
+                source: error,
+            },
+        })
+    };
+    mounter.with_deadline(Operation::MountNfs, target, Box::new(work))
+}
+
+fn negotiate(
+    source: &NFSVolumeSource,
+    options: &[String],
+    target: &Path,
+    mounter: &mut dyn Mounter,
+) -> io::Result<()> {
+    let server = reach(&source.server, port(options))?;
+    let (mut refusal, mut last) = (None, io::Error::from(io::ErrorKind::Unsupported));
     for what in attempts(source, options, server) {
-        match mounter.file_system(&what, target) {
-            Ok(()) => return Ok(()),
-            Err(error) if error.raw_os_error() == Some(nix::libc::ENODEV) => {
-                return Err(Cause::NoFileSystem("nfs"));
-            }
-            // The server has no such version: the next older one.
-            Err(error) => {
-                let older = matches!(
-                    error.raw_os_error(),
-                    Some(nix::libc::EPROTONOSUPPORT | nix::libc::EINVAL | nix::libc::EOPNOTSUPP)
-                );
+        let Err(error) = mounter.file_system(&what, target) else {
+            return Ok(());
+        };
+        match error.raw_os_error() {
+            Some(ENODEV) => return Err(error),
+            Some(EPROTONOSUPPORT | EINVAL | EOPNOTSUPP) => last = error,
+            // The path may be exported for version 3 only.
+            Some(ENOENT | EPERM) => refusal = refusal.or(Some(error)),
+            _ => {
                 last = error;
-                if !older {
-                    break;
-                }
+                break;
             }
         }
     }
-    Err(failed("mount NFS on", target)(last))
+    let error = refusal.unwrap_or(last);
+    let hint = match error.raw_os_error() {
+        Some(EINVAL) => "; check mountOptions",
+        _ => "",
+    };
+    Err(io::Error::other(format!(
+        "mount {}: {error}{hint}",
+        source.path
+    )))
 }
 
 fn port(options: &[String]) -> u16 {
-    words(options)
-        .find_map(|option| option.strip_prefix("port=")?.parse().ok())
-        .unwrap_or(PORT)
-}
-
-fn words(options: &[String]) -> impl Iterator<Item = &str> {
-    options
-        .iter()
-        .flat_map(|option| option.split(','))
-        .map(str::trim)
-        .filter(|option| !option.is_empty())
+    let (_, options) = mount_options::split(options);
+    let port = |option: &&str| option.strip_prefix("port=")?.parse().ok();
+    let given = options.iter().find_map(port);
+    given.filter(|port| *port != 0).unwrap_or(PORT)
 }
 
 /// The first of the server's addresses that answers.
 fn reach(server: &str, port: u16) -> io::Result<SocketAddr> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for address in (server.trim_matches(['[', ']']), port).to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, ANSWERS_WITHIN) {
-            Ok(_) => return Ok(address),
-            Err(error) => last = error,
-        }
+        last = match ping(address) {
+            Ok(()) => return Ok(address),
+            Err(error) => match error.kind() {
+                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    format!("no response from {address} within {ANSWERS_WITHIN:?}"),
+                ),
+                _ => error,
+            },
+        };
     }
     Err(last)
 }
 
+fn ping(address: SocketAddr) -> io::Result<()> {
+    let mut stream = TcpStream::connect_timeout(&address, ANSWERS_WITHIN)?;
+    stream.set_read_timeout(Some(ANSWERS_WITHIN))?;
+    stream.write_all(PING.map(u32::to_be_bytes).as_flattened())?;
+    // The record mark, the call's ID, and REPLY.
+    let mut reply = [0; 12];
+    match stream.read_exact(&mut reply) {
+        Ok(()) if reply[4..] == [0, 0, 0, 1, 0, 0, 0, 1] => Ok(()),
+        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
+        _ => Err(io::Error::other(format!("{address} is not an NFS server"))),
+    }
+}
+
 /// What to try, in this order.
 fn attempts(source: &NFSVolumeSource, options: &[String], server: SocketAddr) -> Vec<FileSystem> {
-    let mut flags = MsFlags::empty();
-    let mut rest = Vec::new();
+    let (mut flags, mut rest) = mount_options::split(options);
     let mut version = None;
-    for option in words(options) {
-        if let Some((_, flag, on)) = FLAGS.iter().find(|(name, ..)| *name == option) {
-            flags.set(*flag, *on);
-        } else if let Some(wanted) = option
-            .strip_prefix("vers=")
-            .or_else(|| option.strip_prefix("nfsvers="))
-        {
-            version = Some(wanted.to_owned());
-        } else if !HELPERS.contains(&option) {
-            rest.push(option.to_owned());
-        }
-    }
+    rest.retain(|option| {
+        let wanted = option.strip_prefix("vers=");
+        let wanted = wanted.or_else(|| option.strip_prefix("nfsvers="));
+        version = wanted.or(version);
+        wanted.is_none()
+    });
     if source.read_only == Some(true) {
         flags |= MsFlags::MS_RDONLY;
     }
-    let versions = version.map_or_else(
-        || VERSIONS.map(str::to_owned).to_vec(),
-        |version| vec![version],
-    );
-    let attempt = |version: String| {
+    let versions = match version {
+        None => VERSIONS.to_vec(),
+        // The kernel takes a bare 4 for 4.0; `mount.nfs` negotiates the minor version.
+        Some("4") if !rest.iter().any(|it| it.starts_with("minorversion=")) => {
+            VERSIONS[..3].to_vec()
+        }
+        Some(version) => vec![version],
+    };
+    let host = match source.server.parse() {
+        Ok(std::net::IpAddr::V6(address)) => format!("[{address}]"),
+        _ => source.server.clone(),
+    };
+    let attempt = |version: &str| {
         let mut all = vec![format!("vers={version}"), format!("addr={}", server.ip())];
-        all.extend(rest.iter().cloned());
+        all.extend(rest.iter().map(|option| (*option).to_owned()));
         // Locks over the network would need another daemon on this machine.
         if version.starts_with('3') && !rest.iter().any(|option| option.ends_with("lock")) {
             all.push("nolock".to_owned());
         }
         FileSystem {
             kind: "nfs",
-            source: format!("{}:{}", source.server, source.path),
+            source: format!("{host}:{}", source.path),
             flags,
             options: all.join(","),
         }
@@ -172,6 +192,7 @@ mod tests {
         );
         assert_eq!(all[0].source, "files:/data");
         assert_eq!(all[0].flags, MsFlags::MS_RDONLY);
+        assert_eq!(of(&["nfsvers=4", "retry=2"]), all[..3]);
         let one = of(&["nfsvers=4.1,hard", "noatime", "bg"]);
         assert_eq!(one.len(), 1);
         assert_eq!(one[0].options, "vers=4.1,addr=10.0.0.7,hard");

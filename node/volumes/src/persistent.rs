@@ -3,18 +3,16 @@
 //! Follows `getPVCExtractPV` of `pkg/kubelet/volumemanager` and the plug-ins for hostPath, local and NFS volumes. Sources
 //! that need a plug-in of their own are refused by name.
 
-use std::fs::File;
-use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Pod, Volume};
 
-use crate::error::{Cause, io};
+use crate::error::Cause;
 use crate::mounter::Mounter;
 use crate::needs::{Claimed, Objects};
-use crate::setup::create;
-use crate::{host_path, nfs, ownership};
+use crate::tasks::Operation;
+use crate::{host_path, local, nfs};
 
 /// Puts the volume of the Pod's claim `name` in place and returns where it lies.
 pub(crate) fn setup(
@@ -44,31 +42,20 @@ pub(crate) fn setup(
             .join(format!("kubernetes.io~{kind}"))
             .join(&named)
     };
-    if let Some(source) = &spec.local {
-        let path = PathBuf::from(&source.path);
-        let from = match File::open(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Err(Cause::NoPath(source.path.clone()));
-            }
-            opened => opened.map_err(io("open", &path))?,
-        };
+    if let Some(source) = spec.local.clone() {
         let target = place("local-volume");
-        create(&target)?;
-        mounter
-            .bind(from.as_fd(), &target)
-            .map_err(io("bind", &target))?;
-        let read_only = volume
-            .persistent_volume_claim
-            .as_ref()
-            .is_some_and(|claim| claim.read_only == Some(true));
-        if !read_only {
-            ownership::give(&from, pod).map_err(io("set the group of", &path))?;
-        }
+        let claim = volume.persistent_volume_claim.as_ref();
+        let read_only = claim.is_some_and(|claim| claim.read_only == Some(true));
+        let (pod, own) = (pod.clone(), target.clone());
+        let options = spec.mount_options.unwrap_or_default();
+        let work = move |it: &mut dyn Mounter| {
+            local::mount(&source, &options, (&pod, read_only), &own, it)
+        };
+        mounter.with_deadline(Operation::MountLocal, &target, Box::new(work))?;
         return Ok(target);
     }
     if let Some(source) = &spec.nfs {
         let target = place("nfs");
-        create(&target)?;
         let options = spec.mount_options.as_deref().unwrap_or_default();
         nfs::mount(source, options, &target, mounter)?;
         return Ok(target);

@@ -16,7 +16,8 @@ use nix::sys::stat::{Mode, fchmod, mkdirat};
 
 use crate::content::inside;
 use crate::error::{Cause, io as failed};
-use crate::mounter::Mounter;
+use crate::mounter::{Mounter, is_external};
+use crate::tasks::Operation;
 
 /// Binds `sub` of the volume at `volume` to a path below the Pod's directory and returns that path. A part
 /// that is not there is made as a directory. `index` tells a container's mounts apart.
@@ -36,34 +37,42 @@ pub fn sub_path(
         return Ok(volume.to_owned());
     }
     let sub = inside(sub)?;
-    let part = match open_inside(volume, &sub) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            make_inside(volume, &sub).and_then(|()| open_inside(volume, &sub))
-        }
-        other => other,
-    }
-    .map_err(failed("open subPath", &volume.join(&sub)))?;
     let target = pod_dir
         .join("volume-subpaths")
         .join(volume_name)
         .join(container)
         .join(index.to_string());
+    if !is_external(volume) {
+        return bind(volume, &sub, &target, mounter).map(|()| target);
+    }
+    let (volume, own) = (volume.to_owned(), target.clone());
+    let work = move |it: &mut dyn Mounter| bind(&volume, &sub, &own, it);
+    mounter.with_deadline(Operation::SubPath, &target, Box::new(work))?;
+    Ok(target)
+}
+
+fn bind(volume: &Path, sub: &str, target: &Path, mounter: &mut dyn Mounter) -> Result<(), Cause> {
+    let part = match open_inside(volume, sub) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            make_inside(volume, sub).and_then(|()| open_inside(volume, sub))
+        }
+        other => other,
+    }
+    .map_err(failed("open subPath", &volume.join(sub)))?;
     let is_dir = File::from(part.try_clone().map_err(failed("open", volume))?)
         .metadata()
         .map_err(failed("look at", volume))?
         .is_dir();
     // The part that an earlier start bound may have been replaced since, as a ConfigMap's files are.
-    mounter
-        .unmount(&target)
-        .map_err(failed("unmount", &target))?;
+    mounter.unmount(target).map_err(failed("unmount", target))?;
     if target.exists() && target.is_dir() != is_dir {
-        caravel_tree::remove(&target).map_err(failed("replace", &target))?;
+        caravel_tree::remove(target).map_err(failed("replace", target))?;
     }
     if !target.exists() {
         let parent = if is_dir {
-            target.as_path()
+            target
         } else {
-            target.parent().unwrap_or(pod_dir)
+            target.parent().unwrap_or(target)
         };
         DirBuilder::new()
             .recursive(true)
@@ -71,13 +80,12 @@ pub fn sub_path(
             .create(parent)
             .map_err(failed("create", parent))?;
         if !is_dir {
-            fs::write(&target, "").map_err(failed("create", &target))?;
+            fs::write(target, "").map_err(failed("create", target))?;
         }
     }
     mounter
-        .bind(part.as_fd(), &target)
-        .map_err(failed("bind", &target))?;
-    Ok(target)
+        .bind(part.as_fd(), target)
+        .map_err(failed("bind", target))
 }
 
 fn open_inside(volume: &Path, sub: &str) -> io::Result<OwnedFd> {

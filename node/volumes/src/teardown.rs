@@ -4,7 +4,9 @@
 use std::io;
 use std::path::Path;
 
-use crate::mounter::Mounter;
+use crate::error::{Cause, io as failed};
+use crate::mounter::{Mounter, is_external};
+use crate::tasks::{self, Operation};
 
 /// Unmounts everything below the Pod's directory, then deletes it. A directory that is not there is no error.
 ///
@@ -12,8 +14,21 @@ use crate::mounter::Mounter;
 /// When something cannot be unmounted or deleted; trying again later is right.
 pub fn teardown(pod_dir: &Path, mounter: &mut dyn Mounter) -> io::Result<()> {
     for mounted in mounter.below(pod_dir)? {
-        mounter.unmount(&mounted)?;
+        if !is_external(&mounted) {
+            mounter.unmount(&mounted)?;
+            continue;
+        }
+        let target = mounted.clone();
+        let work = move |it: &mut dyn Mounter| {
+            (it.unmount_external(&target)).map_err(failed("unmount", &target))
+        };
+        match mounter.with_deadline(Operation::Unmount, &mounted, Box::new(work)) {
+            // A lazy unmount leaves the mount table before it waits for the file system.
+            Ok(()) | Err(Cause::Blocked) => {}
+            Err(cause) => return Err(io::Error::other(cause)),
+        }
     }
+    tasks::forget(pod_dir);
     if let Some(left) = mounter.below(pod_dir)?.first() {
         return Err(io::Error::other(format!(
             "{} is still mounted",

@@ -2,9 +2,13 @@
 //!
 //! Follows `k8s.io/component-helpers/storage/volume`. Decides nothing: binding is the controllers' and the scheduler's.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::{Deserialize, Serialize};
 
 /// The claim was bound once and for all.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
@@ -29,6 +33,80 @@ pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 
 /// The built-in provisioner: directories on nodes. It goes by the name that k3s' users know.
 pub const LOCAL_PATH: &str = "rancher.io/local-path";
+
+/// On a local-path volume: the `nodePath` of its class, if that had one.
+pub const NODE_PATH: &str = "caravel.io/node-path";
+/// On a local-path volume: `true` if it has a project quota, else `false`. Absent on volumes of earlier releases.
+pub const SIZE_ENFORCED: &str = "caravel.io/size-enforced";
+/// On a Node: its [`Disks`], as JSON.
+pub const FREE_SPACE: &str = "caravel.io/local-path-space";
+
+/// By `nodePath`, which is empty for the default directory. `None` if the node has no such writable directory.
+pub type Disks = BTreeMap<String, Option<Disk>>;
+
+/// The file system of a directory for local-path volumes. Sizes are in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Disk {
+    /// The same for all directories on that file system.
+    pub device: u64,
+    pub capacity: u64,
+    pub available: u64,
+}
+
+/// The `parameters` of a StorageClass of the built-in provisioner.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalPathParameters {
+    /// Without a trailing slash. Empty for the node's default directory.
+    pub node_path: String,
+    pub overcommit: bool,
+}
+
+/// # Errors
+/// Names the parameter that is unknown or invalid.
+pub fn local_path_parameters(class: &StorageClass) -> Result<LocalPathParameters, String> {
+    let mut found = LocalPathParameters {
+        node_path: String::new(),
+        overcommit: true,
+    };
+    for (name, value) in class.parameters.iter().flatten() {
+        let refused = |why: &str| format!("parameter {name:?} of the StorageClass {why}");
+        let path = value.trim_end_matches('/');
+        match name.as_str() {
+            "nodePath" if is_node_path(path) => found.node_path = path.to_owned(),
+            "nodePath" => return Err(refused("must be a normalized absolute path other than /")),
+            "overcommit" => {
+                found.overcommit = value
+                    .parse()
+                    .map_err(|_| refused("must be true or false"))?;
+            }
+            _ => return Err(refused("is not supported")),
+        }
+    }
+    Ok(found)
+}
+
+/// Absolute, normalized, and not the root.
+pub fn is_node_path(path: &str) -> bool {
+    let is_plain = |rest: &str| rest.split('/').all(|part| !matches!(part, "" | "." | ".."));
+    path.len() <= 1024
+        && !path.contains(char::is_control)
+        && path.strip_prefix('/').is_some_and(is_plain)
+}
+
+fn bytes(resources: Option<&BTreeMap<String, Quantity>>) -> u64 {
+    let size = resources.and_then(|all| crate::Quantity::try_from(all.get("storage")?).ok());
+    size.map_or(0, |size| size.value().max(0).unsigned_abs())
+}
+
+pub fn volume_bytes(volume: &PersistentVolume) -> u64 {
+    bytes(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()))
+}
+
+/// The size that the claim requests.
+pub fn claim_bytes(claim: &PersistentVolumeClaim) -> u64 {
+    let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    bytes(resources.and_then(|it| it.requests.as_ref()))
+}
 
 pub fn annotation<'a>(meta: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     meta.annotations.as_ref()?.get(name).map(String::as_str)
@@ -130,6 +208,25 @@ mod tests {
         let found = default_class(&classes).and_then(|class| class.metadata.name.as_deref());
         assert_eq!(found, Some("a"));
         assert_eq!(default_class(&classes[3..]), None);
+    }
+
+    #[test]
+    fn parameters_of_the_built_in_provisioner() {
+        for (parameters, expected) in [
+            (json!({}), Some(("", true))),
+            (json!({"nodePath": "/mnt/a b/"}), Some(("/mnt/a b", true))),
+            (json!({"overcommit": "false"}), Some(("", false))),
+            (json!({"overcommit": "no"}), None),
+            (json!({"nodePath": "/"}), None),
+            (json!({"nodePath": "mnt"}), None),
+            (json!({"nodePath": "/mnt/../etc"}), None),
+            (json!({"pathPattern": "x"}), None),
+        ] {
+            let class = json!({"provisioner": LOCAL_PATH, "parameters": parameters});
+            let found = local_path_parameters(&serde_json::from_value(class).unwrap()).ok();
+            let found = found.as_ref().map(|it| (&*it.node_path, it.overcommit));
+            assert_eq!(found, expected, "{parameters}");
+        }
     }
 
     #[test]

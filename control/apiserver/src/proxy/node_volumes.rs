@@ -1,4 +1,4 @@
-//! Asks a node to make or remove a directory that holds a volume, at the node's own port.
+//! Asks a node to make, resize or remove a directory that holds a volume, at the node's own port.
 //!
 //! The node reports its data directory; the rest of a volume's path is the server's. Each request names the node and, for a removal,
 //! the whole path, so that a node refuses what is meant for another node or another directory before it touches anything.
@@ -6,33 +6,64 @@
 use crate::connection::body::empty;
 use crate::proxy::kubelet;
 use crate::proxy::node_proxy::{node, unreachable};
+use crate::write::Written;
 use crate::write::internal::Internal;
-use caravel_api::ApiError;
+use caravel_api::storage::{NODE_PATH, SIZE_ENFORCED, annotation, volume_bytes};
+use caravel_api::{ApiError, Kind};
 use http::{Method, Request, StatusCode, header};
 use http_body_util::BodyExt;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use serde_json::Value;
+
+/// A node's response.
+struct Directory {
+    path: String,
+    is_limited: bool,
+}
 
 impl Internal {
-    /// Makes the directory `name` among the volumes of a node, or finds it there. Returns its path.
+    /// Makes the directory of a new volume on a node and creates the volume, whose `spec.local.path` is only the directory's name so
+    /// far. For a volume that is already stored, resizes the directory and updates the volume.
     ///
     /// # Errors
     /// The node cannot be reached, or what it said.
-    pub async fn make_directory(&self, node: &str, name: &str) -> Result<String, ApiError> {
-        let path = self.directory(node, Method::PUT, name, "").await?;
-        if is_volume_path(&path, name) {
-            return Ok(path);
+    pub async fn provision(&self, node: &str, mut object: Value) -> Result<Written, ApiError> {
+        let volume: PersistentVolume =
+            caravel_codec::from_value(&object).map_err(ApiError::internal)?;
+        let (row, size) = (<PersistentVolume as Kind>::row(), volume_bytes(&volume));
+        let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
+        let given = local.map_or("", |local| &local.path);
+        let name = given.rsplit('/').next().unwrap_or_default();
+        let is_new = volume.metadata.resource_version.is_none();
+        let (method, path) = match annotation(&volume.metadata, NODE_PATH) {
+            _ if !is_new => (Method::PATCH, given.to_owned()),
+            Some(node_path) => (Method::PUT, format!("{node_path}/volumes/{name}")),
+            None => (Method::PUT, String::new()),
+        };
+        let made = self.directory(node, method, name, &path, size).await?;
+        if !is_volume_path(&made.path, name) || !(path.is_empty() || path == made.path) {
+            return Err(ApiError::internal(format!(
+                "node {node:?} reported a path that is not <data directory or nodePath>/volumes/{name}"
+            )));
         }
-        Err(ApiError::internal(format!(
-            "node {node:?} reported a path that is not <data directory>/volumes/{name}"
-        )))
+        object["spec"]["local"]["path"] = made.path.into();
+        object["metadata"]["annotations"][SIZE_ENFORCED] = made.is_limited.to_string().into();
+        match is_new {
+            true => self.create(row, "", object).await,
+            false => self.update(row, "", object).await,
+        }
     }
 
     /// Removes a directory among the volumes of a node with all that is in it; one that is not there is no error.
     ///
     /// # Errors
-    /// As [`make_directory`](Self::make_directory); a path elsewhere on the node is refused.
+    /// As [`provision`](Self::provision); a path elsewhere on the node is refused.
     pub async fn remove_directory(&self, node: &str, path: &str) -> Result<(), ApiError> {
         let name = path.rsplit('/').next().unwrap_or_default();
-        let removed = self.directory(node, Method::DELETE, name, path).await?;
+        let removed = self
+            .directory(node, Method::DELETE, name, path, 0)
+            .await?
+            .path;
         if removed == path {
             return Ok(());
         }
@@ -47,13 +78,14 @@ impl Internal {
         method: Method,
         of: &str,
         path: &str,
-    ) -> Result<String, ApiError> {
+        size: u64,
+    ) -> Result<Directory, ApiError> {
         let api = self.api();
         let endpoint = node(api, name)?;
         let request = Request::builder()
             .method(method)
             .uri(format!(
-                "/volumes/{}?node={}&path={}",
+                "/volumes/{}?node={}&path={}&size={size}",
                 escaped(of),
                 escaped(name),
                 escaped(path)
@@ -68,13 +100,18 @@ impl Internal {
             .await
             .map_err(unreachable)?;
         let status = response.status();
+        let enforced = response.headers().get("size-enforced");
+        let is_limited = enforced.is_some_and(|value| value == "true");
         let said =
             crate::connection::body::read(response.into_body().map_err(Into::into).boxed_unsync())
                 .await
                 .unwrap_or_default();
         let said = String::from_utf8_lossy(&said).trim().to_owned();
         match status {
-            StatusCode::OK => Ok(said),
+            StatusCode::OK => Ok(Directory {
+                path: said,
+                is_limited,
+            }),
             StatusCode::NOT_FOUND => Err(ApiError::internal(format!(
                 "node {name:?} is of a release without local-path volumes"
             ))),

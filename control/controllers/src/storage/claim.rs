@@ -106,7 +106,14 @@ fn reconcile(
         None => None,
     };
     if annotation(&claim.metadata, BIND_COMPLETED).is_some() {
-        return Ok(bound(&claim, named.as_deref()));
+        let plan = bound(&claim, named.as_deref());
+        let is_bound = claim.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Bound");
+        let grows =
+            is_bound && plan.actions.is_empty() && matching::requested(&claim) > shown(&claim);
+        return match named.filter(|_| grows) {
+            Some(volume) => grow(cluster, &claim, &volume, situation),
+            None => Ok(plan),
+        };
     }
     if claim.metadata.deletion_timestamp.is_some() {
         return Ok(Plan::nothing());
@@ -198,11 +205,7 @@ fn bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Pl
             "Two claims are bound to the same volume, this one is bound incorrectly",
         );
     }
-    let plan = bind(claim, volume);
-    if plan.actions.is_empty() && matching::requested(claim) > shown(claim) {
-        return grow(claim, volume);
-    }
-    plan
+    bind(claim, volume)
 }
 
 /// What the claim says that it has.
@@ -217,24 +220,17 @@ fn shown(claim: &PersistentVolumeClaim) -> i128 {
 }
 
 /// More room was asked for, which admission lets only classes have that allow it.
-fn grow(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
-    if annotation(&volume.metadata, PROVISIONED_BY) != Some(LOCAL_PATH) {
-        let message = "waiting for an external controller to expand this PVC".to_owned();
-        return Plan::of(vec![event(claim, "ExternalExpanding", message)]);
+fn grow(
+    cluster: &Snapshot,
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+    situation: &Situation<'_>,
+) -> Result<Plan, Undecodable> {
+    if annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH) {
+        return local_path::expand(cluster, claim, volume, situation);
     }
-    // A directory has the room of its disk: only the numbers grow.
-    if matching::capacity(volume) < matching::requested(claim) {
-        let mut larger = volume.clone();
-        larger.spec.get_or_insert_default().capacity = matching::claim_spec(claim)
-            .resources
-            .as_ref()
-            .and_then(|resources| resources.requests.clone());
-        return Plan::of(vec![Action::update(&larger)]);
-    }
-    let mut told = claim.clone();
-    told.status.get_or_insert_default().capacity =
-        volume.spec.as_ref().and_then(|spec| spec.capacity.clone());
-    Plan::of(vec![Action::update_status(&told)])
+    let message = "waiting for an external controller to expand this PVC".to_owned();
+    Ok(Plan::of(vec![event(claim, "ExternalExpanding", message)]))
 }
 
 /// The claim's user named the volume.

@@ -1,12 +1,18 @@
 //! Volumes of the built-in provisioner: each a directory on the node where its claim's first pod runs.
 //!
-//! Follows rancher's local-path-provisioner, as k3s sets it up: `local` volumes with node affinity, in sizes that nothing
-//! enforces. Where a class binds at once, no pod says where: the node with the fewest such volumes is taken.
+//! Follows rancher's local-path-provisioner, as k3s sets it up: `local` volumes with node affinity. Where a class binds at once, no
+//! pod says where: of the nodes with room, the one with the fewest such volumes is taken.
+
+mod ledger;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, SELECTED_NODE, annotation};
-use caravel_api::{ObjectName, time};
+use caravel_api::storage::{
+    LOCAL_PATH, NODE_PATH, PROVISIONED_BY, SELECTED_NODE, SIZE_ENFORCED, annotation, claim_bytes,
+    local_path_parameters, volume_bytes, volume_class,
+};
+use caravel_api::{Kind, ObjectName, time};
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{
     LocalVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
@@ -19,10 +25,10 @@ use crate::action::{Action, Plan, reference};
 use crate::row::Situation;
 use crate::storage::binding::{annotate, unannotate};
 use crate::storage::claim::{event, warning};
-use crate::storage::matching::claim_spec;
+use crate::storage::matching::{self, claim_spec};
 
-/// The node that has the directory.
-pub const ON_NODE: &str = "local.path.provisioner/selected-node";
+pub use ledger::{Fit, Ledger, ON_NODE, Request};
+
 /// Holds a volume that is to be deleted until its directory is.
 pub const FINALIZER: &str = "kubernetes.io/pv-controller";
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -47,6 +53,10 @@ pub fn provision(
     if let Some(why) = unsupported(claim, class) {
         return Ok(Plan::of(vec![told(why)]));
     }
+    let Some(request) = Request::of(claim, class) else {
+        return Ok(Plan::nothing());
+    };
+    let ledger = ledger(cluster, claim)?;
     let selected = annotation(&claim.metadata, SELECTED_NODE);
     let node = match selected {
         Some(node) => cluster.get::<Node>(&ObjectName::cluster(node))?,
@@ -55,7 +65,7 @@ pub fn provision(
     let node = match (selected, node) {
         (Some(_), Some(node)) => Ok(node),
         (Some(node), None) => Err(format!("node {node:?} not found")),
-        (None, _) => emptiest(cluster, class)?
+        (None, _) => emptiest(cluster, class, |node| ledger.fit(node, &request))?
             .ok_or_else(|| "no node is ready to hold the volume".to_owned()),
     };
     let refused = situation.last.refusal("provision");
@@ -64,15 +74,114 @@ pub fn provision(
         (Err(why), _) => return Ok(given_up(claim, told(why), situation)),
         (_, Some(error)) => return Ok(given_up(claim, told(error.to_string()), situation)),
     };
-    let volume = volume(claim, class, &node);
+    let on = node.metadata.name.as_deref().unwrap_or_default();
+    let mut volume = volume(claim, class, &node);
+    if !request.node_path.is_empty() {
+        annotate(&mut volume.metadata, NODE_PATH, &request.node_path);
+    }
     let message = format!(
         "Successfully provisioned volume {} using {LOCAL_PATH}",
         volume.metadata.name.as_deref().unwrap_or_default()
     );
-    Ok(Plan::of(vec![
-        Action::provision(node.metadata.name.as_deref().unwrap_or_default(), &volume),
+    let mut plan = Plan::of(vec![
+        Action::provision(on, &volume),
         event(claim, "ProvisioningSucceeded", message),
-    ]))
+    ]);
+    match shortage(&ledger, on, &request) {
+        Ok(None) => {}
+        Ok(Some(why)) => plan.push(warning(claim, "StorageOvercommitted", why)),
+        Err(why) => return Ok(given_up(claim, told(why), situation)),
+    }
+    Ok(plan)
+}
+
+/// Raises the volume's size to the claim's request, and its quota if it has one.
+pub fn expand(
+    cluster: &Snapshot,
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+    situation: &Situation<'_>,
+) -> Result<Plan, Undecodable> {
+    let node = annotation(&volume.metadata, ON_NODE).unwrap_or_default();
+    let class = cluster.get::<StorageClass>(&ObjectName::cluster(volume_class(volume)))?;
+    let request = Request {
+        node_path: annotation(&volume.metadata, NODE_PATH)
+            .unwrap_or_default()
+            .to_owned(),
+        bytes: claim_bytes(claim).saturating_sub(volume_bytes(volume)),
+        overcommit: (class.and_then(|it| Request::of(claim, &it))).is_none_or(|it| it.overcommit),
+    };
+    let shortage = match situation.last.refusal("provision") {
+        Some(error) => Err(error.to_string()),
+        None if request.bytes == 0 => Ok(None),
+        None => shortage(&ledger(cluster, claim)?, node, &request),
+    };
+    let overcommitted = match shortage {
+        Ok(overcommitted) => overcommitted,
+        Err(why) => {
+            let mut plan = Plan::of(vec![warning(claim, "VolumeResizeFailed", why)]);
+            plan.again(time::after(situation.now, AGAIN));
+            return Ok(plan);
+        }
+    };
+    let mut larger = volume.clone();
+    let capacity = &mut larger.spec.get_or_insert_default().capacity;
+    if matching::capacity(volume) < matching::requested(claim) {
+        let resources = claim_spec(claim).resources.as_ref();
+        *capacity = resources.and_then(|resources| resources.requests.clone());
+    }
+    let mut resized = claim.clone();
+    resized.status.get_or_insert_default().capacity = capacity.clone();
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    let mut plan = Plan::of(vec![
+        match annotation(&volume.metadata, SIZE_ENFORCED) {
+            Some("true") => Action::provision(node, &larger),
+            _ => Action::update(&larger),
+        },
+        Action::update_status(&resized),
+        event(
+            claim,
+            "VolumeResizeSuccessful",
+            format!("ExpandVolume succeeded for volume {name}"),
+        ),
+    ]);
+    if let Some(why) = overcommitted {
+        plan.push(warning(claim, "StorageOvercommitted", why));
+    }
+    Ok(plan)
+}
+
+fn list<K: Kind>(cluster: &Snapshot) -> Result<Vec<Arc<K>>, Undecodable> {
+    cluster.all(None).collect()
+}
+
+/// Of the claims that wait for a volume, those with a lower UID come first, so that two cannot refuse each other.
+fn ledger(cluster: &Snapshot, claim: &PersistentVolumeClaim) -> Result<Ledger, Undecodable> {
+    let (volumes, claims) = (list(cluster)?, list::<PersistentVolumeClaim>(cluster)?);
+    let mut ledger = Ledger::new(&list(cluster)?, &volumes);
+    let earlier = (claims.iter()).filter(|other| other.metadata.uid < claim.metadata.uid);
+    ledger.add_pending(earlier, &list(cluster)?, &volumes);
+    Ok(ledger)
+}
+
+/// Why the request does not fit on the node: an error, or a warning if its class allows overcommitting.
+fn shortage(ledger: &Ledger, node: &str, request: &Request) -> Result<Option<String>, String> {
+    let why = match ledger.fit(node, request) {
+        Fit::Fits | Fit::Unknown => return Ok(None),
+        // The node itself reports what is wrong with its default directory.
+        Fit::NoDirectory if request.node_path.is_empty() => return Ok(None),
+        Fit::NoDirectory => {
+            let path = &request.node_path;
+            return Err(format!("node {node:?} has no writable directory {path}"));
+        }
+        Fit::NotFree => format!("node {node:?} has less free space than the volume may use"),
+        Fit::Overcommitted => format!("the volumes on node {node:?} add up to more than its disk"),
+    };
+    if request.overcommit {
+        Ok(Some(why))
+    } else {
+        Err(why)
+    }
 }
 
 /// The scheduler chooses anew when its choice is taken back; without it there is another try.
@@ -122,15 +231,15 @@ fn unsupported(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<St
     {
         return Some("mount options are not supported by the provisioner".to_owned());
     }
-    let parameter = class.parameters.iter().flatten().next();
-    parameter.map(|(name, _)| format!("parameter {name:?} of the StorageClass is not supported"))
+    local_path_parameters(class).err()
 }
 
-/// The ready node with the fewest such volumes, of those that the class allows.
+/// The ready node where the volume fits best, then the one with the fewest such volumes, of those that the class allows.
 fn emptiest(
     cluster: &Snapshot,
     class: &StorageClass,
-) -> Result<Option<std::sync::Arc<Node>>, Undecodable> {
+    fit: impl Fn(&str) -> Fit,
+) -> Result<Option<Arc<Node>>, Undecodable> {
     let mut volumes: BTreeMap<String, usize> = BTreeMap::new();
     for volume in cluster.all::<PersistentVolume>(None) {
         if let Some(node) = annotation(&volume?.metadata, ON_NODE) {
@@ -141,7 +250,11 @@ fn emptiest(
     let none = BTreeMap::new();
     let count = |node: &Node| {
         let name = node.metadata.name.clone().unwrap_or_default();
-        (volumes.get(&name).copied().unwrap_or_default(), name)
+        (
+            fit(&name),
+            volumes.get(&name).copied().unwrap_or_default(),
+            name,
+        )
     };
     Ok(nodes
         .into_iter()

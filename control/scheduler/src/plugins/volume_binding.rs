@@ -1,15 +1,22 @@
 //! A pod goes only where its claims' volumes can be reached, or be had.
 
-use super::{Filter, Verdict};
+use caravel_controllers::storage::local_path::Fit;
+
+use super::{Filter, PLUGINS, Verdict};
 use crate::cluster::Cluster;
 use crate::pod::PodView;
+use crate::volumes::NO_ROOM;
 
-pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
+pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
     if pod.volumes.are_free() {
         return None;
     }
-    Some(Box::new(|node| {
-        let reasons = pod.volumes.refusals(node.location());
+    let best = best_fit(pod, cluster);
+    Some(Box::new(move |node| {
+        let mut reasons = pod.volumes.refusals(node.location());
+        if reasons.is_empty() && best.is_some_and(|best| pod.volumes.fit(node.location()) > best) {
+            reasons.push(NO_ROOM);
+        }
         if reasons.is_empty() {
             return Verdict::Fits;
         }
@@ -18,4 +25,28 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
             helpless: true,
         }
     }))
+}
+
+/// The best fit of new local-path volumes among the nodes that can take the pod. `None` if no node is to be refused for it.
+///
+/// A volume never moves, so room for it outranks every score. But a pod whose volume fits nowhere still runs, if its class allows that.
+fn best_fit(pod: &PodView, cluster: &Cluster) -> Option<Fit> {
+    if !pod.volumes.need_space() {
+        return None;
+    }
+    let fits = cluster
+        .nodes()
+        .map(|node| (pod.volumes.fit(node.location()), node));
+    let mut nodes = Vec::from_iter(fits);
+    nodes.sort_by_key(|(fit, _)| *fit);
+    if nodes.first()?.0 == nodes.last()?.0 {
+        return None;
+    }
+    let others = PLUGINS.iter().filter(|it| it.name != "VolumeBinding");
+    let filters = Vec::from_iter(others.filter_map(|it| it.filter?(pod, cluster)));
+    let feasible = nodes.into_iter().find(|(_, node)| {
+        pod.volumes.refusals(node.location()).is_empty()
+            && filters.iter().all(|filter| filter(node) == Verdict::Fits)
+    });
+    feasible.map(|(fit, _)| fit)
 }

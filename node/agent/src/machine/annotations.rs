@@ -1,4 +1,6 @@
-//! Keeps the annotations on the Node by which other nodes and the leader know its place in the network.
+//! Keeps the annotations on the Node by which other nodes and the leader know its place in the network and its free disk space.
+
+mod free_space;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +16,10 @@ const PERIOD: Duration = Duration::from_secs(5);
 
 /// Never returns.
 pub(crate) async fn keep(world: Arc<World>, nodes: Store<Node>) {
+    tokio::join!(write(&world, nodes), free_space::keep(&world));
+}
+
+async fn write(world: &World, nodes: Store<Node>) {
     let (name, mut changes) = (&world.config.name, world.annotations.subscribe());
     let mut was_changed = false;
     loop {

@@ -2,6 +2,8 @@
 //!
 //! The kernel does not enforce them: the use is measured, and a pod above a limit is evicted. Upstream: pkg/kubelet/eviction.
 
+mod monitor;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -18,8 +20,16 @@ use crate::world::World;
 const EVERY: Duration = Duration::from_secs(10);
 const RESOURCE: &str = "ephemeral-storage";
 
-/// Returns why the pod must go, or nothing if it has no limit or has ended.
+/// Returns why the pod must go, or nothing if it has nothing to watch or has ended.
 pub(crate) async fn watch(world: &World, pod: &Pod) -> Option<String> {
+    tokio::select! {
+        Some(why) = over_limit(world, pod) => Some(why),
+        Some(never) = async { monitor::watch(world, pod).await; None } => never,
+        else => None,
+    }
+}
+
+async fn over_limit(world: &World, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let total = limits(spec).remove(RESOURCE);
     total.or_else(|| on_disk(spec).into_iter().find_map(|(_, limit)| limit))?;

@@ -1,17 +1,28 @@
-//! Directories that hold volumes of the built-in provisioner: made and removed when a server asks. Answers with the path.
+//! Directories that hold volumes of the built-in provisioner: made, resized and removed when a server asks. Answers with the path.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use caravel_volumes::local_path;
-use http::{Method, Response, StatusCode};
+use caravel_api::storage::is_node_path;
+use caravel_volumes::local_path::{self, DIRECTORY, Directory};
+use caravel_volumes::{Operation, detached};
+use http::{HeaderValue, Method, Response, StatusCode};
+use tokio::time::timeout;
 
 use super::query::Query;
 use super::{Body, State, text};
-use crate::tasks::blocking;
 
 /// How long a request waits for the data to be deleted. A larger volume is deleted in the background.
 const PURGE: Duration = Duration::from_secs(3);
+const RESPONDS_WITHIN: Duration = Duration::from_secs(20);
+
+/// The directory that holds a volume's.
+#[derive(Debug, PartialEq)]
+struct Root {
+    path: PathBuf,
+    is_default: bool,
+}
 
 pub(super) async fn answer(
     state: &State,
@@ -19,49 +30,90 @@ pub(super) async fn answer(
     name: &str,
     query: &Query,
 ) -> Response<Body> {
-    if let Err(why) = check(&state.node, &state.places.volumes.join(name), query) {
-        return text(StatusCode::CONFLICT, &why);
-    }
-    let (root, name) = (state.places.volumes.clone(), name.to_owned());
-    let done = match *method {
-        Method::PUT => blocking(move || local_path::make(&root, &name)).await,
-        Method::DELETE => remove(root, name).await,
-        _ => return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed"),
+    let root = match root(&state.node, &state.places.volumes, name, query) {
+        Ok(root) => root,
+        Err(why) => return text(StatusCode::CONFLICT, &why),
     };
-    match done {
-        Ok(path) => text(StatusCode::OK, &path.to_string_lossy()),
-        Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
+    if !matches!(*method, Method::PUT | Method::PATCH | Method::DELETE) {
+        return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
+    }
+    let Ok(size) = query.text("size").map(str::parse).transpose() else {
+        return text(StatusCode::BAD_REQUEST, "size is not a number of bytes");
+    };
+    let (parent, own) = (root.path.clone(), (method.clone(), name.to_owned()));
+    let work = detached(Operation::Provision, &parent.join(name), move || {
+        apply(&own.0, &root, &own.1, size)
+    });
+    let done = timeout(RESPONDS_WITHIN, work).await.ok().flatten();
+    match done.unwrap_or_else(|| Err(io::Error::other("the disk does not respond"))) {
+        Ok(directory) => {
+            if method == Method::DELETE {
+                let _ = timeout(PURGE, super::tasks::purge(parent, vec![name.to_owned()])).await;
+            }
+            let mut response = text(StatusCode::OK, &directory.path.to_string_lossy());
+            let enforced = HeaderValue::from_static(if directory.is_limited {
+                "true"
+            } else {
+                "false"
+            });
+            response.headers_mut().insert("size-enforced", enforced);
+            response
+        }
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             text(StatusCode::BAD_REQUEST, &error.to_string())
         }
         Err(error) => {
-            let said = format!("the directory of a volume: {error}");
-            tracing::warn!(%error, "the directory of a volume was neither made nor removed");
+            let said = format!("volume directory in {}: {error}", parent.display());
+            tracing::warn!(%error, %method, name, "a request for a volume's directory failed");
             text(StatusCode::INTERNAL_SERVER_ERROR, &said)
         }
     }
 }
 
-async fn remove(root: PathBuf, name: String) -> std::io::Result<PathBuf> {
-    let place = (root.clone(), name.clone());
-    let path = blocking(move || local_path::retire(&place.0, &place.1)).await?;
-    let purged = super::tasks::purge(root, vec![name]);
-    let _ = tokio::time::timeout(PURGE, purged).await;
-    Ok(path)
+fn apply(method: &Method, root: &Root, name: &str, size: Option<u64>) -> io::Result<Directory> {
+    if method == Method::PUT {
+        if !root.is_default {
+            local_path::mark(&root.path)?;
+        }
+        return local_path::make(&root.path, name, size);
+    }
+    if !root.is_default && !local_path::is_marked(&root.path) {
+        return Err(io::Error::other(
+            "not one of this node's volume directories: mount its disk, or remove the volume by hand",
+        ));
+    }
+    if method == Method::PATCH {
+        return local_path::resize(&root.path, name, size.ok_or(io::ErrorKind::InvalidInput)?);
+    }
+    let path = local_path::retire(&root.path, name)?;
+    Ok(Directory {
+        path,
+        is_limited: false,
+    })
 }
 
-/// Refuses a request for another node or another directory. Servers of release 0.2 name neither.
-fn check(node: &str, own: &Path, query: &Query) -> Result<(), String> {
+/// Refuses a request for another node, or for a path that no volume can have. Servers of release 0.2 name neither.
+fn root(node: &str, default: &Path, name: &str, query: &Query) -> Result<Root, String> {
     let given = |name| query.text(name).filter(|value| !value.is_empty());
     if let Some(other) = given("node").filter(|other| *other != node) {
         return Err(format!(
             "the address of node {other:?} leads to node {node:?}"
         ));
     }
-    match given("path").filter(|path| Path::new(path) != own) {
-        Some(path) => Err(format!(
+    let Some(path) = given("path").filter(|path| Path::new(path) != default.join(name)) else {
+        return Ok(Root {
+            path: default.to_owned(),
+            is_default: true,
+        });
+    };
+    match path.strip_suffix(&format!("/{DIRECTORY}/{name}")) {
+        Some(node_path) if is_node_path(node_path) => Ok(Root {
+            path: Path::new(node_path).join(DIRECTORY),
+            is_default: false,
+        }),
+        _ => Err(format!(
             "{path} is not in this node's volume directory: remove it by hand"
         )),
-        None => Ok(()),
     }
 }
 
@@ -77,9 +129,30 @@ mod tests {
             ("node=a&path=%2Fdata%2Fvolumes%2Fpvc-1", true),
             ("node=b&path=%2Fdata%2Fvolumes%2Fpvc-1", false),
             ("node=a&path=%2Felsewhere%2Fpvc-1", false),
+            ("node=a&path=%2Fssd%2Fvolumes%2Fpvc-1", true),
+            ("node=a&path=%2Fssd%2F..%2Fvolumes%2Fpvc-1", false),
         ] {
-            let checked = check("a", Path::new("/data/volumes/pvc-1"), &Query::parse(query));
-            assert_eq!(checked.is_ok(), accepted, "{query}");
+            let found = root(
+                "a",
+                Path::new("/data/volumes"),
+                "pvc-1",
+                &Query::parse(query),
+            );
+            assert_eq!(found.is_ok(), accepted, "{query}");
         }
+    }
+
+    #[test]
+    fn only_the_provisioners_own_directories_are_deleted() {
+        let top = tempfile::tempdir().unwrap();
+        let root = Root {
+            path: top.path().join(DIRECTORY),
+            is_default: false,
+        };
+        std::fs::create_dir_all(root.path.join("pvc-1")).unwrap();
+        assert!(apply(&Method::DELETE, &root, "pvc-1", None).is_err());
+        apply(&Method::PUT, &root, "pvc-2", None).unwrap();
+        let deleted = apply(&Method::DELETE, &root, "pvc-2", None).unwrap();
+        assert!(!deleted.path.exists() && root.path.join("pvc-1").exists());
     }
 }

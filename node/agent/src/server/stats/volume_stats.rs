@@ -2,20 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use caravel_api::storage::claim_of;
-use nix::sys::statvfs::statvfs;
+use caravel_volumes::{Operation, detached, space};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::Pods;
 use crate::status::pods::VolumeUsage;
-use crate::tasks::blocking;
 
 const WITHIN: Duration = Duration::from_secs(2);
-/// Held by the thread that looks. A dead NFS server keeps that one thread, not another at each scrape.
+/// One request at a time: a volume that is being measured is skipped, so a dead NFS server blocks one thread per volume.
 static LOOKING: Mutex<()> = Mutex::const_new(());
 
 /// In the order of [`VolumeUsage`].
@@ -28,18 +27,18 @@ const SERIES: [(&str, &str); 6] = [
     ("inodes_used", "Inodes in use."),
 ];
 
-/// Empty if the file systems do not answer in time.
+/// A volume that does not respond in time is left out.
 pub(crate) async fn page(pods: &Pods) -> String {
-    let (claims, pods) = (claims(pods), pods.clone());
-    let look = async {
-        let turn = LOOKING.lock().await;
-        blocking(move || {
-            let _turn = turn;
-            render(claims, &pods)
-        })
-        .await
-    };
-    timeout(WITHIN, look).await.unwrap_or_default()
+    let _turn = LOOKING.lock().await;
+    let each = claims(pods).into_iter().map(|(labels, path)| async move {
+        let usage = match pods.volume_usage(&path) {
+            Some(reported) => reported,
+            None => measure(path).await?,
+        };
+        Some((labels, usage))
+    });
+    let seen = futures::future::join_all(each).await;
+    render(&Vec::from_iter(seen.into_iter().flatten()))
 }
 
 /// Paths by the labels of their claims. Several pods may use one.
@@ -65,25 +64,20 @@ fn claims(pods: &Pods) -> BTreeMap<String, PathBuf> {
 }
 
 /// `None` for a block device.
-fn measure(path: &Path) -> Option<VolumeUsage> {
-    let it = statvfs(path).ok().filter(|_| path.is_dir())?;
-    let used = it.blocks().saturating_sub(it.blocks_free());
-    let bytes = [it.blocks(), it.blocks_available(), used].map(|count| count * it.fragment_size());
-    let used = it.files().saturating_sub(it.files_free());
-    Some([Some(bytes), Some([it.files(), it.files_free(), used])])
+async fn measure(path: PathBuf) -> Option<VolumeUsage> {
+    let measured = detached(Operation::Statistics, &path.clone(), move || {
+        space::of(&path)
+    });
+    let space = timeout(WITHIN, measured).await.ok()??.ok()?;
+    Some([space.bytes, space.inodes].map(|it| Some([it.total, it.available, it.used])))
 }
 
-fn render(claims: BTreeMap<String, PathBuf>, pods: &Pods) -> String {
-    let usage = |path: &Path| pods.volume_usage(path).or_else(|| measure(path));
-    let seen: Vec<(String, VolumeUsage)> = claims
-        .into_iter()
-        .filter_map(|(labels, path)| Some((labels, usage(&path)?)))
-        .collect();
+fn render(seen: &[(String, VolumeUsage)]) -> String {
     let mut out = String::new();
     for (index, (name, help)) in SERIES.iter().enumerate().filter(|_| !seen.is_empty()) {
         let name = format!("kubelet_volume_stats_{name}");
         let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} gauge");
-        for (labels, usage) in &seen {
+        for (labels, usage) in seen {
             if let Some(values) = usage[index / 3] {
                 let _ = writeln!(out, "{name}{{{labels}}} {}", values[index % 3]);
             }

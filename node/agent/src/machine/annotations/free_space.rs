@@ -1,0 +1,95 @@
+//! Publishes the free space of each directory that a local-path StorageClass uses, as an annotation of the Node.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::storage::{Disk, Disks, FREE_SPACE, LOCAL_PATH, local_path_parameters};
+use caravel_volumes::{Operation, detached, local_path, space};
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::runtime::reflector::Store;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::machine::network;
+use crate::world::World;
+
+const PERIOD: Duration = Duration::from_secs(10);
+const RESPONDS_WITHIN: Duration = Duration::from_secs(5);
+/// Keeps the annotation small. The scheduler treats further directories as unknown.
+const MAX_DIRECTORIES: usize = 64;
+
+/// Returns at shutdown.
+pub(super) async fn keep(world: &World) {
+    let ((classes, writer), changed) = (network::store(), Arc::new(Notify::new()));
+    let (api, shutdown) = (world.api.clone(), world.shutdown.clone());
+    tokio::select! {
+        () = network::follow(api, writer, vec![changed.clone()], None, shutdown) => {}
+        () = publish(world, &classes, &changed) => {}
+    }
+}
+
+async fn publish(world: &World, classes: &Store<StorageClass>, changed: &Notify) {
+    let mut published = Disks::new();
+    loop {
+        let all = classes.state();
+        let own = all.iter().filter(|class| class.provisioner == LOCAL_PATH);
+        let paths = own.filter_map(|class| Some(local_path_parameters(class).ok()?.node_path));
+        let paths = BTreeSet::from_iter(paths.chain([String::new()]));
+        let each = paths.into_iter().take(MAX_DIRECTORIES).map(|path| {
+            let last = published.get(&path).copied().flatten();
+            async move {
+                let now = measure(world, &path, last.is_none()).await;
+                (path, now.map(|now| smoothed(last, now)))
+            }
+        });
+        published = Disks::from_iter(futures::future::join_all(each).await);
+        world.annotate(FREE_SPACE, serde_json::to_string(&published).ok());
+        let _ = timeout(PERIOD, changed.notified()).await;
+    }
+}
+
+/// `None` if the directory is missing, read-only or does not respond.
+async fn measure(world: &World, node_path: &str, is_new: bool) -> Option<Disk> {
+    let parent = match node_path {
+        "" => world.config.data_dir.clone(),
+        path => PathBuf::from(path),
+    };
+    let root = parent.join(local_path::DIRECTORY);
+    if is_new && !node_path.is_empty() {
+        let own = root.clone();
+        drop(detached(Operation::Purge, &root, move || {
+            resume_purge(&own)
+        }));
+    }
+    // A disk may be mounted at either.
+    let own = root.clone();
+    let measured = detached(Operation::Check, &root, move || {
+        space::of(&own).or_else(|_| space::of(&parent))
+    });
+    let space = timeout(RESPONDS_WITHIN, measured).await.ok()??.ok()?;
+    (!space.read_only).then_some(Disk {
+        device: space.device,
+        capacity: space.bytes.total,
+        available: space.bytes.available,
+    })
+}
+
+/// Deletes the volumes that an earlier daemon did not finish deleting.
+fn resume_purge(root: &std::path::Path) {
+    for name in local_path::retired(root) {
+        if let Err(error) = local_path::purge(root, &name) {
+            tracing::warn!(%error, name, "a volume's data was not deleted; the next start tries again");
+        }
+    }
+}
+
+/// Every node watches every Node, so a change below 1 % of the disk is not published.
+fn smoothed(last: Option<Disk>, now: Disk) -> Disk {
+    let is_close = |last: &Disk| {
+        let differs = last.available.abs_diff(now.available) + last.capacity.abs_diff(now.capacity);
+        last.device == now.device && differs < now.capacity / 100
+    };
+    last.filter(is_close).unwrap_or(now)
+}

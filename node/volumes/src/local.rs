@@ -1,0 +1,64 @@
+//! `local` volumes in `Filesystem` mode: a directory is bind-mounted, a block device's file system is mounted.
+//!
+//! Follows `pkg/volume/local`.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod};
+
+use crate::device::{self, Device};
+use crate::error::{Cause, io};
+use crate::mounter::Mounter;
+use crate::ownership;
+
+/// Blocks for as long as the disk, `mkfs` and `fsGroup` take. `options` apply to a block device only.
+pub(crate) fn mount(
+    source: &LocalVolumeSource,
+    options: &[String],
+    (pod, read_only): (&Pod, bool),
+    target: &Path,
+    mounter: &mut dyn Mounter,
+) -> Result<(), Cause> {
+    let path = Path::new(&source.path);
+    let found = match fs::metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Err(Cause::NoPath(source.path.clone()));
+        }
+        found => found.map_err(io("stat", path))?,
+    };
+    let is_device = found.file_type().is_block_device();
+    if !is_device && !found.is_dir() {
+        let why = format!(
+            "{}: only directory and block device are supported",
+            source.path
+        );
+        return Err(Cause::Field(why));
+    }
+    if !mounter.is_mounted(target).map_err(io("look up", target))? {
+        fs::create_dir_all(target).map_err(io("create", target))?;
+        if is_device {
+            let device = Device {
+                path,
+                fs_type: source.fs_type.as_deref(),
+                options,
+                read_only,
+            };
+            device::mount(&device, target, mounter)?;
+        } else {
+            let from = File::open(path).map_err(io("open", path))?;
+            (mounter.bind(from.as_fd(), target)).map_err(io("bind", target))?;
+        }
+    }
+    if read_only {
+        return Ok(());
+    }
+    let top = if is_device { target } else { path };
+    match ownership::apply_fs_group(top, pod) {
+        Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => Ok(()),
+        applied => applied.map_err(io("set the group of", path)),
+    }
+}

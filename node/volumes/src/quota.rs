@@ -1,0 +1,167 @@
+//! Project quotas on XFS and ext4, which limit the size of a directory tree.
+//!
+//! A directory's owner can change its project ID, so the ID that was assigned is kept in a trusted attribute, and only that one is
+//! used to change a limit. Needs `quotactl_fd` (Linux 5.14).
+
+use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::sync::Mutex;
+
+use nix::errno::Errno;
+use nix::libc;
+use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
+
+const ATTRIBUTE: &str = "trusted.caravel.project";
+/// IDs are taken from `FIRST_ID..2 * FIRST_ID`, above those of administrators, containerd and the kubelet.
+const FIRST_ID: u32 = 1 << 30;
+/// Empty files use no blocks, so their number is limited too.
+const BYTES_PER_INODE: u64 = 1024;
+const MIN_INODES: u64 = 4096;
+
+const PRJQUOTA: libc::c_int = 2;
+const Q_XGETQSTATV: libc::c_int = 0x5808;
+const FS_QUOTA_PDQ_ENFD: u16 = 1 << 5;
+const FS_XFLAG_PROJINHERIT: u32 = 0x200;
+
+/// `struct fs_quota_statv`
+#[repr(C)]
+#[derive(Default)]
+struct Status {
+    version: [u8; 2],
+    flags: u16,
+    cached: u32,
+    rest: [u64; 19],
+}
+
+/// `struct if_dqblk`. Block limits are in KiB.
+#[repr(C)]
+#[derive(Default)]
+struct Limits {
+    blocks_hard: u64,
+    blocks_soft: u64,
+    bytes_used: u64,
+    inodes_hard: u64,
+    inodes_soft: u64,
+    inodes_used: u64,
+    grace: [u64; 2],
+    valid: u32,
+}
+
+/// `struct fsxattr`
+#[repr(C)]
+#[derive(Default)]
+struct Attributes {
+    flags: u32,
+    extents: [u32; 2],
+    project: u32,
+    rest: [u32; 3],
+}
+
+enum Request<'a> {
+    Status(&'a mut Status),
+    Get(u32, &'a mut Limits),
+    Set(u32, &'a mut Limits),
+}
+
+#[allow(unsafe_code)]
+fn quotactl(file: &File, request: Request<'_>) -> Result<(), Errno> {
+    let (command, id, data): (_, _, *mut libc::c_void) = match request {
+        Request::Status(status) => (Q_XGETQSTATV, 0, std::ptr::from_mut(status).cast()),
+        Request::Get(id, limits) => (libc::Q_GETQUOTA, id, std::ptr::from_mut(limits).cast()),
+        Request::Set(id, limits) => (libc::Q_SETQUOTA, id, std::ptr::from_mut(limits).cast()),
+    };
+    let command = libc::QCMD(command, PRJQUOTA);
+    // SAFETY: `data` points to the structure that the command reads or writes, borrowed for this call.
+    let result =
+        unsafe { libc::syscall(libc::SYS_quotactl_fd, file.as_raw_fd(), command, id, data) };
+    Errno::result(result).map(drop)
+}
+
+/// `FS_IOC_FSSETXATTR` if `write`, else `FS_IOC_FSGETXATTR`.
+#[allow(unsafe_code)]
+fn fsxattr(file: &File, write: bool, attributes: &mut Attributes) -> Result<(), Errno> {
+    let request = match write {
+        true => nix::request_code_write!(b'X', 32, size_of::<Attributes>()),
+        false => nix::request_code_read!(b'X', 31, size_of::<Attributes>()),
+    };
+    // SAFETY: both requests take a `struct fsxattr`, which is borrowed for this call.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), request, std::ptr::from_mut(attributes)) };
+    Errno::result(result).map(drop)
+}
+
+/// Whether directories created in `parent` can be limited. One that is in a project itself keeps its administrator's limit.
+pub(crate) fn is_available(parent: &File) -> bool {
+    let (mut status, mut attributes) = (Status::default(), Attributes::default());
+    status.version[0] = 1;
+    quotactl(parent, Request::Status(&mut status)).is_ok()
+        && status.flags & FS_QUOTA_PDQ_ENFD != 0
+        && fsxattr(parent, false, &mut attributes).is_ok()
+        && attributes.project == 0
+}
+
+fn assigned(directory: &File) -> Option<u32> {
+    let mut text = [0; 10];
+    let length = fgetxattr(directory, ATTRIBUTE, &mut text).ok()?;
+    std::str::from_utf8(&text[..length]).ok()?.parse().ok()
+}
+
+/// Puts an empty directory into its own project of `bytes`. Repeating it completes an interrupted call.
+pub(crate) fn assign(directory: &File, bytes: u64) -> io::Result<()> {
+    // An ID counts as used once it has a limit.
+    static ALLOCATING: Mutex<()> = Mutex::new(());
+    let _turn = ALLOCATING.lock();
+    let id = assigned(directory).map_or_else(|| unused_id(directory), Ok)?;
+    let text = id.to_string();
+    fsetxattr(directory, ATTRIBUTE, text.as_bytes(), XattrFlags::empty())?;
+    set(directory, id, Some(bytes))?;
+    let mut attributes = Attributes::default();
+    fsxattr(directory, false, &mut attributes)?;
+    attributes.project = id;
+    attributes.flags |= FS_XFLAG_PROJINHERIT;
+    fsxattr(directory, true, &mut attributes)?;
+    directory.sync_all()
+}
+
+/// Changes the limit, or with `None` lifts it. Returns false for a directory that was never assigned a project.
+pub(crate) fn resize(directory: &File, bytes: Option<u64>) -> io::Result<bool> {
+    assigned(directory).map_or(Ok(false), |id| set(directory, id, bytes).map(|()| true))
+}
+
+fn set(file: &File, id: u32, bytes: Option<u64>) -> io::Result<()> {
+    let mut limits = Limits {
+        // Whole 4 KiB blocks, and never zero, which means no limit.
+        blocks_hard: bytes.map_or(0, |bytes| bytes.div_ceil(4096).max(1) * 4),
+        inodes_hard: bytes.map_or(0, |bytes| (bytes / BYTES_PER_INODE).max(MIN_INODES)),
+        valid: libc::QIF_LIMITS,
+        ..Limits::default()
+    };
+    Ok(quotactl(file, Request::Set(id, &mut limits))?)
+}
+
+fn unused_id(file: &File) -> io::Result<u32> {
+    for attempt in 0..64 {
+        let random = RandomState::new().hash_one(attempt) % u64::from(FIRST_ID);
+        let id = FIRST_ID + u32::try_from(random).unwrap_or_default();
+        let mut it = Limits::default();
+        match quotactl(file, Request::Get(id, &mut it)) {
+            // XFS has no record of an unused ID.
+            Ok(()) | Err(Errno::ENOENT) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+        if [
+            it.blocks_hard,
+            it.blocks_soft,
+            it.inodes_hard,
+            it.inodes_used,
+        ] == [0; 4]
+        {
+            return Ok(id);
+        }
+    }
+    Err(io::Error::other("no unused project ID was found"))
+}
+
+const _: () = assert!(size_of::<Status>() == 160 && size_of::<Limits>() == 72);
+const _: () = assert!(size_of::<Attributes>() == 28);

@@ -1,0 +1,163 @@
+//! Threads for operations that a dead NFS server or a failing disk can block indefinitely.
+//!
+//! The daemon's thread pool is small and shared by all pods, so such an operation gets its own thread and its caller a deadline. The
+//! operation continues after the deadline. It runs once per path: a retry gets its result, or fails at once while it is still running.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::error::{Cause, io as failed};
+
+/// Threads for each kind of operation, so that one kind cannot starve another.
+const MAX_THREADS: usize = 256;
+const WAIT: Duration = Duration::from_secs(10);
+/// Callers that may hold a pool thread for [`WAIT`]. Further callers get [`SHORT_WAIT`].
+const MAX_WAITERS: usize = 8;
+const SHORT_WAIT: Duration = Duration::from_millis(250);
+/// A result that no retry has collected is dropped after this time.
+const RESULT_TTL: Duration = Duration::from_secs(300);
+
+/// A kind of operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Operation {
+    MountNfs,
+    MountLocal,
+    SubPath,
+    Unmount,
+    Provision,
+    Purge,
+    /// For a metrics request.
+    Statistics,
+    /// The periodic check of a mounted volume or of a provisioner's directory.
+    Check,
+}
+
+type Key = (Operation, PathBuf);
+
+enum State {
+    Running,
+    Done(Result<(), Cause>, Instant),
+}
+
+static OPERATIONS: Mutex<BTreeMap<Key, State>> = Mutex::new(BTreeMap::new());
+static FINISHED: Condvar = Condvar::new();
+static WAITERS: AtomicUsize = AtomicUsize::new(0);
+
+fn operations() -> MutexGuard<'static, BTreeMap<Key, State>> {
+    OPERATIONS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs `work` on a new thread. `finish` turns its result into the state to keep.
+fn start<T>(
+    all: &mut BTreeMap<Key, State>,
+    key: &Key,
+    work: impl FnOnce() -> T + Send + 'static,
+    finish: impl FnOnce(T) -> Option<State> + Send + 'static,
+) -> io::Result<()> {
+    let running =
+        |(other, state): &(&Key, &State)| other.0 == key.0 && matches!(state, State::Running);
+    if all.iter().filter(running).count() >= MAX_THREADS {
+        let why = format!("{MAX_THREADS} such operations are blocked on this node");
+        return Err(io::Error::other(why));
+    }
+    let own = key.clone();
+    let thread = std::thread::Builder::new().name("volume".into());
+    thread.spawn(move || {
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+        let mut all = operations();
+        match result.ok().and_then(finish) {
+            Some(state) => all.insert(own, state),
+            None => all.remove(&own),
+        };
+        FINISHED.notify_all();
+    })?;
+    all.insert(key.clone(), State::Running);
+    Ok(())
+}
+
+/// Runs `work` and blocks for at most ten seconds. [`Cause::Blocked`] means that it is still running.
+pub(crate) fn run(
+    operation: Operation,
+    path: &Path,
+    work: impl FnOnce() -> Result<(), Cause> + Send + 'static,
+) -> Result<(), Cause> {
+    let key = (operation, path.to_owned());
+    let mut all = operations();
+    all.retain(|_, state| !matches!(state, State::Done(_, at) if at.elapsed() > RESULT_TTL));
+    let is_running = |all: &mut BTreeMap<Key, State>| matches!(all.get(&key), Some(State::Running));
+    if !all.contains_key(&key) {
+        let keep = |result| Some(State::Done(result, Instant::now()));
+        start(&mut all, &key, work, keep).map_err(failed("start an operation on", path))?;
+        let is_patient = WAITERS.fetch_add(1, Ordering::Relaxed) < MAX_WAITERS;
+        let wait = if is_patient { WAIT } else { SHORT_WAIT };
+        let waited = FINISHED.wait_timeout_while(all, wait, is_running);
+        all = waited.unwrap_or_else(PoisonError::into_inner).0;
+        WAITERS.fetch_sub(1, Ordering::Relaxed);
+    }
+    if !is_running(&mut all)
+        && let Some(State::Done(result, _)) = all.remove(&key)
+    {
+        return result;
+    }
+    Err(Cause::Blocked)
+}
+
+/// Drops the uncollected results for paths below `top`, which is being removed.
+pub(crate) fn forget(top: &Path) {
+    operations().retain(|key, state| matches!(state, State::Running) || !key.1.starts_with(top));
+}
+
+/// Starts `work` at once. The future resolves to its result, or to `None` if the same operation on `path` is still running or no
+/// thread is available. Dropping the future does not stop the work.
+pub fn detached<T, W>(
+    operation: Operation,
+    path: &Path,
+    work: W,
+) -> impl Future<Output = Option<T>> + use<T, W>
+where
+    T: Send + 'static,
+    W: FnOnce() -> T + Send + 'static,
+{
+    let (key, mut all) = ((operation, path.to_owned()), operations());
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    if !all.contains_key(&key) {
+        let _ = start(&mut all, &key, work, |result| {
+            let _ = sender.send(result);
+            None
+        });
+    }
+    async { receiver.await.ok() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    #[test]
+    fn a_blocked_operation_runs_once_and_its_retry_gets_the_result() {
+        let (path, other) = (Path::new("/blocked"), Path::new("/other"));
+        let (release, gate) = channel::<()>();
+        WAITERS.fetch_add(MAX_WAITERS, Ordering::Relaxed);
+        let first = run(Operation::MountNfs, path, move || {
+            let _ = gate.recv();
+            Err(Cause::NoFileSystem("nfs"))
+        });
+        WAITERS.fetch_sub(MAX_WAITERS, Ordering::Relaxed);
+        let retry = || run(Operation::MountNfs, path, || Ok(()));
+        assert!(matches!(first, Err(Cause::Blocked)));
+        assert!(matches!(retry(), Err(Cause::Blocked)));
+        assert!(run(Operation::MountNfs, other, || Ok(())).is_ok());
+
+        drop(release);
+        let key = (Operation::MountNfs, path.to_owned());
+        drop(FINISHED.wait_while(operations(), |all| matches!(all[&key], State::Running)));
+        assert!(matches!(retry(), Err(Cause::NoFileSystem(_))));
+        assert!(retry().is_ok());
+    }
+}
