@@ -12,6 +12,7 @@ own_lab() { # OPTIONS OF `caravel lab up`
 leave_own_lab() { # EXIT-STATUS
   if (($1)); then
     kubectl get nodes,pods --output wide --request-timeout=10s || true
+    kubectl get events --field-selector type=Warning --request-timeout=10s | tail -n 20 || true
     tail -n 20 "$LAB"/logs/*.log || true
   fi
   lab down > /dev/null && rm -rf "$work"

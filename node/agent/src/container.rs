@@ -1,7 +1,10 @@
 //! A container's configuration, derived from its pod: command, environment, resolver and resources.
 
+pub(crate) mod apparmor;
 pub(crate) mod env;
+mod env_file;
 pub(crate) mod expand;
+pub(crate) mod handler;
 pub(crate) mod hosts;
 pub(crate) mod image_volumes;
 pub(crate) mod qos;

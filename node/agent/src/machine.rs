@@ -7,6 +7,7 @@ pub(crate) mod closed;
 pub(crate) mod drain;
 pub(crate) mod health;
 pub(crate) mod heartbeat;
+pub(crate) mod huge_pages;
 pub(crate) mod lease;
 pub(crate) mod network;
 pub(crate) mod node;
@@ -22,6 +23,7 @@ pub(crate) struct Machine {
     pub cpu_milli: i64,
     /// Bytes.
     pub memory: i64,
+    pub huge_pages: huge_pages::Reserved,
     pub machine_id: String,
     pub system_uuid: String,
     pub boot_id: String,
@@ -34,8 +36,13 @@ pub(crate) struct Machine {
 
 impl Machine {
     /// Changes when the machine is resized. Some file systems report a slightly different size all the time.
-    pub fn size(&self) -> (i64, i64, i64) {
-        (self.cpu_milli, self.memory, self.storage >> 30)
+    pub fn size(&self) -> (i64, i64, i64, huge_pages::Reserved) {
+        (
+            self.cpu_milli,
+            self.memory,
+            self.storage >> 30,
+            self.huge_pages.clone(),
+        )
     }
 
     /// Bytes that pods may use: a tenth is kept free.
@@ -59,6 +66,7 @@ impl Machine {
                 .map_or(1, |n| i64::try_from(n.get()).unwrap_or(1))
                 * 1000,
             memory: meminfo("MemTotal:").unwrap_or_default(),
+            huge_pages: huge_pages::read(),
             has_selinux: !text("/sys/fs/selinux/enforce").is_empty(),
             machine_id: text("/etc/machine-id"),
             system_uuid: text("/sys/class/dmi/id/product_uuid"),

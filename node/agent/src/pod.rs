@@ -15,6 +15,7 @@ pub(crate) mod plan;
 mod probe;
 mod recovery;
 pub(crate) mod resize;
+mod restart_all;
 mod start;
 pub(crate) mod status;
 pub(crate) mod steps;

@@ -63,7 +63,7 @@ async fn limit_all_pods(runtime: Arc<Shims>, config: NodeConfig) -> std::convert
         let machine = Machine::read(&config.kubelet_dir);
         let allocatable = crate::container::qos::node(
             machine.cpu_milli - config.reserved_cpu_milli,
-            machine.memory - config.reserved_memory,
+            machine.memory - config.reserved_memory - machine.huge_pages.values().sum::<i64>(),
         );
         if applied.as_ref() != Some(&allocatable) {
             // Pods that already use more must not keep the node from starting.

@@ -127,6 +127,9 @@ impl Hierarchy {
                 continue;
             };
             let path = directory.join(file);
+            if controller == "hugetlb" && !path.exists() {
+                continue;
+            }
             fs::write(&path, value).map_err(|error| named(&path, error))?;
         }
         Ok(())
@@ -201,6 +204,16 @@ impl Hierarchy {
                 .try_for_each(|directory| remove_tree(directory));
             if last.is_ok() {
                 break;
+            }
+        }
+        if let Hierarchy::V1 { .. } = self {
+            // An external runtime creates the group in the hierarchies without controllers too.
+            for name in ["systemd", "unified"] {
+                let _ = remove_tree(
+                    &Path::new(ROOT)
+                        .join(name)
+                        .join(group.trim_start_matches('/')),
+                );
             }
         }
         last
@@ -319,12 +332,15 @@ fn assignments(unified: bool, limits: &Resources) -> Vec<(&'static str, String, 
         set("cpuset", "cpuset.cpus", cpus.clone());
     }
     for (size, bytes) in &limits.hugepages {
-        let file = if unified {
-            format!("hugetlb.{size}.max")
-        } else {
-            format!("hugetlb.{size}.limit_in_bytes")
-        };
-        set("hugetlb", &file, bytes.to_string());
+        let file = if unified { "max" } else { "limit_in_bytes" };
+        // With the second, a process that maps too much gets an error rather than SIGBUS.
+        for kind in ["", "rsvd."] {
+            set(
+                "hugetlb",
+                &format!("hugetlb.{size}.{kind}{file}"),
+                bytes.to_string(),
+            );
+        }
     }
     list
 }

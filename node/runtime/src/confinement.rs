@@ -8,9 +8,12 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
+use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::syscall::create_syscall;
 use oci_spec::runtime::{LinuxCapabilities, LinuxSeccomp, Process};
 use rustix::fs::{FileType, Uid};
+
+use crate::external::Streams;
 
 /// The part of a container's confinement that an exec'd process takes on by itself.
 #[derive(Clone)]
@@ -21,6 +24,8 @@ pub struct Confinement {
     pub subreaper: bool,
     /// Its stdin becomes its controlling terminal.
     pub take_terminal: bool,
+    /// The pod's user namespace, which libcontainer does not join for an exec. It is given the machine's IDs for the user.
+    pub users: Option<std::rc::Rc<std::fs::File>>,
 }
 
 impl Confinement {
@@ -40,6 +45,10 @@ impl Confinement {
                 "controlling terminal: {}",
                 io::Error::last_os_error()
             ));
+        }
+        if let Some(users) = &self.users {
+            nix::sched::setns(users, nix::sched::CloneFlags::CLONE_NEWUSER)
+                .map_err(|errno| format!("user namespace: {errno}"))?;
         }
         if self.subreaper {
             nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
@@ -66,6 +75,16 @@ impl Confinement {
             Some(Err(error)) => Err(format!("failed to load the seccomp profile: {error}")),
             _ => Ok(()),
         }
+    }
+}
+
+pub fn with_streams(builder: ContainerBuilder, streams: Streams) -> ContainerBuilder {
+    match streams {
+        Streams::Terminal(socket) => builder.with_console_socket(Some(socket)),
+        Streams::Pipes([stdin, stdout, stderr]) => builder
+            .with_stdin(stdin)
+            .with_stdout(stdout)
+            .with_stderr(stderr),
     }
 }
 

@@ -22,10 +22,12 @@ use serde::{Deserialize, Serialize};
 use crate::confinement::{self, Confinement};
 use crate::diagnosis::Diagnosis;
 use crate::executor::Payload;
+use crate::external::{External, Streams};
 use crate::paths::{self, LIBCONTAINER_ID, read_json};
 use crate::process::pidfd_open;
 use crate::shim::Order;
 use crate::spec::ContainerSpec;
+use crate::state::Sandbox;
 use crate::{fds, oci, oom_score};
 
 mod children;
@@ -87,6 +89,7 @@ fn tell(control: &OwnedFd, message: &Message, terminal: Option<&OwnedFd>) {
 /// libcontainer takes a terminal only from the container's own `/dev`. Where a volume hides that, one of the node is returned.
 fn payload(
     dir: &Path,
+    sandbox: &Sandbox,
     file: &Path,
     subreaper: bool,
 ) -> std::io::Result<(Payload, Option<OpenptyResult>)> {
@@ -105,7 +108,18 @@ fn payload(
         terminal = Some(openpty(size.as_ref(), None)?);
         process.set_terminal(Some(false));
     }
+    let mut user = process.user().clone();
+    let groups = user.additional_gids().iter().flatten();
+    user.set_additional_gids(Some(groups.map(|it| sandbox.host_id(*it)).collect()));
+    user.set_uid(sandbox.host_id(user.uid()));
+    user.set_gid(sandbox.host_id(user.gid()));
+    process.set_user(user);
+    let users = sandbox
+        .users
+        .as_ref()
+        .map(|it| std::fs::File::open(&it.namespace));
     let confinement = Confinement {
+        users: users.transpose()?.map(Into::into),
         take_terminal: terminal.is_some(),
         capabilities: process.capabilities().clone().ok_or_else(gone)?,
         seccomp: container
@@ -157,56 +171,49 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         let null = OpenOptions::new().read(true).write(true).open("/dev/null");
         null.map(OwnedFd::from).map_err(|error| error.to_string())
     };
-    let diagnosis =
-        Diagnosis::collect(process.with_extension("log")).map_err(|error| error.to_string())?;
-    let (payload, of_node) = payload(dir, process, probe).map_err(|error| error.to_string())?;
-    let mut builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
-        .with_executor(payload)
-        .with_root_path(dir)
-        .map_err(|error| diagnosis.explain(&error))?;
+    let order: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
+    let order = order.ok_or("the container is gone")?;
+    let external = External::of(&order.sandbox, dir);
+    let own = external
+        .is_none()
+        .then(|| payload(dir, &order.sandbox, process, probe));
+    let (payload, of_node) = own.transpose().map_err(|error| error.to_string())?.unzip();
     let console_path = process.with_extension("sock");
-    let mut console = None;
-    let mut outputs = Vec::new();
-    let mut master = None;
-    if let Some(terminal) = of_node {
+    let (mut console, mut master, mut outputs) = (None, None, Vec::new());
+    let streams = if let Some(terminal) = of_node.flatten() {
         let slave = || {
             terminal
                 .slave
                 .try_clone()
                 .map_err(|error| error.to_string())
         };
-        builder = builder
-            .with_stdin(slave()?)
-            .with_stdout(slave()?)
-            .with_stderr(slave()?);
+        let streams = Streams::Pipes([slave()?, slave()?, slave()?]);
         master = Some(terminal.master);
+        streams
     } else if tty {
         console = Some(
             UnixListener::bind(&console_path)
                 .map_err(|error| format!("console socket: {error}"))?,
         );
-        builder = builder.with_console_socket(Some(console_path.clone()));
+        Streams::Terminal(console_path.clone())
     } else {
-        let (stdin, stdout, stderr) = (stream(b'i')?, stream(b'o')?, stream(b'e')?);
+        let all = [stream(b'i')?, stream(b'o')?, stream(b'e')?];
         if probe {
-            outputs.extend([&stdout, &stderr].into_iter().filter_map(read_end));
+            outputs.extend(all[1..].iter().filter_map(read_end));
         }
-        builder = builder
-            .with_stdin(stdin)
-            .with_stdout(stdout)
-            .with_stderr(stderr);
-    }
-    let own_score = oom_score::own();
-    let built = builder
-        .as_tenant()
-        .with_process(Some(process))
-        .with_detach(true)
-        .build();
-    oom_score::set_own(own_score);
+        Streams::Pipes(all)
+    };
+    let started = match (external, payload) {
+        (Some(runtime), _) => runtime.exec(process, streams).map(Pid::from_raw),
+        (None, payload) => start(
+            dir,
+            process,
+            payload.ok_or("the container is gone")?,
+            streams,
+        ),
+    };
     let _ = std::fs::remove_file(&console_path);
-    let built = built.map_err(|error| diagnosis.explain(&error));
-    let _ = std::fs::remove_file(diagnosis.path());
-    let pid = built?;
+    let pid = started?;
     let terminal = match console {
         Some(listener) => {
             Some(fds::receive_one(&listener).map_err(|error| format!("console: {error}"))?)
@@ -217,12 +224,28 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
     // The daemon holds the terminal alone, so that it sees the end of it.
     drop(terminal);
     if probe && !ends(pid, &outputs, control) {
-        let order: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
-        if let Some(order) = order {
-            children::kill(pid.as_raw(), &order.group);
-        }
+        children::kill(pid.as_raw(), &order.group);
     }
     wait(pid, control)
+}
+
+fn start(dir: &Path, process: &Path, payload: Payload, streams: Streams) -> Result<Pid, String> {
+    let diagnosis =
+        Diagnosis::collect(process.with_extension("log")).map_err(|error| error.to_string())?;
+    let builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
+        .with_executor(payload)
+        .with_root_path(dir)
+        .map_err(|error| diagnosis.explain(&error))?;
+    let own_score = oom_score::own();
+    let built = confinement::with_streams(builder, streams)
+        .as_tenant()
+        .with_process(Some(process))
+        .with_detach(true)
+        .build();
+    oom_score::set_own(own_score);
+    let built = built.map_err(|error| diagnosis.explain(&error));
+    let _ = std::fs::remove_file(diagnosis.path());
+    built
 }
 
 /// Another read end of the pipe that `write_end` belongs to. It is only polled, never read.

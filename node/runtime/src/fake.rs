@@ -94,6 +94,7 @@ impl Runtime for Fake {
             uts: if spec.host_network { None } else { path("uts") },
             ipc: if spec.host_ipc { None } else { path("ipc") },
             pid: None,
+            users: None,
             pause: None,
             shm: path("shm"),
             cgroup: pod_group("/fake", spec.qos, &spec.pod_uid),

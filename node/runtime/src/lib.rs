@@ -13,6 +13,7 @@ pub mod spec;
 pub mod state;
 
 pub use fds::watch as async_fd;
+pub use inside::read as read_inside;
 pub use runtime::{ExecOutput, Runtime, RuntimeError, Session, Size};
 pub use shims::{Shims, ShimsConfig};
 pub use spec::{
@@ -28,6 +29,7 @@ mod devices;
 mod diagnosis;
 pub mod exec_helper;
 mod executor;
+mod external;
 pub mod fake;
 mod fds;
 mod inside;

@@ -9,7 +9,7 @@ use oci_spec::OciSpecError;
 use oci_spec::runtime::{
     Capabilities, Capability, Linux, LinuxCapabilitiesBuilder, LinuxCpuBuilder, LinuxDevice,
     LinuxDeviceBuilder, LinuxDeviceCgroup, LinuxDeviceCgroupBuilder, LinuxDeviceType,
-    LinuxHugepageLimitBuilder, LinuxMemoryBuilder, LinuxNamespace, LinuxNamespaceBuilder,
+    LinuxIdMappingBuilder, LinuxMemoryBuilder, LinuxNamespace, LinuxNamespaceBuilder,
     LinuxNamespaceType, LinuxPidsBuilder, LinuxResources, LinuxResourcesBuilder, LinuxSeccomp,
     PosixRlimitBuilder, PosixRlimitType, Process, ProcessBuilder, RootBuilder, Spec, UserBuilder,
 };
@@ -18,7 +18,7 @@ use crate::capabilities;
 use crate::machine::{DeviceNode, Machine};
 use crate::seccomp;
 use crate::spec::{ContainerSpec, PidMode, Propagation, Resources, Seccomp};
-use crate::state::Sandbox;
+use crate::state::{Sandbox, Users};
 use crate::user::Identity;
 
 mod hooks;
@@ -146,6 +146,7 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .build()?;
     // libcontainer tests for presence, not for the value.
     process.set_no_new_privileges(spec.security.no_new_privileges.then_some(true));
+    process.set_apparmor_profile(spec.security.apparmor.clone());
     process.set_oom_score_adj(context.oom_score_adj);
     Ok(process)
 }
@@ -219,7 +220,19 @@ fn linux(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Linux, 
         .mounts
         .iter()
         .any(|mount| mount.propagation == Propagation::Bidirectional);
-    linux.set_rootfs_propagation(bidirectional.then(|| "shared".to_owned()));
+    let propagation = match context.sandbox.spec.runtime {
+        Some(_) => Some(if bidirectional { "rshared" } else { "rslave" }),
+        None => bidirectional.then_some("shared"),
+    };
+    linux.set_rootfs_propagation(propagation.map(str::to_owned));
+    if let Some(users) = &context.sandbox.users {
+        let ids = LinuxIdMappingBuilder::default()
+            .container_id(0u32)
+            .host_id(users.first);
+        let ids = vec![ids.size(Users::COUNT).build()?];
+        linux.set_uid_mappings(Some(ids.clone()));
+        linux.set_gid_mappings(Some(ids));
+    }
     linux.set_seccomp(match &security.seccomp {
         _ if security.privileged => None,
         Seccomp::Unconfined => None,
@@ -245,6 +258,9 @@ fn namespaces(context: &Context<'_>) -> Result<Vec<LinuxNamespace>, OciSpecError
         if let Some(path) = path {
             list.push(join(typ, path)?);
         }
+    }
+    if let Some(users) = &sandbox.users {
+        list.push(join(LinuxNamespaceType::User, &users.namespace)?);
     }
     match (&context.spec.pid, &context.target_pid, &sandbox.pid) {
         (PidMode::Container(_), Some(target), _) => {
@@ -310,7 +326,7 @@ fn resources(context: &Context<'_>) -> Result<LinuxResources, OciSpecError> {
     Ok(resources)
 }
 
-/// Also used to change a running container.
+/// Also used to change a running container. The shim limits huge pages: libcontainer fails where their controller is missing.
 pub fn limits(wanted: &Resources) -> Result<LinuxResources, OciSpecError> {
     let mut cpu = LinuxCpuBuilder::default().build()?;
     cpu.set_shares(wanted.cpu_shares.map(|shares| shares.clamp(2, 262_144)));
@@ -325,19 +341,6 @@ pub fn limits(wanted: &Resources) -> Result<LinuxResources, OciSpecError> {
     }
     if let Some(pids) = wanted.pids.filter(|pids| *pids > 0) {
         builder = builder.pids(LinuxPidsBuilder::default().limit(pids).build()?);
-    }
-    if !wanted.hugepages.is_empty() {
-        let pages = wanted
-            .hugepages
-            .iter()
-            .map(|(size, bytes)| {
-                LinuxHugepageLimitBuilder::default()
-                    .page_size(size.clone())
-                    .limit(*bytes as i64)
-                    .build()
-            })
-            .collect::<Result<Vec<_>, _>>()?;
-        builder = builder.hugepage_limits(pages);
     }
     builder.build()
 }

@@ -12,7 +12,10 @@ use nix::sched::{CloneFlags, unshare};
 use crate::cgroup::{self, Hierarchy};
 use crate::paths::{self, read_json, write_atomic};
 use crate::spec::SandboxSpec;
-use crate::state::Sandbox;
+use crate::state::{Sandbox, Users};
+
+mod id_ranges;
+mod users;
 
 const FILE: &str = "sandbox.json";
 const SHM: u64 = 64 * 1024 * 1024;
@@ -50,10 +53,13 @@ pub fn create(
     hierarchy
         .limit(&group, &spec.resources)
         .map_err(named("pod control group"))?;
+    let first_id = spec.own_users.then(|| id_ranges::take(dir, &spec.pod_uid));
+    let first_id = first_id.transpose().map_err(named("user namespace"))?;
     let shm = (!spec.host_ipc).then(|| dir.join("shm"));
     if let Some(shm) = &shm {
         fs::create_dir_all(shm)?;
-        let data = format!("mode=1777,size={}", spec.shm_size.unwrap_or(SHM));
+        let mut data = format!("mode=1777,size={}", spec.shm_size.unwrap_or(SHM));
+        data.extend(first_id.map(|id| format!(",uid={id},gid={id}")));
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         mount(Some("shm"), shm, Some("tmpfs"), flags, Some(data.as_str()))
             .map_err(io::Error::from)
@@ -67,9 +73,11 @@ pub fn create(
     if !spec.host_ipc {
         flags |= CloneFlags::CLONE_NEWIPC;
     }
-    unshare(flags)
-        .map_err(io::Error::from)
-        .map_err(named("new namespaces"))?;
+    let users = match first_id {
+        Some(first) => users::enter(&dir.join("user"), first, flags).map(Some),
+        None => unshare(flags).map(|()| None).map_err(io::Error::from),
+    };
+    let users = users.map_err(named("new namespaces"))?;
     if net {
         nix::unistd::sethostname(&spec.hostname)
             .map_err(io::Error::from)
@@ -77,41 +85,40 @@ pub fn create(
         loopback_up().map_err(named("loopback"))?;
         for (name, value) in NETWORK_SYSCTLS {
             // A user namespace does not have all those groups.
-            let _ = sysctl(name, value);
+            let _ = pod_sysctl(users.as_ref(), name, value);
         }
     }
     for (name, value) in &spec.sysctls {
-        sysctl(name, value).map_err(named(format!("sysctl {name}")))?;
+        pod_sysctl(users.as_ref(), name, value).map_err(named(format!("sysctl {name}")))?;
     }
-    let keep = |name: &str, wanted: bool| -> io::Result<Option<PathBuf>> {
+    let kept = |name: &str, wanted: bool| -> io::Result<Option<PathBuf>> {
         if !wanted {
             return Ok(None);
         }
         let target = dir.join(name);
-        File::create(&target)?;
-        let source = format!("/proc/thread-self/ns/{name}");
-        mount(
-            Some(source.as_str()),
-            &target,
-            None::<&str>,
-            MsFlags::MS_BIND,
-            None::<&str>,
-        )
-        .map_err(io::Error::from)
-        .map_err(named(target.display()))?;
+        keep(&Path::new("/proc/thread-self/ns").join(name), &target)?;
         Ok(Some(target))
     };
     Ok(Sandbox {
-        netns: keep("net", net)?,
-        uts: keep("uts", net)?,
-        ipc: keep("ipc", !spec.host_ipc)?,
+        netns: kept("net", net)?,
+        uts: kept("uts", net)?,
+        ipc: kept("ipc", !spec.host_ipc)?,
         pid: None,
+        users,
         pause: None,
         shm,
         cgroup: group,
         created_at: jiff::Timestamp::now(),
         spec,
     })
+}
+
+/// Keeps a namespace alive, and reachable at `target`.
+pub fn keep(namespace: &Path, target: &Path) -> io::Result<()> {
+    File::create(target)?;
+    let none = None::<&str>;
+    mount(Some(namespace), target, none, MsFlags::MS_BIND, none)
+        .map_err(|errno| named(target.display())(errno.into()))
 }
 
 /// Undoes everything, also what a failed or interrupted `create` left. Blocks.
@@ -122,7 +129,7 @@ pub fn remove(dir: &Path, hierarchy: &Hierarchy, parent: &str, pod_uid: &str) ->
     if let Some(pause) = pause {
         pause.signal(libc::SIGKILL)?;
     }
-    for name in ["net", "uts", "ipc", "pid", "shm"] {
+    for name in ["net", "uts", "ipc", "pid", "user", "shm"] {
         unmount(&dir.join(name))?;
     }
     match sandbox {
@@ -134,6 +141,7 @@ pub fn remove(dir: &Path, hierarchy: &Hierarchy, parent: &str, pod_uid: &str) ->
             }
         }
     }
+    id_ranges::release(dir, pod_uid)?;
     caravel_tree::remove(dir).map_err(named(dir.display()))
 }
 
@@ -145,6 +153,22 @@ fn unmount(path: &Path) -> io::Result<()> {
             Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
             Err(errno) => return Err(named(path.display())(errno.into())),
         }
+    }
+}
+
+fn pod_sysctl(users: Option<&Users>, name: &str, value: &str) -> io::Result<()> {
+    let Some(users) = users else {
+        return sysctl(name, value);
+    };
+    if name == "net.ipv4.ping_group_range" {
+        let groups = users::host_groups(users, value);
+        return sysctl(name, &groups.ok_or(Errno::EINVAL)?);
+    }
+    match sysctl(name, value) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            users::as_root_of(users, || sysctl(name, value))
+        }
+        written => written,
     }
 }
 

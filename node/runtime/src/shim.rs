@@ -23,6 +23,7 @@ use crate::state::{Process, Sandbox, Started};
 
 mod farewell;
 mod footprint;
+mod idmap;
 mod launch;
 pub mod log;
 mod mount_points;

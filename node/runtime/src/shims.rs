@@ -33,6 +33,7 @@ mod exec;
 mod program;
 mod recovery;
 mod resize;
+mod signal;
 mod tasks;
 mod terminal;
 
@@ -460,28 +461,7 @@ impl Runtime for Shims {
     }
 
     async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError> {
-        match self.read_state(id)? {
-            ContainerState::Running(started) => {
-                let process = Process {
-                    pid: started.pid,
-                    start_time: started.start_time,
-                };
-                process
-                    .signal(signal)
-                    .map(drop)
-                    .map_err(RuntimeError::io(format!("signalling container {id}")))
-            }
-            ContainerState::Creating => Err(RuntimeError::NotRunning(id.to_owned())),
-            ContainerState::Exited(_) | ContainerState::Interrupted(_) => Ok(()),
-            ContainerState::Lost => {
-                if let Ok(Some(order)) =
-                    read_json::<Order>(&self.paths.container(id).join(paths::SANDBOX))
-                {
-                    self.hierarchy.kill(&order.group);
-                }
-                Ok(())
-            }
-        }
+        self.signal_container(id, signal).await
     }
 
     async fn remove(&self, id: &str) -> Result<(), RuntimeError> {

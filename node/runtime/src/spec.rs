@@ -37,6 +37,10 @@ pub struct SandboxSpec {
     pub resources: Resources,
     /// Bytes of `/dev/shm`; 64 MiB when absent.
     pub shm_size: Option<u64>,
+    /// A user namespace for the pod (`hostUsers: false`).
+    pub own_users: bool,
+    /// An OCI runtime such as crun that runs the containers instead of libcontainer.
+    pub runtime: Option<PathBuf>,
 }
 
 /// Limits as the cgroup wants them.
@@ -93,6 +97,9 @@ pub struct Mount {
     pub propagation: Propagation,
     /// The source is not the pod's own: while it is read-only, no mount point is created in it.
     pub foreign: bool,
+    /// Of `noexec`, `nodev` and `nosuid`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub options: Vec<String>,
 }
 
 impl Mount {
@@ -129,6 +136,8 @@ pub struct Security {
     pub seccomp: Seccomp,
     /// `procMount: Unmasked`.
     pub unmasked_proc: bool,
+    /// The name of a profile that is loaded.
+    pub apparmor: Option<String>,
 }
 
 /// Which PID namespace the container's first process is in.

@@ -16,6 +16,19 @@ pub struct Process {
     pub start_time: u64,
 }
 
+/// A pod's user namespace.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Users {
+    pub namespace: PathBuf,
+    /// The machine's UID and GID for the pod's root.
+    pub first: u32,
+}
+
+impl Users {
+    /// A pod has the IDs from 0 to 65535.
+    pub const COUNT: u32 = 1 << 16;
+}
+
 /// What `create_sandbox` made. Paths are bind mounts of namespaces; absent where the pod uses the
 /// host's.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -25,12 +38,21 @@ pub struct Sandbox {
     pub ipc: Option<PathBuf>,
     pub uts: Option<PathBuf>,
     pub pid: Option<PathBuf>,
+    #[serde(default)]
+    pub users: Option<Users>,
     pub pause: Option<Process>,
     /// The tmpfs that all containers of the pod mount at `/dev/shm`.
     pub shm: Option<PathBuf>,
     /// Path of the pod's cgroup below each controller's mount point.
     pub cgroup: String,
     pub created_at: Timestamp,
+}
+
+impl Sandbox {
+    /// What a UID or GID of the pod is on the machine.
+    pub fn host_id(&self, id: u32) -> u32 {
+        id.saturating_add(self.users.as_ref().map_or(0, |it| it.first))
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -30,7 +30,7 @@ pub fn files(
     facts: &Facts,
 ) -> Option<Result<Files, Cause>> {
     if let Some(source) = &volume.config_map {
-        let mode = permissions(source.default_mode);
+        let mode = Access::DEFAULT.with(source.default_mode, source.default_user);
         return Some(config_map(
             &source.name,
             source.items.as_deref(),
@@ -41,7 +41,7 @@ pub fn files(
     }
     if let Some(source) = &volume.secret {
         let name = source.secret_name.as_deref().unwrap_or_default();
-        let mode = permissions(source.default_mode);
+        let mode = Access::DEFAULT.with(source.default_mode, source.default_user);
         return Some(secret(
             name,
             source.items.as_deref(),
@@ -53,13 +53,13 @@ pub fn files(
     if let Some(source) = &volume.downward_api {
         return Some(downward_api(
             source.items.as_deref(),
-            permissions(source.default_mode),
+            Access::DEFAULT.with(source.default_mode, source.default_user),
             pod,
             facts,
         ));
     }
     let projected = volume.projected.as_ref()?;
-    let mode = permissions(projected.default_mode);
+    let mode = Access::DEFAULT.with(projected.default_mode, projected.default_user);
     let mut all = Files::new();
     for source in projected.sources.iter().flatten() {
         let part = if let Some(s) = &source.config_map {
@@ -83,15 +83,36 @@ pub fn files(
     Some(Ok(all))
 }
 
-fn permissions(mode: Option<i32>) -> u32 {
-    mode.and_then(|m| u32::try_from(m).ok()).unwrap_or(0o644) & 0o777
+/// The permissions and the owner of a file.
+#[derive(Clone, Copy)]
+struct Access {
+    mode: u32,
+    user: Option<u32>,
+}
+
+impl Access {
+    const DEFAULT: Self = Self {
+        mode: 0o644,
+        user: None,
+    };
+
+    /// With what a volume or an item sets.
+    fn with(self, mode: Option<i32>, user: Option<i64>) -> Self {
+        Self {
+            mode: mode
+                .and_then(|it| u32::try_from(it).ok())
+                .unwrap_or(self.mode)
+                & 0o777,
+            user: user.and_then(|it| u32::try_from(it).ok()).or(self.user),
+        }
+    }
 }
 
 fn config_map(
     name: &str,
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
-    mode: u32,
+    mode: Access,
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
@@ -118,7 +139,7 @@ fn secret(
     name: &str,
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
-    mode: u32,
+    mode: Access,
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
@@ -148,13 +169,13 @@ fn pick(
     data: &BTreeMap<&str, &[u8]>,
     items: Option<&[KeyToPath]>,
     optional: bool,
-    mode: u32,
+    mode: Access,
     missing: fn(String) -> Cause,
 ) -> Result<Files, Cause> {
-    let file = |content: &[u8], mode| File {
+    let file = |content: &[u8], Access { mode, user }| File {
         content: content.to_vec(),
         mode,
-        user: None,
+        user,
     };
     match items {
         None | Some([]) => Ok(data
@@ -165,7 +186,7 @@ fn pick(
             .iter()
             .filter_map(|item| match data.get(item.key.as_str()) {
                 Some(content) => {
-                    let mode = item.mode.map_or(mode, |m| permissions(Some(m)));
+                    let mode = mode.with(item.mode, item.user);
                     Some(inside(&item.path).map(|path| (path, file(content, mode))))
                 }
                 None if optional => None,
@@ -177,7 +198,7 @@ fn pick(
 
 fn downward_api(
     items: Option<&[DownwardAPIVolumeFile]>,
-    mode: u32,
+    mode: Access,
     pod: &Pod,
     facts: &Facts,
 ) -> Result<Files, Cause> {
@@ -190,13 +211,13 @@ fn downward_api(
                 (None, Some(resource)) => downward::resource(pod, None, resource, facts),
                 (None, None) => Err("neither fieldRef nor resourceFieldRef is set".to_owned()),
             };
-            let mode = item.mode.map_or(mode, |m| permissions(Some(m)));
+            let Access { mode, user } = mode.with(item.mode, item.user);
             Ok((
                 inside(&item.path)?,
                 File {
                     content: value.map_err(Cause::Field)?.into_bytes(),
                     mode,
-                    user: None,
+                    user,
                 },
             ))
         })
@@ -205,7 +226,7 @@ fn downward_api(
 
 fn token(
     source: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
-    mode: u32,
+    mode: Access,
     pod: &Pod,
     objects: &Objects,
 ) -> Result<Files, Cause> {
@@ -214,7 +235,8 @@ fn token(
         Some(Err(why)) => return Err(Cause::Token(why.clone())),
         None => return Err(Cause::Token("it was not asked for".to_owned())),
     };
-    let user = common_user(pod);
+    let Access { mode, user } = mode.with(None, source.user);
+    let user = user.or_else(|| common_user(pod));
     Ok(Files::from([(
         inside(&source.path)?,
         File {

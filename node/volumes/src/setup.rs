@@ -16,9 +16,11 @@ use crate::content::{files, fs_group};
 use crate::downward::Facts;
 use crate::error::{Cause, VolumeError, io};
 use crate::host_path;
-use crate::mounter::Mounter;
+use crate::mounter::{FileSystem, Mounter};
 use crate::needs::Objects;
 use crate::{nfs, persistent, writer};
+
+mod huge_pages;
 
 /// Sets up every volume of the Pod but images; doing it again changes nothing. Returns where each lies.
 ///
@@ -110,7 +112,7 @@ fn one(
         return nfs::mount(source, &[], &dir, mounter).map(|()| dir);
     }
     if let Some(source) = &volume.empty_dir {
-        return empty_dir(&dir, source, group, mounter).map(|()| dir);
+        return empty_dir(&dir, source, pod, group, mounter).map(|()| dir);
     }
     let Some(files) = files(volume, pod, objects, facts) else {
         return Err(Cause::Unsupported(kind_name(volume)));
@@ -139,6 +141,7 @@ pub(crate) fn create(dir: &Path) -> Result<(), Cause> {
 fn empty_dir(
     dir: &Path,
     source: &EmptyDirVolumeSource,
+    pod: &Pod,
     group: Option<u32>,
     mounter: &mut dyn Mounter,
 ) -> Result<(), Cause> {
@@ -148,7 +151,22 @@ fn empty_dir(
     if let Some(medium) = source.medium.as_deref().filter(unknown).filter(|_| fresh) {
         return Err(Cause::Field(format!("unknown storage medium {medium:?}")));
     }
+    let huge = source
+        .medium
+        .as_deref()
+        .filter(|it| it.starts_with("HugePages"));
+    let page_size = huge.map(|medium| huge_pages::page_size(pod, medium));
+    let page_size = page_size.transpose().map_err(Cause::Field)?;
     create(dir)?;
+    if let Some(bytes) = page_size {
+        let what = FileSystem {
+            kind: "hugetlbfs".into(),
+            source: "nodev".into(),
+            flags: nix::mount::MsFlags::MS_NOSUID | nix::mount::MsFlags::MS_NODEV,
+            options: format!("pagesize={bytes}"),
+        };
+        (mounter.file_system(&what, dir)).map_err(io("mount hugetlbfs on", dir))?;
+    }
     if source.medium.as_deref() == Some("Memory") {
         let limit = source
             .size_limit
@@ -160,12 +178,14 @@ fn empty_dir(
             .tmpfs(dir, bytes)
             .map_err(io("mount tmpfs on", dir))?;
     }
-    if fresh {
+    // After a reboot, what is mounted here is new although the directory is not.
+    if fresh || page_size.is_some() || source.mode.is_some() {
         // Anyone in the pod may write, as upstream has it; with a group, what is made inside belongs to it.
-        let mode = if group.is_some() { 0o2777 } else { 0o777 };
         let is_tmpfs = source.medium.as_deref() == Some("Memory");
-        let sticky = if is_tmpfs { 0o1000 } else { 0 };
-        fs::set_permissions(dir, Permissions::from_mode(mode | sticky))
+        let default = if is_tmpfs { 0o1777 } else { 0o777 };
+        let mode = source.mode.map_or(default, |it| it.unsigned_abs() & 0o1777);
+        let of_group = if group.is_some() { 0o2770 } else { 0 };
+        fs::set_permissions(dir, Permissions::from_mode(mode | of_group))
             .map_err(io("set permissions of", dir))?;
         if let Some(group) = group {
             chown(dir, None, Some(group)).map_err(io("set the group of", dir))?;

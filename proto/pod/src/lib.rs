@@ -2,6 +2,7 @@
 //!
 //! Pure functions of a Pod or its spec.
 
+pub mod apparmor;
 pub mod placement;
 pub mod policy_feed;
 pub mod qos;

@@ -1,6 +1,6 @@
 //! Whether a container that exited is restarted. Upstream: `ContainerShouldRestart` of `pkg/api/v1/pod`.
 
-use k8s_openapi::api::core::v1::{Container, PodSpec};
+use k8s_openapi::api::core::v1::{Container, ContainerRestartRule, PodSpec};
 
 /// The container's restart rules come first, then its own policy, then the pod's.
 pub fn should_restart(spec: &PodSpec, container: &Container, exit_code: i32) -> bool {
@@ -17,9 +17,31 @@ pub fn should_restart(spec: &PodSpec, container: &Container, exit_code: i32) -> 
 
 /// Whether one of the container's `restartPolicyRules` matches.
 pub fn has_rule(container: &Container, exit_code: i32) -> bool {
-    let rules = container.restart_policy_rules.iter().flatten();
-    let mut codes = rules.filter_map(|rule| rule.exit_codes.as_ref());
-    codes.any(|codes| {
-        codes.values.iter().flatten().any(|it| *it == exit_code) == (codes.operator == "In")
+    rule(container, exit_code).is_some()
+}
+
+/// The action that restarts the whole pod in place.
+const RESTART_ALL: &str = "RestartAllContainers";
+/// In `status.declaredFeatures` of a node that has that action.
+pub const NODE_FEATURE: &str = "RestartAllContainersOnContainerExits";
+
+/// Whether this exit restarts every container of the pod.
+pub fn restarts_all(container: &Container, exit_code: i32) -> bool {
+    rule(container, exit_code).is_some_and(|it| it.action == RESTART_ALL)
+}
+
+/// Whether any exit could.
+pub fn may_restart_all(spec: &PodSpec) -> bool {
+    let rules = crate::spec::containers(spec).flat_map(|it| &it.restart_policy_rules);
+    rules.flatten().any(|it| it.action == RESTART_ALL)
+}
+
+/// The first that matches.
+fn rule(container: &Container, exit_code: i32) -> Option<&ContainerRestartRule> {
+    let mut rules = container.restart_policy_rules.iter().flatten();
+    rules.find(|rule| {
+        rule.exit_codes.as_ref().is_some_and(|codes| {
+            codes.values.iter().flatten().any(|it| *it == exit_code) == (codes.operator == "In")
+        })
     })
 }

@@ -132,22 +132,21 @@ async fn concurrent_evictions_spend_a_budget_exactly() {
 #[tokio::test]
 async fn an_unsupported_field_is_accepted_with_a_warning() {
     let [api, _] = servers().await;
-    let profile = |kind: &str| json!({"appArmorProfile": {"type": kind}});
-    let pages = json!([{"name": "v", "emptyDir": {"medium": "HugePages-2Mi"}}]);
+    let bundle = json!({"clusterTrustBundle": {"name": "b", "path": "p"}});
     for (field, value, expected) in [
-        ("hostUsers", json!(true), None),
+        ("hostUsers", json!(false), None),
         (
-            "hostUsers",
-            json!(false),
-            Some("spec.hostUsers: Caravel does not support user namespaces; nodes will not start"),
+            "volumes",
+            json!([{"name": "v", "projected": {"sources": [bundle]}}]),
+            Some(
+                "clusterTrustBundle: Caravel does not support this source of a projected volume; nodes will not start",
+            ),
         ),
-        ("securityContext", profile("Unconfined"), None),
         (
-            "securityContext",
-            profile("RuntimeDefault"),
-            Some("AppArmor profiles; the field is ignored"),
+            "schedulingGroup",
+            json!({"podGroupName": "g"}),
+            Some("spec.schedulingGroup: Caravel does not support pod groups; the field is ignored"),
         ),
-        ("volumes", pages, Some("spec.volumes[0].emptyDir.medium: ")),
     ] {
         let mut pod = pod(0);
         pod["spec"][field] = value;

@@ -101,13 +101,13 @@ mod tests {
     fn an_object_is_listed_unless_its_template_is() {
         for (owner, listed) in [("apps/v1", false), ("example.com/v1", true)] {
             let owners = json!([{"apiVersion": owner, "kind": "ReplicaSet", "controller": true}]);
-            let pod = json!({"metadata": {"namespace": "a", "name": "b", "ownerReferences": owners}, "spec": {"hostUsers": false}});
+            let pod = json!({"metadata": {"namespace": "a", "name": "b", "ownerReferences": owners}, "spec": {"schedulingGroup": {}}});
             let found = of_object(Pod::row(), &pod);
             assert_eq!(found.len(), usize::from(listed));
             assert!(
                 found
                     .iter()
-                    .all(|it| it.message.starts_with("Pod a/b: spec.hostUsers: "))
+                    .all(|it| it.message.starts_with("Pod a/b: spec.schedulingGroup: "))
             );
         }
     }

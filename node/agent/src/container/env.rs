@@ -1,6 +1,6 @@
 //! The environment of a container: services, `envFrom`, `env`, in upstream's order of precedence.
 //!
-//! Pure: what `valueFrom` refers to has been fetched. Follows makeEnvironmentVariables of pkg/kubelet/kubelet_pods.go
+//! Reads only the files of `fileKeyRef`: the objects have been fetched. Follows makeEnvironmentVariables of pkg/kubelet/kubelet_pods.go
 //! and pkg/kubelet/envvars.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,7 @@ pub(crate) fn needs(container: &Container) -> (BTreeSet<String>, BTreeSet<String
 pub(crate) fn environment(
     pod: &Pod,
     container: &Container,
-    objects: &Objects,
+    (objects, volumes): (&Objects, &BTreeMap<String, std::path::PathBuf>),
     services: &[Arc<Service>],
     facts: &Facts,
 ) -> Result<Environment, EnvError> {
@@ -88,10 +88,14 @@ pub(crate) fn environment(
 
     for variable in container.env.iter().flatten() {
         let value = match (&variable.value, &variable.value_from) {
-            (_, Some(source)) => match from(pod, container, namespace, source, objects, facts)? {
-                Some(value) => value,
-                None => continue,
-            },
+            (_, Some(source)) => {
+                let value = match &source.file_key_ref {
+                    Some(file) => super::env_file::value(volumes, file).map_err(EnvError)?,
+                    None => from(pod, container, namespace, source, objects, facts)?,
+                };
+                let Some(value) = value else { continue };
+                value
+            }
             (value, None) => expand(value.as_deref().unwrap_or_default(), |name| {
                 let own = result.variables.get(name).map(Vec::as_slice);
                 own.or_else(|| of_services.get(name).map(String::as_bytes))
@@ -298,7 +302,7 @@ mod tests {
             let got = environment(
                 &Pod::default(),
                 &container,
-                &secret(data),
+                (&secret(data), &BTreeMap::new()),
                 &[],
                 &Facts::default(),
             );
@@ -337,7 +341,14 @@ mod tests {
             service("n", "headless", "None"),
         ];
         let container = &pod.spec.as_ref().unwrap().containers[0];
-        let env = environment(&pod, container, &objects, &services, &Facts::default()).unwrap();
+        let env = environment(
+            &pod,
+            container,
+            (&objects, &BTreeMap::new()),
+            &services,
+            &Facts::default(),
+        )
+        .unwrap();
         for (name, want) in [
             ("P_x", Some("cm")),
             ("A", Some("2")),
@@ -359,8 +370,14 @@ mod tests {
                 "{name}"
             );
         }
-        let error =
-            environment(&pod, container, &Objects::default(), &[], &Facts::default()).unwrap_err();
+        let error = environment(
+            &pod,
+            container,
+            (&Objects::default(), &BTreeMap::new()),
+            &[],
+            &Facts::default(),
+        )
+        .unwrap_err();
         assert_eq!(error.0, "configmap \"m\" not found");
     }
 }

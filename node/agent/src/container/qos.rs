@@ -13,6 +13,8 @@ use caravel_runtime::{Qos, Resources};
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
+use crate::machine::huge_pages;
+
 const MIN_SHARES: i64 = 2;
 const MAX_SHARES: i64 = 262_144;
 const PERIOD: i64 = 100_000;
@@ -107,9 +109,7 @@ pub(crate) fn container(container: &Container) -> Resources {
             .flatten()
             .filter_map(|(name, q)| {
                 Some((
-                    name.strip_prefix("hugepages-")?
-                        .replace("Mi", "MB")
-                        .replace("Gi", "GB"),
+                    huge_pages::cgroup_name(huge_pages::page_size(name)?),
                     Quantity::parse(&q.0).ok()?.value().unsigned_abs(),
                 ))
             })
@@ -129,6 +129,20 @@ pub(crate) fn pod(spec: &PodSpec) -> Resources {
         memory_limit: ceiling(spec, "memory").map(|memory| memory.value()),
         ..Resources::default()
     }
+}
+
+/// A limit for every page size of the machine, 0 where the pod requests none: it would take the pages of another.
+pub(crate) fn huge_pages_of_pod(
+    spec: &PodSpec,
+    sizes: &huge_pages::Reserved,
+) -> BTreeMap<String, u64> {
+    let requested = requests(spec).into_iter();
+    let requested =
+        requested.filter_map(|(name, it)| Some((huge_pages::page_size(&name)?, it.value())));
+    let limits = sizes.keys().map(|size| (*size, 0)).chain(requested);
+    limits
+        .map(|(size, bytes)| (huge_pages::cgroup_name(size), bytes.unsigned_abs()))
+        .collect()
 }
 
 /// What all pods together may use: the node's allocatable resources.

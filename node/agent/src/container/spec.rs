@@ -77,6 +77,8 @@ pub(crate) fn sandbox(pod: &Pod, hostname: String) -> SandboxSpec {
         qos: qos::qos(spec),
         resources: qos::pod(spec),
         shm_size: None,
+        own_users: spec.host_users == Some(false),
+        runtime: None,
     }
 }
 
@@ -198,7 +200,6 @@ pub(crate) fn container(
             false,
         ));
     }
-    crate::admission::unsupported::admit_ephemeral(spec, container).map_err(SpecError::config)?;
     Ok(ContainerSpec {
         id: parts.id,
         pod_uid: pod.metadata.uid.clone().unwrap_or_default(),
@@ -281,6 +282,13 @@ fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
         target: absolute(&mount.mount_path),
         foreign: volumes.any(|v| v.name == mount.name && outlives_the_pod(v)),
         read_only: mount.read_only == Some(true) || is_only_read(spec, &mount.name),
+        options: mount
+            .bind_mount_options
+            .iter()
+            .flatten()
+            .filter(|it| ["noexec", "nodev", "nosuid"].contains(&it.as_str()))
+            .cloned()
+            .collect(),
         recursive_read_only: matches!(
             mount.recursive_read_only.as_deref(),
             Some("Enabled" | "IfPossible")
@@ -382,6 +390,7 @@ fn security(spec: &PodSpec, container: &Container, seccomp_root: &std::path::Pat
             seccomp(profile, seccomp_root)
         },
         unmasked_proc: own.and_then(|s| s.proc_mount.as_deref()) == Some("Unmasked"),
+        apparmor: None,
     }
 }
 

@@ -209,6 +209,9 @@ impl Actor {
         self.watch_limits();
         loop {
             self.look().await;
+            if let Some(spec) = &self.pod.spec {
+                super::restart_all::observe(spec, &mut self.seen);
+            }
             let now = caravel_api::time::now_micro();
             let demand = demands.borrow_and_update().get(&uid).cloned();
             if let Some(demand) = demand {

@@ -35,6 +35,8 @@ pub(crate) struct Observed {
     pub termination: Option<Termination>,
     /// No container may run for now; those that do have at most so many seconds to stop.
     pub suspended: Option<i64>,
+    /// All containers are being killed, to be started again.
+    pub restarting: bool,
     pub sandbox: Stage<()>,
     /// The pod's address: its own, or the machine's on the host network.
     pub ip: Option<IpAddr>,
@@ -143,6 +145,8 @@ pub(crate) struct Attempt {
     pub stale: bool,
     /// It is stopped for a resize, and restarts whatever its exit code.
     pub resized: bool,
+    /// It began before all containers were restarted, so it is followed by another whatever its exit code.
+    pub superseded: bool,
 }
 
 /// Why a container must not go on, and how long it may take to end.

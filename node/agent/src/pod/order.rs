@@ -78,7 +78,7 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
 
 /// Whether an attempt counts towards initialization. A new sandbox is initialized again, except under `restartPolicy: Never`.
 pub(crate) fn counts(spec: &PodSpec, attempt: &Attempt) -> bool {
-    !attempt.stale || spec.restart_policy.as_deref() == Some("Never")
+    !attempt.superseded && (!attempt.stale || spec.restart_policy.as_deref() == Some("Never"))
 }
 
 /// Whether this init container has done its part.

@@ -138,6 +138,7 @@ pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: 
     match role {
         Role::Sidecar => true,
         Role::Ephemeral => false,
+        _ if last.superseded => true,
         // Only a rule repeats an init container that succeeded.
         Role::Init if code == 0 => caravel_pod::restart::has_rule(container, code),
         Role::Init => by_policy,

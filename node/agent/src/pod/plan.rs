@@ -70,7 +70,7 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     if is_ending(pod, seen, now) {
         return end(pod, spec, seen, now);
     }
-    if seen.suspended.is_some() {
+    if seen.suspended.is_some() || seen.restarting {
         return stop_all(pod, spec, seen, now);
     }
 
@@ -262,6 +262,7 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
     // Who had to wait gets two seconds at least, as upstream.
     let least = grace(pod).min(2);
     let grace = (grace(pod).min(grace_limit(seen)) - used).max(least);
+    let grace = if seen.restarting { 0 } else { grace };
     let mut steps = Vec::new();
     for (container, attempt) in seen
         .attempts

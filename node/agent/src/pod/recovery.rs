@@ -125,6 +125,7 @@ fn recorded(found: &Found, now: Timestamp) -> Attempt {
         start_failed: false,
         stale: false,
         resized: false,
+        superseded: false,
     };
     if found.earlier_boot {
         attempt.mark_stale();
@@ -166,6 +167,7 @@ fn reported(
             message: ended.and_then(|it| it.message.clone()),
             seen: now,
             resized: false,
+            superseded: false,
             start_failed: reason == Some("StartError"),
             stale: sandbox_since
                 .is_none_or(|since| exit.started_at.as_second() < since.as_second()),

@@ -25,6 +25,7 @@ pub(crate) struct Change {
 pub(super) fn cpu_and_memory(resources: &Resources) -> Resources {
     Resources {
         pids: None,
+        hugepages: Default::default(),
         ..resources.clone()
     }
 }

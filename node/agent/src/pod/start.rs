@@ -16,7 +16,8 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use super::logs::{links, log_path};
 use super::observed::label;
 use super::steps::pod_directory;
-use crate::admission::confinement;
+use crate::admission::{confinement, unsupported};
+use crate::container::apparmor;
 use crate::container::env;
 use crate::container::expand::expand_text;
 use crate::container::hosts;
@@ -127,6 +128,8 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
         })?;
     confinement::admit_ephemeral(pod, &container.name, world.machine.has_selinux)
         .map_err(SpecError::config)?;
+    unsupported::admit_ephemeral(pod, container, apparmor::is_enabled())
+        .map_err(SpecError::config)?;
     let mut known = world.services_known.clone();
     if !matches!(
         tokio::time::timeout(SERVICES, known.wait_for(|known| *known)).await,
@@ -142,8 +145,15 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
         .await
         .map_err(|e| SpecError::config(e.to_string()))?;
     let facts = world.facts(&order.ips);
-    let env = env::environment(pod, container, &objects, &world.services.state(), &facts)
-        .map_err(|e| SpecError::config(e.0))?;
+    let services = world.services.state();
+    let env = env::environment(
+        pod,
+        container,
+        (&objects, &order.volumes),
+        &services,
+        &facts,
+    )
+    .map_err(|e| SpecError::config(e.0))?;
 
     let (store, name) = (
         world.images.clone(),
@@ -234,6 +244,11 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
         seccomp_root: world.config.kubelet_dir.join("seccomp"),
     };
     let mut spec = spec::container(pod, container, parts)?;
+    let profile = apparmor::profile(world, pod, container).await;
+    spec.security.apparmor = profile.map_err(|message| SpecError {
+        reason: "CreateContainerError",
+        message,
+    })?;
     for device in container.volume_devices.iter().flatten() {
         let missing = || SpecError::config(format!("volume {:?} is not set up", device.name));
         spec.devices.push(caravel_runtime::Device {

@@ -6,6 +6,7 @@
 use caravel_api::time;
 use caravel_pod::qos;
 use caravel_pod::resources::{requests, written};
+use caravel_pod::restart::may_restart_all;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
     Container, ContainerState as ApiState, ContainerStateRunning, ContainerStateTerminated,
@@ -119,6 +120,7 @@ pub(crate) fn status(
         disruption: (seen.termination.as_ref())
             .filter(|it| it.cause.is_disruption())
             .map(|it| it.message.clone()),
+        restarting: may_restart_all(spec).then_some(seen.restarting && !phase.over()),
         resize_pending: seen.resize.pending.clone().filter(|_| !phase.over()),
         resizing: (!phase.over() && resize::is_in_progress(spec, seen))
             .then(|| seen.resize.error.clone().map_or(Ok(()), Err)),
@@ -288,7 +290,12 @@ fn completed_for_good<'a>(
     spec: &Container,
     role: Role,
 ) -> Option<&'a ContainerStatus> {
-    let policy = pod.spec.as_ref()?.restart_policy.as_deref()?;
+    let policy = pod
+        .spec
+        .as_ref()
+        .filter(|it| !may_restart_all(it))?
+        .restart_policy
+        .as_deref()?;
     let mut all = pod
         .status
         .as_ref()?
@@ -340,6 +347,7 @@ fn is_held(spec: &Container, last: &Attempt, seen: &Observed, now: Timestamp) ->
         .exit()
         .is_some_and(|e| backoff::next(last.streak, e.started_at, e.finished_at).waits(now));
     backing_off
+        || last.superseded
         || seen.failures.contains_key(&spec.name)
         || matches!(seen.images.get(&spec.name), Some(ImageState::Failed { .. }))
 }
@@ -409,6 +417,9 @@ fn why_waiting(
             );
         }
         return ((*reason).into(), Some(message.clone()));
+    }
+    if last.is_some_and(|it| it.superseded) {
+        return (super::restart_all::REASON.into(), None);
     }
     let has_init = pod
         .spec

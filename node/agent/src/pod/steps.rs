@@ -12,16 +12,14 @@ use caravel_images::{Image, Reason, StoreError};
 use caravel_network::PodNetwork;
 use caravel_volumes::KernelMounter;
 use k8s_openapi::api::core::v1::{Pod, Secret};
-use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::api::{DeleteParams, Preconditions};
 use tokio::time::Instant;
 
 use super::plan::PullPolicy;
-use crate::container::hosts;
-use crate::container::spec;
+use crate::container::{apparmor, handler, hosts, qos, spec};
 use crate::csi;
 use crate::machine::network::policies;
-use crate::sources::api::{code, told};
+use crate::sources::api::code;
 use crate::sources::claims;
 use crate::sources::credentials;
 use crate::status::events::Kind;
@@ -32,9 +30,6 @@ use crate::world::World;
 const NETWORK: Duration = Duration::from_secs(20);
 /// Between two tries to give things back.
 const RETRY: Duration = Duration::from_secs(2);
-
-/// Names for ordinary Linux containers, which is what this node runs.
-const HANDLERS: [&str; 4] = ["caravel", "crun", "runc", "youki"];
 
 pub(crate) struct Made {
     pub netns: Option<PathBuf>,
@@ -72,14 +67,20 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, NoSandbox>
 }
 
 async fn create_sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
-    crate::admission::unsupported::admit(pod)?;
-    has_runtime(world, pod).await?;
+    crate::admission::unsupported::admit(pod, apparmor::is_enabled())?;
+    let runtime = handler::runtime(world, pod).await?;
     let hostname = {
         let files = world.machine_files();
         hosts::hostname(pod, &world.surroundings(&files))
     };
     let mut spec = spec::sandbox(pod, hostname);
     spec.resources.pids = world.config.pod_max_pids;
+    let huge_pages = pod
+        .spec
+        .iter()
+        .flat_map(|it| qos::huge_pages_of_pod(it, &world.machine.huge_pages));
+    spec.resources.hugepages = huge_pages.collect();
+    spec.runtime = runtime;
     let (uid, host_network) = (spec.pod_uid.clone(), spec.host_network);
     let sandbox = world
         .runtime
@@ -118,29 +119,6 @@ async fn open_network(world: &World) -> Option<Arc<PodNetwork>> {
     let mut network = world.network.clone();
     let opened = tokio::time::timeout(NETWORK, network.wait_for(Option::is_some)).await;
     opened.ok()?.ok()?.clone()
-}
-
-/// A pod that asks for a sandbox such as Kata's must not run as an ordinary container.
-async fn has_runtime(world: &World, pod: &Pod) -> Result<(), String> {
-    let name = pod
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.runtime_class_name.as_deref());
-    let Some(name) = name.filter(|name| !name.is_empty()) else {
-        return Ok(());
-    };
-    let classes = caravel_client::Api::<RuntimeClass>::all(world.api.client());
-    let class = world.api.request(classes.get(name)).await;
-    let handler = class
-        .map_err(|error| format!("read RuntimeClass {name:?}: {}", told(&error)))?
-        .handler;
-    if HANDLERS.contains(&handler.as_str()) {
-        return Ok(());
-    }
-    Err(format!(
-        "no runtime for {handler:?} is configured: this node has {}",
-        HANDLERS.join(", ")
-    ))
 }
 
 pub(crate) fn pod_directory(world: &World, pod: &Pod) -> PathBuf {

@@ -48,6 +48,7 @@ fn attempt(restart: u32, streak: u32, state: ContainerState) -> Attempt {
         start_failed: false,
         stale: false,
         resized: false,
+        superseded: false,
     }
 }
 

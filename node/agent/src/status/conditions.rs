@@ -17,6 +17,8 @@ pub(crate) struct Facts {
     pub unready: Vec<String>,
     /// Why the node stops the pod, if the pod is not at fault.
     pub disruption: Option<String>,
+    /// Whether all containers are being restarted, if the pod has a rule for that.
+    pub restarting: Option<bool>,
     pub resize_pending: Option<Pending>,
     /// A resize is in progress; `Err` if its last attempt failed.
     pub resizing: Option<Result<(), String>>,
@@ -115,10 +117,16 @@ pub(crate) fn conditions(
         reason: result.is_err().then_some("Error"),
         message: result.err(),
     });
+    let restarting = facts.restarting.map(|status| Verdict {
+        status,
+        reason: status.then_some("RestartAllContainersStarted"),
+        message: status.then(|| "container exited with restart policy rule".into()),
+    });
     let of_resize = RESIZE.into_iter().zip([pending, resizing]);
     OWN.into_iter()
         .zip(verdicts)
         .chain(of_resize.filter_map(|(kind, verdict)| Some((kind, verdict?))))
+        .chain(restarting.map(|verdict| ("AllContainersRestarting", verdict)))
         .chain(disruption.map(|verdict| ("DisruptionTarget", verdict)))
         .map(|(kind, verdict)| condition(pod, kind, verdict, previous, now))
         .collect()

@@ -140,7 +140,7 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
         .spec
         .mounts
         .iter()
-        .filter(|bind| !is_late(context.spec, bind))
+        .filter(|bind| context.sandbox.spec.runtime.is_some() || !is_late(context.spec, bind))
     {
         list.push(mount(
             &bind.target.to_string_lossy(),
@@ -174,11 +174,8 @@ fn options(bind: &spec::Mount) -> Vec<String> {
         (true, false) => "ro",
         (false, false) => "rw",
     };
-    vec![
-        "rbind".to_owned(),
-        propagation.to_owned(),
-        access.to_owned(),
-    ]
+    let own = ["rbind", propagation, access].map(str::to_owned);
+    own.into_iter().chain(bind.options.clone()).collect()
 }
 
 fn mount(

@@ -7,18 +7,21 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
+use libcontainer::container::Container;
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::syscall::SyscallType;
 use nix::fcntl::OFlag;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::pipe2;
 
+use super::idmap::Mapper;
 use super::{mount_points, volumes};
 use crate::cgroup::Hierarchy;
 use crate::confinement;
 use crate::devices;
 use crate::diagnosis::{Diagnosis, blame_memory};
 use crate::executor::Payload;
+use crate::external::{self, External};
 use crate::fds;
 use crate::inside;
 use crate::machine::{DeviceNode, Machine};
@@ -26,11 +29,12 @@ use crate::oci::{self, Context};
 use crate::oom_score;
 use crate::paths::{self, LIBCONTAINER_ID, ROOTFS};
 use crate::seccomp;
-use crate::spec::{ContainerSpec, Mount, PidMode, Seccomp};
-use crate::state::{Process, Sandbox, Started};
+use crate::spec::{ContainerSpec, Mount, PidMode, Resources, Seccomp};
+use crate::state::{Process, Sandbox, Started, Users};
 use crate::user;
 
 /// The container's streams as the shim holds them.
+#[derive(Default)]
 pub struct Streams {
     pub stdin: Option<OwnedFd>,
     pub stdout: Option<OwnedFd>,
@@ -53,74 +57,52 @@ pub fn launch(
     group: &str,
 ) -> Result<Launched, String> {
     confinement::leave_daemon_session();
+    let mapper = sandbox.users.as_ref().map(Mapper::enter).transpose();
+    let mapper = mapper.map_err(|error| format!("user namespace: {error}"))?;
     let rootfs = dir.join(ROOTFS);
-    mount_root(dir, layer, spec, &rootfs)
+    mount_root(dir, layer, spec, &rootfs, mapper.as_ref())
         .map_err(|error| format!("failed to mount rootfs: {error}"))?;
     let mut spec = volumes::with_image_volumes(spec, &rootfs)
         .map_err(|error| format!("failed to make the image's volumes: {error}"))?;
-    let devices = volumes::relocate_devices(&mut spec);
+    let external = External::of(sandbox, dir);
+    let devices = match external.is_none() && mapper.is_none() {
+        true => volumes::relocate_devices(&mut spec),
+        false => Vec::new(),
+    };
     spec.mounts = mount_points::prepare(&rootfs, &spec.mounts)?;
     let spec = &spec;
+    check(spec, sandbox)?;
     let oci = specification(spec, sandbox, group, dir, &rootfs)?;
-    let uid = oci
-        .process()
-        .as_ref()
-        .map_or(0, |process| process.user().uid());
-    oci.save(dir.join("config.json"))
-        .map_err(|error| format!("failed to write the bundle: {error}"))?;
+    let uid = oci.process().as_ref().map_or(0, |it| it.user().uid());
+    let uid = sandbox.host_id(uid);
+    let save = |oci: &oci_spec::runtime::Spec| {
+        (oci.save(dir.join("config.json")))
+            .map_err(|error| format!("failed to write the bundle: {error}"))
+    };
+    match &mapper {
+        Some(mapper) => {
+            let staged = mapper.stage(&oci, sandbox, &rootfs, &layer.join("upper"));
+            save(&staged.map_err(|error| error.to_string())?)?;
+        }
+        None => save(&oci)?,
+    }
 
     let console_path = dir.join("console.sock");
-    let mut streams = Streams {
-        stdin: None,
-        stdout: None,
-        stderr: None,
-        terminal: None,
+    let console = spec.tty.then(|| UnixListener::bind(&console_path));
+    let console = console
+        .transpose()
+        .map_err(|error| format!("console socket: {error}"))?;
+    let (mut streams, theirs) = match spec.tty {
+        true => (
+            Streams::default(),
+            external::Streams::Terminal(console_path.clone()),
+        ),
+        false => pipes(spec.stdin, uid).map_err(|error| format!("pipe: {error}"))?,
     };
-    let diagnosis =
-        Diagnosis::collect(dir.join("libcontainer.log")).map_err(|error| error.to_string())?;
-    let mut builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
-        .with_executor(Payload {
-            binary_env: spec.binary_env.clone(),
-            confinement: None,
-        })
-        .with_root_path(dir)
-        .map_err(|error| diagnosis.explain(&error))?;
-    let mut console = None;
-    if spec.tty {
-        let listener = UnixListener::bind(&console_path)
-            .map_err(|error| format!("console socket: {error}"))?;
-        console = Some(listener);
-        builder = builder.with_console_socket(Some(console_path.clone()));
-    } else {
-        let pipe = || {
-            let ends = pipe2(OFlag::O_CLOEXEC).map_err(|errno| format!("pipe: {errno}"))?;
-            confinement::give_stream(&ends.0, uid).map_err(|error| format!("pipe: {error}"))?;
-            Ok::<_, String>(ends)
-        };
-        let (stdout, stdout_end) = pipe()?;
-        let (stderr, stderr_end) = pipe()?;
-        builder = builder.with_stdout(stdout_end).with_stderr(stderr_end);
-        (streams.stdout, streams.stderr) = (Some(stdout), Some(stderr));
-        if spec.stdin {
-            let (stdin_end, stdin) = pipe()?;
-            builder = builder.with_stdin(stdin_end);
-            streams.stdin = Some(stdin);
-        } else {
-            builder = builder.with_stdin(
-                File::open("/dev/null").map_err(|error| format!("/dev/null: {error}"))?,
-            );
-        }
-    }
-    let before = oom_score::own();
-    let built = builder
-        .as_init(dir)
-        .with_systemd(false)
-        .with_detach(true)
-        .build();
-    // libcontainer sets the container's score on this process, to be inherited.
-    oom_score::set_own(before);
-    let mut container = built
-        .map_err(|error| blame_memory(diagnosis.explain(&error), spec.resources.memory_limit))?;
+    let (pid, created) = match external {
+        Some(runtime) => (runtime.create(theirs)?, Created::By(runtime)),
+        None => create(dir, spec, theirs)?,
+    };
     if let Some(listener) = console {
         let failed = |error| format!("console: {error}");
         let master = fds::receive_one(&listener).map_err(failed)?;
@@ -128,21 +110,109 @@ pub fn launch(
         streams.terminal = Some(master);
         let _ = std::fs::remove_file(&console_path);
     }
-    fence_off_devices(&oci, group)
-        .map_err(|error| format!("failed to fence off the machine's devices: {error}"))?;
-    let pid = container
-        .pid()
-        .ok_or("the container's process is unknown")?
-        .as_raw();
     // Before start: it cannot have been reaped yet.
     let process = Process::of(pid).ok_or("the container's process ended before it was started")?;
     Hierarchy::detect().confine_memory(group, spec.resources.memory_limit);
-    volumes::finish(pid, spec, &devices)
-        .map_err(|error| format!("failed to finish the mounts: {error}"))?;
-    container
-        .start()
-        .map_err(|error| diagnosis.explain(&error))?;
+    let hugepages = spec.resources.hugepages.clone();
+    Hierarchy::detect()
+        .limit(
+            group,
+            &Resources {
+                hugepages,
+                ..Resources::default()
+            },
+        )
+        .map_err(|error| format!("failed to limit huge pages: {error}"))?;
+    match created {
+        Created::By(runtime) => runtime.start()?,
+        Created::Here(mut container, diagnosis) => {
+            fence_off_devices(&oci, group)
+                .map_err(|error| format!("failed to fence off the machine's devices: {error}"))?;
+            volumes::finish(pid, spec, &devices)
+                .map_err(|error| format!("failed to finish the mounts: {error}"))?;
+            (container.start()).map_err(|error| diagnosis.explain(&error))?;
+        }
+    }
+    // An exec reads the bundle too, and does not see what was staged.
+    if mapper.is_some() {
+        save(&oci)?;
+    }
     Ok(Launched { process, streams })
+}
+
+/// A container that waits to be started.
+enum Created<'a> {
+    Here(Box<Container>, Diagnosis),
+    By(External<'a>),
+}
+
+/// What a user namespace or an external runtime cannot do.
+fn check(spec: &ContainerSpec, sandbox: &Sandbox) -> Result<(), String> {
+    let is_external = sandbox.spec.runtime.is_some();
+    let late = spec.mounts.iter().find(|it| oci::is_late(spec, it));
+    match (late, spec.binary_env.first()) {
+        (Some(mount), _) if sandbox.users.is_some() && !is_external => Err(format!(
+            "a pod with hostUsers: false cannot mount a volume at {:?}",
+            mount.target
+        )),
+        (_, Some((name, _))) if is_external => Err(format!(
+            "environment variable {name} is not UTF-8, which an external runtime needs"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// The shim's ends, and the container's.
+fn pipes(has_stdin: bool, uid: u32) -> io::Result<(Streams, external::Streams)> {
+    let pipe = || {
+        let ends = pipe2(OFlag::O_CLOEXEC)?;
+        confinement::give_stream(&ends.0, uid).map(|()| ends)
+    };
+    let (stdin_end, stdin) = match has_stdin {
+        true => pipe().map(|(read, write)| (read, Some(write)))?,
+        false => (File::open("/dev/null")?.into(), None),
+    };
+    let ((stdout, stdout_end), (stderr, stderr_end)) = (pipe()?, pipe()?);
+    let ours = Streams {
+        stdin,
+        stdout: Some(stdout),
+        stderr: Some(stderr),
+        terminal: None,
+    };
+    Ok((
+        ours,
+        external::Streams::Pipes([stdin_end, stdout_end, stderr_end]),
+    ))
+}
+
+fn create(
+    dir: &Path,
+    spec: &ContainerSpec,
+    streams: external::Streams,
+) -> Result<(i32, Created<'static>), String> {
+    let diagnosis =
+        Diagnosis::collect(dir.join("libcontainer.log")).map_err(|error| error.to_string())?;
+    let builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
+        .with_executor(Payload {
+            binary_env: spec.binary_env.clone(),
+            confinement: None,
+        })
+        .with_root_path(dir)
+        .map_err(|error| diagnosis.explain(&error))?;
+    let before = oom_score::own();
+    let built = confinement::with_streams(builder, streams)
+        .as_init(dir)
+        .with_systemd(false)
+        .with_detach(true)
+        .build();
+    // libcontainer sets the container's score on this process, to be inherited.
+    oom_score::set_own(before);
+    let container = built
+        .map_err(|error| blame_memory(diagnosis.explain(&error), spec.resources.memory_limit))?;
+    let pid = container
+        .pid()
+        .ok_or("the container's process is unknown")?;
+    Ok((pid.as_raw(), Created::Here(Box::new(container), diagnosis)))
 }
 
 /// libcontainer has done it on cgroup version 1.
@@ -179,6 +249,14 @@ fn specification(
         |path| inside::read(rootfs, path).map_err(|error| format!("{path} of the image: {error}"));
     let identity = user::resolve(&spec.user, &read("/etc/passwd")?, &read("/etc/group")?)
         .map_err(|error| error.to_string())?;
+    let mut ids = [identity.uid, identity.gid]
+        .into_iter()
+        .chain(identity.additional.iter().copied());
+    if let Some(id) = ids.find(|it| sandbox.users.is_some() && *it >= Users::COUNT) {
+        return Err(format!(
+            "user or group {id} is above 65535, the highest ID with hostUsers: false"
+        ));
+    }
     let machine = Machine::observe(spec.security.privileged).map_err(|error| error.to_string())?;
     let devices = spec
         .devices
@@ -236,7 +314,13 @@ fn specification(
 }
 
 /// The layers' paths are long and many, and mount data is one page: short links stand for them.
-fn mount_root(dir: &Path, layer: &Path, spec: &ContainerSpec, rootfs: &Path) -> io::Result<()> {
+fn mount_root(
+    dir: &Path,
+    layer: &Path,
+    spec: &ContainerSpec,
+    rootfs: &Path,
+    mapper: Option<&Mapper>,
+) -> io::Result<()> {
     if spec.lower.is_empty() {
         return Err(io::Error::other("the image has no layers"));
     }
@@ -248,7 +332,10 @@ fn mount_root(dir: &Path, layer: &Path, spec: &ContainerSpec, rootfs: &Path) -> 
     let mut names = Vec::new();
     for (index, lower) in spec.lower.iter().enumerate() {
         let name = index.to_string();
-        link(&name, lower)?;
+        match mapper {
+            Some(mapper) => mapper.layer(lower, &links.join(&name))?,
+            None => link(&name, lower)?,
+        }
         names.push(name);
     }
     link("u", &layer.join("upper"))?;

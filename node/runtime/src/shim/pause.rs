@@ -2,13 +2,13 @@
 #![allow(unsafe_code)]
 
 use std::fs::File;
+use std::io::{Read, Write};
 use std::path::Path;
 
-use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{ForkResult, Pid, fork};
+use nix::unistd::{ForkResult, Gid, Pid, Uid, fork};
 
 use super::{Report, send, take_report};
 use crate::paths::{self, write_atomic};
@@ -26,30 +26,56 @@ pub fn run(dir: &Path) -> i32 {
     0
 }
 
+/// As upstream's pause image.
+const USER: u32 = 65535;
+
+/// A child creates the namespace, because it has to be in the pod's user namespace for that.
 fn begin(dir: &Path) -> std::io::Result<Process> {
-    unshare(CloneFlags::CLONE_NEWPID)?;
+    let (mut reader, mut writer) = std::io::pipe()?;
     // SAFETY: this process has one thread.
-    let pid = match unsafe { fork() }? {
-        ForkResult::Child => wait_for_ever(),
-        ForkResult::Parent { child } => child.as_raw(),
-    };
+    if let ForkResult::Child = unsafe { fork() }? {
+        let told = start(dir).map_or_else(|error| error.to_string(), |pid| pid.to_string());
+        let _ = writer.write_all(told.as_bytes());
+        // SAFETY: ends the child without running its parent's destructors.
+        unsafe { libc::_exit(0) }
+    }
+    drop(writer);
+    let mut told = String::new();
+    reader.read_to_string(&mut told)?;
+    let pid: i32 = told.parse().map_err(|_| std::io::Error::other(told))?;
     let process = Process::of(pid).ok_or_else(|| std::io::Error::other("it ended at once"))?;
-    let target = dir.join("pid");
-    File::create(&target)?;
-    mount(
-        Some(format!("/proc/{pid}/ns/pid").as_str()),
-        &target,
-        None::<&str>,
-        MsFlags::MS_BIND,
-        None::<&str>,
-    )?;
+    crate::sandbox::keep(format!("/proc/{pid}/ns/pid").as_ref(), &dir.join("pid"))?;
     write_atomic(&dir.join(paths::SHIM), &serde_json::to_vec(&process)?)?;
     Ok(process)
 }
 
+/// The pod's containers can see this process and may be allowed to trace it, so it has no privileges and an empty root.
+fn start(dir: &Path) -> std::io::Result<Pid> {
+    let users = File::open(dir.join("user")).ok();
+    let root = dir.join("empty");
+    std::fs::create_dir_all(&root)?;
+    std::env::set_current_dir(root)?;
+    nix::unistd::chroot(".")?;
+    if let Some(users) = users {
+        setns(users, CloneFlags::CLONE_NEWUSER)?;
+    }
+    unshare(CloneFlags::CLONE_NEWPID)?;
+    nix::unistd::setgroups(&[])?;
+    // Only the namespace's root loses its capabilities with its user.
+    nix::unistd::setuid(Uid::from_raw(0))?;
+    nix::unistd::setgid(Gid::from_raw(USER))?;
+    nix::unistd::setuid(Uid::from_raw(USER))?;
+    nix::sys::prctl::set_dumpable(false)?;
+    // SAFETY: this process has one thread.
+    match unsafe { fork() }? {
+        ForkResult::Child => wait_for_ever(),
+        ForkResult::Parent { child } => Ok(child),
+    }
+}
+
 fn wait_for_ever() -> ! {
     // Nothing of the daemon may be kept open: it waits for the end of the report.
-    for fd in 3..64 {
+    for fd in 2..64 {
         let _ = nix::unistd::close(fd);
     }
     let mut signals = SigSet::empty();

@@ -111,6 +111,13 @@ fn detached(mount: &Mount) -> io::Result<OwnedFd> {
     if mount.propagation != Propagation::Bidirectional {
         set(0, libc::MS_SLAVE, recursive)?;
     }
+    for attribute in mount
+        .options
+        .iter()
+        .filter_map(|it| super::idmap::restriction(it))
+    {
+        set(attribute, 0, 0)?;
+    }
     if mount.read_only || mount.recursive_read_only {
         let depth = if mount.recursive_read_only {
             recursive

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use crate::cgroup::Hierarchy;
+use crate::external::External;
 use crate::paths::{self, Paths, read_json};
 use crate::shim::Order;
 use crate::state::Process;
@@ -17,6 +18,14 @@ pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Resul
         shim.signal(libc::SIGKILL)?;
     }
     if let Some(order) = order {
+        // The rest is removed all the same: a runtime that is broken or uninstalled must not keep a pod from being deleted.
+        if let Some(Err(error)) = External::of(&order.sandbox, &dir).map(|it| it.delete()) {
+            tracing::debug!(
+                error,
+                id,
+                "the external runtime did not delete the container"
+            );
+        }
         hierarchy.remove(&order.group)?;
     }
     unmount_all(&dir.join(paths::ROOTFS))?;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use caravel_pod::resize::may_be_resized;
-use caravel_pod::restart::should_restart;
+use caravel_pod::restart::{may_restart_all, should_restart};
 use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 use serde_json::json;
@@ -117,6 +117,9 @@ fn transitions(
     let spec = super::spec_of(pod);
     let by_name: BTreeMap<&String, &Container> =
         containers(spec).map(|it| (&it.name, it)).collect();
+    if may_restart_all(spec) {
+        return;
+    }
     let may_restart = |container: &Container, code: i32| {
         let mut policies = container.resize_policy.iter().flatten();
         should_restart(spec, container, code)

@@ -94,7 +94,7 @@ pub(super) fn annotations(found: &mut Found, new: &Pod, old: &Pod) {
     mirror(found, new, old);
     fn profiles(pod: &Pod) -> impl Iterator<Item = (&String, &String)> {
         let all = pod.metadata.annotations.iter().flatten();
-        all.filter(|(key, _)| key.starts_with(caravel_pod::unsupported::APPARMOR_ANNOTATION))
+        all.filter(|(key, _)| key.starts_with(caravel_pod::apparmor::ANNOTATION))
     }
     if !profiles(new).eq(profiles(old)) {
         found.forbidden(

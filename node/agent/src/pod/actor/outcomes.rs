@@ -267,6 +267,7 @@ impl Actor {
             start_failed: false,
             stale: false,
             resized: false,
+            superseded: false,
         };
         match result {
             Ok(running) => {

@@ -79,3 +79,42 @@ fn a_deleted_pod_fails_once_nothing_runs_and_something_never_started() {
         );
     }
 }
+
+#[test]
+fn restarting_all_containers_kills_the_others_and_initializes_again() {
+    let rule =
+        json!({"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}});
+    let pod = pod(
+        json!({"restartPolicy": "Never", "initContainers": [{"name": "init"}],
+        "containers": [{"name": "main", "restartPolicy": "Never", "restartPolicyRules": [rule]}, {"name": "side"}]}),
+    );
+    let (once, again) = (ended(0, 0, 0, 0, 0), ended(1, 1, 0, 12, 13));
+    for (init, code, side, expected) in [
+        (&once, 1, running(0), ""),
+        (&once, 42, running(0), "stop side 0"),
+        (&once, 42, ended(0, 0, 137, 0, 11), "start init"),
+        (&again, 42, ended(0, 0, 0, 0, 5), "start main,start side"),
+    ] {
+        let seen = with(
+            with(ready(), "init", vec![init.clone()]),
+            "side",
+            vec![side],
+        );
+        let mut seen = with(seen, "main", vec![ended(0, 0, code, 1, 10)]);
+        for name in ["init", "main", "side"] {
+            seen.images.insert(name.into(), ImageState::Present);
+        }
+        crate::pod::restart_all::observe(pod.spec.as_ref().unwrap(), &mut seen);
+        let steps = plan(&pod, &seen, at(14))
+            .into_iter()
+            .filter_map(|step| match step {
+                Step::Stop {
+                    container, grace, ..
+                } if container == "side" && code == 42 => Some(format!("stop {container} {grace}")),
+                Step::Start { container, .. } => Some(format!("start {container}")),
+                _ => None,
+            });
+        assert_eq!(Vec::from_iter(steps).join(","), expected);
+        assert_eq!(status(&pod, &seen, None, at(14)).phase.unwrap(), "Running");
+    }
+}

@@ -1,0 +1,66 @@
+//! The OCI runtime that a pod's RuntimeClass names.
+
+use std::path::{Path, PathBuf};
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::node::v1::RuntimeClass;
+
+use crate::sources::api::told;
+use crate::world::World;
+
+/// Each program in it is the handler of its name.
+const DIRECTORY: &str = "/etc/caravel/runtimes";
+/// Names for ordinary Linux containers, which the node runs itself unless the directory has one.
+const BUILT_IN: [&str; 4] = ["caravel", "crun", "runc", "youki"];
+
+/// None for the node's own. A pod that asks for a sandbox such as gVisor's must not run as an ordinary container.
+pub(crate) async fn runtime(world: &World, pod: &Pod) -> Result<Option<PathBuf>, String> {
+    let name = (pod.spec.as_ref()).and_then(|spec| spec.runtime_class_name.as_deref());
+    let Some(name) = name.filter(|name| !name.is_empty()) else {
+        return Ok(None);
+    };
+    let classes = caravel_client::Api::<RuntimeClass>::all(world.api.client());
+    let class = world.api.request(classes.get(name)).await;
+    let class = class.map_err(|error| format!("read RuntimeClass {name:?}: {}", told(&error)))?;
+    find(Path::new(DIRECTORY), &class.handler)
+}
+
+fn find(directory: &Path, handler: &str) -> Result<Option<PathBuf>, String> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut names = Vec::from_iter(entries.filter_map(|it| it.file_name().into_string().ok()));
+    if names.iter().any(|it| it == handler) {
+        return Ok(Some(directory.join(handler)));
+    }
+    if BUILT_IN.contains(&handler) {
+        return Ok(None);
+    }
+    names.extend(BUILT_IN.map(String::from));
+    names.sort();
+    names.dedup();
+    Err(format!(
+        "no runtime for {handler:?} is configured: this node has {}; link its program as {}/{handler}",
+        names.join(", "),
+        directory.display()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_handler_is_a_program_in_the_directory_or_built_in() {
+        let directory = tempfile::tempdir().unwrap();
+        let (directory, crun) = (directory.path(), directory.path().join("crun"));
+        std::os::unix::fs::symlink("/uninstalled", &crun).unwrap();
+        assert_eq!(find(directory, "crun"), Ok(Some(crun)));
+        assert_eq!(find(directory, "runc"), Ok(None));
+        for handler in ["runsc", "../crun", ""] {
+            assert!(
+                find(directory, handler)
+                    .unwrap_err()
+                    .contains("has caravel, crun, runc, youki;")
+            );
+        }
+    }
+}

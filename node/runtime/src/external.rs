@@ -1,0 +1,155 @@
+//! An OCI runtime such as crun or runsc, by the command line that they share with runc.
+
+use std::ffi::OsStr;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+use crate::process::pidfd_open;
+use crate::state::Sandbox;
+
+/// Of each command.
+const TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The runtime of one container.
+pub struct External<'a> {
+    program: &'a Path,
+    /// The container's directory, which is its bundle and is named by its ID.
+    dir: &'a Path,
+}
+
+/// The streams of a new process.
+pub enum Streams {
+    /// The runtime sends the master to the socket at this path.
+    Terminal(PathBuf),
+    /// Stdin, stdout and stderr.
+    Pipes([OwnedFd; 3]),
+}
+
+impl<'a> External<'a> {
+    pub fn of(sandbox: &'a Sandbox, dir: &'a Path) -> Option<Self> {
+        let program = sandbox.spec.runtime.as_deref()?;
+        Some(Self { program, dir })
+    }
+
+    /// Returns the container's process, which the caller adopts as the subreaper.
+    pub fn create(&self, streams: Streams) -> Result<i32, String> {
+        let options = ["--bundle".as_ref(), self.dir.as_os_str()];
+        self.spawn("create", &options, &self.dir.join("init"), streams)
+    }
+
+    /// As [`Self::create`], for the process that `file` describes.
+    pub fn exec(&self, file: &Path, streams: Streams) -> Result<i32, String> {
+        let options = ["--detach".as_ref(), "--process".as_ref(), file.as_os_str()];
+        self.spawn("exec", &options, file, streams)
+    }
+
+    pub fn start(&self) -> Result<(), String> {
+        self.simple(&["start"], &[])
+    }
+
+    pub fn kill(&self, signal: i32) -> Result<(), String> {
+        self.simple(&["kill"], &[&signal.to_string()])
+    }
+
+    pub fn delete(&self) -> Result<(), String> {
+        self.simple(&["delete", "--force"], &[])
+    }
+
+    fn simple(&self, before: &[&str], after: &[&str]) -> Result<(), String> {
+        let log = self.dir.join(format!("{}.log", before[0]));
+        let mut command = self.command(&log);
+        command.args(before).arg(self.id()).args(after);
+        self.run(command, &log)
+    }
+
+    fn spawn(
+        &self,
+        verb: &str,
+        options: &[&OsStr],
+        stem: &Path,
+        streams: Streams,
+    ) -> Result<i32, String> {
+        let (log, pid_file) = (stem.with_extension("runtime"), stem.with_extension("pid"));
+        let mut command = self.command(&log);
+        command
+            .arg(verb)
+            .args(options)
+            .arg("--pid-file")
+            .arg(&pid_file);
+        match streams {
+            Streams::Terminal(socket) => command.arg("--console-socket").arg(socket),
+            Streams::Pipes([stdin, stdout, stderr]) => {
+                command.stdin(stdin).stdout(stdout).stderr(stderr)
+            }
+        };
+        command.arg(self.id());
+        let ran = self.run(command, &log);
+        let pid = std::fs::read_to_string(&pid_file).unwrap_or_default();
+        let _ = std::fs::remove_file(pid_file);
+        ran?;
+        let pid = pid.trim().parse().ok().filter(|it| *it > 1);
+        pid.ok_or_else(|| format!("{} {verb} wrote no process ID", self.program.display()))
+    }
+
+    fn id(&self) -> &OsStr {
+        self.dir.file_name().unwrap_or_default()
+    }
+
+    fn command(&self, log: &Path) -> Command {
+        let mut command = Command::new(self.program);
+        command
+            .arg("--root")
+            .arg(self.dir.join("oci"))
+            .arg("--log")
+            .arg(log);
+        command.args(["--log-format", "json"]);
+        // With these, runc would wait for the container on behalf of the node's systemd unit.
+        command.env_remove("NOTIFY_SOCKET").env_remove("LISTEN_FDS");
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        command
+    }
+
+    fn run(&self, mut command: Command, log: &Path) -> Result<(), String> {
+        let failed =
+            |why: &dyn std::fmt::Display| format!("OCI runtime {}: {why}", self.program.display());
+        let mut child = command.spawn().map_err(|error| failed(&error))?;
+        drop(command);
+        let has_ended = pidfd_open(child.id().cast_signed()).is_ok_and(|process| {
+            let mut watched = [PollFd::new(
+                std::os::fd::AsFd::as_fd(&process),
+                PollFlags::POLLIN,
+            )];
+            let limit = PollTimeout::try_from(TIMEOUT).unwrap_or(PollTimeout::MAX);
+            while poll(&mut watched, limit) == Err(nix::errno::Errno::EINTR) {}
+            watched[0].any() == Some(true)
+        });
+        if !has_ended {
+            let _ = child.kill();
+        }
+        let status = child.wait().map_err(|error| failed(&error))?;
+        let why = last_error(&std::fs::read_to_string(log).unwrap_or_default());
+        let _ = std::fs::remove_file(log);
+        match why {
+            _ if !has_ended => Err(failed(&format!("no answer within {} s", TIMEOUT.as_secs()))),
+            _ if status.success() => Ok(()),
+            Some(why) => Err(failed(&format!("{why:.900}"))),
+            None => Err(failed(&status)),
+        }
+    }
+}
+
+fn last_error(log: &str) -> Option<String> {
+    let entries = log
+        .lines()
+        .rev()
+        .map(serde_json::from_str::<serde_json::Value>);
+    let entry = entries.flatten().find(|it| it["level"] == "error")?;
+    entry["msg"].as_str().map(str::to_owned)
+}

@@ -1,0 +1,107 @@
+//! Gives each pod with a user namespace its own range of the machine's IDs.
+//!
+//! A range is taken by a symlink to the pod's UID. A reboot forgets them, which is harmless: volumes are ID-mapped, so no file keeps one.
+
+use std::fs;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use crate::state::Users;
+
+/// Above what `useradd` and systemd hand out, and below 2^31, where some programs fail.
+const DEFAULT: Range<u32> = 0x7000_0000..0x7FFE_0000;
+
+/// Beside the sandboxes.
+fn directory(sandbox: &Path) -> PathBuf {
+    sandbox
+        .parent()
+        .unwrap_or(sandbox)
+        .with_file_name("id-ranges")
+}
+
+/// The first ID of a free range.
+pub fn take(sandbox: &Path, pod_uid: &str) -> io::Result<u32> {
+    let read = |path| of_kubelet(&fs::read_to_string(path).unwrap_or_default());
+    let ids = match (read("/etc/subuid"), read("/etc/subgid")) {
+        (Ok(users), Ok(groups)) if users == groups => users.unwrap_or(DEFAULT),
+        _ => {
+            return Err(io::Error::other(
+                "the user kubelet needs the same single range in /etc/subuid and /etc/subgid, \
+                with a start and a length that are multiples of 65536 and not 0",
+            ));
+        }
+    };
+    let directory = directory(sandbox);
+    fs::create_dir_all(&directory)?;
+    for first in ids.step_by(Users::COUNT as usize) {
+        match std::os::unix::fs::symlink(pod_uid, directory.join(first.to_string())) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            taken => return taken.map(|()| first),
+        }
+    }
+    Err(io::Error::other("every range of user IDs is in use"))
+}
+
+pub fn release(sandbox: &Path, pod_uid: &str) -> io::Result<()> {
+    for entry in fs::read_dir(directory(sandbox))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        if fs::read_link(entry.path()).is_ok_and(|it| it == Path::new(pod_uid)) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// The range that a subordinate ID file reserves for pods, as the kubelet reads it.
+fn of_kubelet(text: &str) -> Result<Option<Range<u32>>, ()> {
+    let mut lines = text
+        .lines()
+        .filter_map(|it| it.trim().strip_prefix("kubelet:"));
+    let Some(line) = lines.next() else {
+        return Ok(None);
+    };
+    let number =
+        |it: &str| (it.parse().ok()).filter(|it: &u32| *it > 0 && it.is_multiple_of(Users::COUNT));
+    let range = line.split_once(':').and_then(|(start, length)| {
+        let start = number(start)?;
+        Some(start..start.checked_add(number(length)?)?)
+    });
+    range.filter(|_| lines.next().is_none()).map(Some).ok_or(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kubelets_range_is_used_if_it_is_valid() {
+        for (text, range) in [
+            ("me:100000:65536\n", Ok(None)),
+            (
+                "me:1:2\r\nkubelet:65536:131072\r\n",
+                Ok(Some(65536..196_608)),
+            ),
+            ("kubelet:0:65536", Err(())),
+            ("kubelet:100000:65536", Err(())),
+            ("kubelet:4294901760:131072", Err(())),
+            ("kubelet:65536:65536\nkubelet:131072:65536", Err(())),
+        ] {
+            assert_eq!(of_kubelet(text), range, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_range_has_one_pod_until_it_is_released() {
+        let run = tempfile::tempdir().unwrap();
+        let sandbox = run.path().join("sandboxes/any");
+        let first = take(&sandbox, "a").unwrap();
+        assert_eq!(take(&sandbox, "b").unwrap(), first + Users::COUNT);
+        release(&sandbox, "a").unwrap();
+        assert_eq!(take(&sandbox, "c").unwrap(), first);
+        assert_eq!(take(&sandbox, "d").unwrap(), first + 2 * Users::COUNT);
+    }
+}

@@ -1,0 +1,111 @@
+//! Creates a pod's user namespace, and the other namespaces that it has to own.
+//!
+//! A process with threads cannot enter a user namespace, so a short-lived child creates them all.
+#![allow(unsafe_code)]
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use nix::sched::{CloneFlags, setns};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{ForkResult, Pid, fork};
+
+use crate::state::Users;
+
+/// Moves this thread into new namespaces of the `owned` kinds, and keeps their user namespace at `target`.
+pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> {
+    let (mut ours, theirs) = UnixStream::pair()?;
+    // SAFETY: the child makes only system calls, and ends without running a destructor.
+    let child = match unsafe { fork() }? {
+        ForkResult::Child => hold(theirs.as_raw_fd(), [CloneFlags::CLONE_NEWUSER, owned]),
+        ForkResult::Parent { child } => Holder(child),
+    };
+    drop(theirs);
+    let proc = Path::new("/proc").join(child.0.to_string());
+    let mut next_step = || {
+        let mut errno = [0];
+        ours.write_all(&[0])?;
+        ours.read_exact(&mut errno)?;
+        match errno {
+            [0] => Ok(()),
+            [errno] => Err(io::Error::from_raw_os_error(errno.into())),
+        }
+    };
+    next_step().map_err(|error| {
+        io::Error::other(format!(
+            "{error} (is the sysctl user.max_user_namespaces too low?)"
+        ))
+    })?;
+    // Before the other namespaces exist: their files in /proc and /sys go to the user that is root then.
+    for map in ["uid_map", "gid_map"] {
+        fs::write(proc.join(map), format!("0 {first} {}", Users::COUNT))?;
+    }
+    next_step()?;
+    for (name, kind) in [
+        ("net", CloneFlags::CLONE_NEWNET),
+        ("uts", CloneFlags::CLONE_NEWUTS),
+        ("ipc", CloneFlags::CLONE_NEWIPC),
+    ] {
+        if owned.contains(kind) {
+            setns(File::open(proc.join("ns").join(name))?, kind)?;
+        }
+    }
+    super::keep(&proc.join("ns/user"), target)?;
+    let namespace = target.to_owned();
+    Ok(Users { namespace, first })
+}
+
+struct Holder(Pid);
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        let _ = kill(self.0, Signal::SIGKILL);
+        let _ = nix::sys::wait::waitpid(self.0, None);
+    }
+}
+
+/// Takes each step when told to, and answers with its error number. Ends when the daemon does.
+fn hold(socket: i32, steps: [CloneFlags; 2]) -> ! {
+    let mut byte = 0u8;
+    // SAFETY: these calls are async-signal-safe, and the one byte that they point to outlives them.
+    unsafe {
+        // The daemon's listening sockets and pipes must not stay open here.
+        libc::dup2(socket, 0);
+        libc::syscall(libc::SYS_close_range, 1, u32::MAX, 0);
+        for step in steps {
+            if libc::read(0, (&raw mut byte).cast(), 1) != 1 {
+                libc::_exit(1);
+            }
+            byte = nix::sched::unshare(step).map_or_else(|errno| errno as u8, |()| 0);
+            libc::write(0, (&raw const byte).cast(), 1);
+        }
+        libc::read(0, (&raw mut byte).cast(), 1);
+        libc::_exit(0)
+    }
+}
+
+/// Runs `work` with the pod's root as this thread's user. From Linux 6.9 on, nobody else may write the sysctls of the pod's IPC namespace.
+pub fn as_root_of<T>(users: &Users, work: impl FnOnce() -> T) -> T {
+    // SAFETY: the call takes numbers. Unlike the C library's function, it changes this thread alone.
+    let set = |uid: u32| unsafe { libc::syscall(libc::SYS_setresuid, u32::MAX, uid, u32::MAX) };
+    set(users.first);
+    let result = work();
+    set(0);
+    result
+}
+
+/// A value of `net.ipv4.ping_group_range` in the machine's GIDs, which is how the kernel reads what the daemon writes.
+pub fn host_groups(users: &Users, range: &str) -> Option<String> {
+    let numbers = range.split_whitespace().map(|it| it.parse::<u32>().ok());
+    let [low, high] = numbers.collect::<Option<Vec<_>>>()?[..] else {
+        return None;
+    };
+    let high = high.min(Users::COUNT - 1);
+    Some(match low <= high {
+        true => format!("{} {}", users.first + low, users.first + high),
+        false => "1 0".to_owned(),
+    })
+}

@@ -1,0 +1,231 @@
+//! The files of a container in a user namespace: ID-mapped mounts show the image and the volumes with the owners that they have on disk.
+//!
+//! The container sets up its own mounts as a user without rights on the machine, who cannot reach the node's directories. So the shim
+//! stages all that it needs in a mount namespace of its own, which disappears by itself.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::path::{Path, PathBuf};
+
+use libcontainer::syscall::linux::{self, MountAttr};
+use libcontainer::syscall::syscall::create_syscall;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+use oci_spec::runtime::{LinuxDevice, LinuxDeviceType, Mount, Spec};
+
+use crate::state::{Sandbox, Users};
+
+/// Every machine has it, and anybody can reach it. It is covered in the shim's namespace only.
+const STAGE: &str = "/dev/shm";
+const NONE: Option<&str> = None;
+
+/// The shim is in its own mount namespace until this is dropped.
+pub struct Mapper {
+    home: File,
+    users: File,
+    first: u32,
+}
+
+impl Mapper {
+    pub fn enter(users: &Users) -> io::Result<Self> {
+        let mapper = Self {
+            home: File::open("/proc/self/ns/mnt")?,
+            users: File::open(&users.namespace)?,
+            first: users.first,
+        };
+        unshare(CloneFlags::CLONE_NEWNS)?;
+        mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
+        Ok(mapper)
+    }
+
+    /// Mounts a layer of the image at `target`.
+    pub fn layer(&self, source: &Path, target: &Path) -> io::Result<()> {
+        let tree = clone(source)?;
+        self.map(&tree, source)?;
+        attach(&tree, target)
+    }
+
+    /// What the shim has created in the container's root, such as its working directory, is to belong to the pod's root.
+    fn adopt(&self, upper: &Path, rootfs: &Path) -> io::Result<()> {
+        let found = upper.symlink_metadata()?;
+        if found.uid() == 0 {
+            lchown(rootfs, Some(self.first), Some(self.first))?;
+        }
+        if found.is_dir() {
+            for entry in fs::read_dir(upper)? {
+                let name = entry?.file_name();
+                self.adopt(&upper.join(&name), &rootfs.join(&name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the specification with paths that the pod's root can reach.
+    pub fn stage(
+        &self,
+        oci: &Spec,
+        sandbox: &Sandbox,
+        rootfs: &Path,
+        upper: &Path,
+    ) -> io::Result<Spec> {
+        self.adopt(upper, rootfs)?;
+        let mut oci = oci.clone();
+        let mut trees = Vec::new();
+        let mut staged = |tree: OwnedFd| {
+            let path = Path::new(STAGE).join(trees.len().to_string());
+            trees.push((tree, path.clone()));
+            path
+        };
+        if let Some(root) = oci.root_mut() {
+            root.set_path(staged(clone(rootfs)?));
+        }
+        let mut mounts = oci.mounts().clone().unwrap_or_default();
+        for bind in mounts
+            .iter_mut()
+            .filter(|it| it.typ().as_deref() == Some("bind"))
+        {
+            let source = bind.source().clone().unwrap_or_default();
+            // The container's own cgroups do not exist yet, and anybody can reach them.
+            if source.starts_with("/sys/fs/cgroup") {
+                continue;
+            }
+            let tree = clone(&source)?;
+            let has_pod_ids = source.starts_with(rootfs) || sandbox.shm.as_ref() == Some(&source);
+            if !has_pod_ids && !is_exempt(&tree) {
+                self.map(&tree, &source)?;
+            }
+            // Set here, the kernel locks them for the container, which may have the right to mount.
+            let mut options = bind.options().clone().unwrap_or_default();
+            for option in options.extract_if(.., |it| restriction(it).is_some()) {
+                let depth = if option == "rro" {
+                    linux::AT_RECURSIVE
+                } else {
+                    0
+                };
+                set(&tree, restriction(&option).unwrap_or(0), 0, depth)?;
+            }
+            options.retain(|it| it != "rw");
+            bind.set_options(Some(options));
+            bind.set_source(Some(staged(tree)));
+        }
+        let linux = oci.linux_mut().get_or_insert_default();
+        for namespace in linux.namespaces_mut().iter_mut().flatten() {
+            if let Some(path) = namespace
+                .path()
+                .clone()
+                .filter(|it| !it.starts_with("/proc"))
+            {
+                namespace.set_path(Some(staged(clone(&path)?)));
+            }
+        }
+        mount(
+            Some("stage"),
+            STAGE,
+            Some("tmpfs"),
+            MsFlags::MS_NOSUID,
+            Some("mode=755"),
+        )?;
+        for (tree, path) in trees {
+            attach(&tree, &path)?;
+        }
+        for (index, device) in linux.devices_mut().take().iter().flatten().enumerate() {
+            mounts.push(self.device(device, Path::new(STAGE).join(format!("device-{index}")))?);
+        }
+        // A user namespace may mount these two only where it already sees all of one, and parts of the machine's may be covered.
+        for kind in ["proc", "sysfs"] {
+            let target = Path::new(STAGE).join(kind);
+            fs::create_dir(&target)?;
+            mount(Some(kind), &target, Some(kind), MsFlags::empty(), NONE)?;
+        }
+        oci.set_mounts(Some(mounts));
+        Ok(oci)
+    }
+
+    /// A user namespace cannot create devices.
+    fn device(&self, device: &LinuxDevice, source: PathBuf) -> io::Result<Mount> {
+        let kind = match device.typ() {
+            LinuxDeviceType::B => SFlag::S_IFBLK,
+            _ => SFlag::S_IFCHR,
+        };
+        let number = makedev(device.major().unsigned_abs(), device.minor().unsigned_abs());
+        mknod(&source, kind, Mode::empty(), number)?;
+        let id =
+            |id: Option<u32>| Some(self.first + id.filter(|it| *it < Users::COUNT).unwrap_or(0));
+        lchown(&source, id(device.uid()), id(device.gid()))?;
+        let mode = device.file_mode().unwrap_or(0o666) & 0o777;
+        fs::set_permissions(&source, fs::Permissions::from_mode(mode))?;
+        let mut bind = Mount::default();
+        bind.set_destination(device.path().clone());
+        bind.set_typ(Some("bind".into()));
+        bind.set_source(Some(source));
+        bind.set_options(Some(vec!["bind".into()]));
+        Ok(bind)
+    }
+
+    fn map(&self, tree: &OwnedFd, source: &Path) -> io::Result<()> {
+        set(tree, libc::MOUNT_ATTR_IDMAP, self.users.as_raw_fd(), 0).map_err(|error| {
+            io::Error::other(format!(
+                "cannot make an ID-mapped mount of {}: {error}; hostUsers: false needs Linux 6.3, \
+                and file systems with ID-mapped mounts, which NFS lacks",
+                source.display()
+            ))
+        })
+    }
+}
+
+impl Drop for Mapper {
+    fn drop(&mut self) {
+        let _ = setns(&self.home, CloneFlags::CLONE_NEWNS);
+    }
+}
+
+/// Devices and image volumes cannot be mapped, and anybody may read them. Their files belong to nobody in the pod.
+fn is_exempt(tree: &OwnedFd) -> bool {
+    let is_device =
+        rustix::fs::fstat(tree).is_ok_and(|it| it.st_mode & libc::S_IFMT == libc::S_IFCHR);
+    is_device || rustix::fs::fstatfs(tree).is_ok_and(|it| it.f_type == libc::OVERLAYFS_SUPER_MAGIC)
+}
+
+/// The attribute for a mount option.
+pub fn restriction(option: &str) -> Option<u64> {
+    match option {
+        "ro" | "rro" => Some(libc::MOUNT_ATTR_RDONLY),
+        "noexec" => Some(libc::MOUNT_ATTR_NOEXEC),
+        "nodev" => Some(libc::MOUNT_ATTR_NODEV),
+        "nosuid" => Some(libc::MOUNT_ATTR_NOSUID),
+        _ => None,
+    }
+}
+
+fn clone(source: &Path) -> io::Result<OwnedFd> {
+    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | linux::AT_RECURSIVE;
+    let tree = create_syscall().open_tree(libc::AT_FDCWD, source.to_str(), flags);
+    tree.map_err(|error| io::Error::other(format!("{}: {error}", source.display())))
+}
+
+fn set(tree: &OwnedFd, attr_set: u64, users: i32, depth: u32) -> io::Result<()> {
+    let attributes = MountAttr {
+        attr_set,
+        attr_clr: 0,
+        propagation: 0,
+        userns_fd: users.unsigned_abs().into(),
+    };
+    let (flags, size) = (linux::AT_EMPTY_PATH | depth, size_of::<MountAttr>());
+    let set = create_syscall().mount_setattr(tree.as_fd(), Path::new(""), flags, &attributes, size);
+    set.map_err(io::Error::other)
+}
+
+/// Creates the mount point too.
+fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
+    match rustix::fs::fstat(tree)?.st_mode & libc::S_IFMT {
+        libc::S_IFDIR => fs::create_dir(target)?,
+        _ => drop(File::create(target)?),
+    }
+    let target = File::open(target)?;
+    let flags = linux::MOVE_MOUNT_F_EMPTY_PATH | linux::MOVE_MOUNT_T_EMPTY_PATH;
+    let moved = create_syscall().move_mount(tree.as_fd(), None, target.as_fd(), None, flags);
+    moved.map_err(io::Error::other)
+}

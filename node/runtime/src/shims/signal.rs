@@ -1,0 +1,44 @@
+//! Sends a signal to a container.
+
+use super::{Shims, tasks};
+use crate::external::External;
+use crate::runtime::RuntimeError;
+use crate::state::{ContainerState, Process, Started};
+
+impl Shims {
+    pub(super) async fn signal_container(&self, id: &str, signal: i32) -> Result<(), RuntimeError> {
+        match self.read_state(id)? {
+            ContainerState::Running(Started {
+                pid, start_time, ..
+            }) => {
+                if signal != libc::SIGKILL && self.signal_through_runtime(id, signal).await {
+                    return Ok(());
+                }
+                let sent = Process { pid, start_time }.signal(signal).map(drop);
+                sent.map_err(RuntimeError::io(format!("signalling container {id}")))
+            }
+            ContainerState::Creating => Err(RuntimeError::NotRunning(id.to_owned())),
+            ContainerState::Exited(_) | ContainerState::Interrupted(_) => Ok(()),
+            ContainerState::Lost => {
+                if let Ok(order) = self.order(id) {
+                    self.hierarchy.kill(&order.group);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Under a runtime such as runsc, the process that the node knows is the sandbox and not the container's command.
+    async fn signal_through_runtime(&self, id: &str, signal: i32) -> bool {
+        let Some(order) = self
+            .order(id)
+            .ok()
+            .filter(|it| it.sandbox.spec.runtime.is_some())
+        else {
+            return false;
+        };
+        let dir = self.paths.container(id);
+        let kill = move || Ok(External::of(&order.sandbox, &dir).map(|it| it.kill(signal)));
+        matches!(tasks::on_own_thread(kill).await, Ok(Some(Ok(()))))
+    }
+}

@@ -1,0 +1,83 @@
+//! The AppArmor profile that a container asks for. Upstream: `GetProfile` of `pkg/security/apparmor`.
+
+use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod};
+
+/// Followed by a container's name, the older way to choose a profile.
+pub const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Profile<'a> {
+    RuntimeDefault,
+    Localhost(&'a str),
+}
+
+/// The container's field comes first, then its annotation, then the pod's field. None is unconfined.
+pub fn of_container<'a>(pod: &'a Pod, container: &'a Container) -> Option<Profile<'a>> {
+    let read = |profile: &'a AppArmorProfile| match profile.type_.as_str() {
+        "RuntimeDefault" => Some(Profile::RuntimeDefault),
+        "Localhost" => Some(Profile::Localhost(
+            profile.localhost_profile.as_deref().unwrap_or_default(),
+        )),
+        _ => None,
+    };
+    if let Some(own) =
+        (container.security_context.as_ref()).and_then(|it| it.app_armor_profile.as_ref())
+    {
+        return read(own);
+    }
+    let key = format!("{ANNOTATION}{}", container.name);
+    match (pod.metadata.annotations.as_ref()).and_then(|it| it.get(&key)) {
+        Some(text) if text == "runtime/default" => Some(Profile::RuntimeDefault),
+        Some(text) => text.strip_prefix("localhost/").map(Profile::Localhost),
+        None => read(
+            pod.spec
+                .as_ref()?
+                .security_context
+                .as_ref()?
+                .app_armor_profile
+                .as_ref()?,
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn the_nearest_choice_counts() {
+        let context = |kind: Option<&str>| json!({"appArmorProfile": kind.map(|it| json!({"type": it, "localhostProfile": "field"}))});
+        for (own, annotation, of_pod, expected) in [
+            (None, None, None, None),
+            (
+                None,
+                None,
+                Some("RuntimeDefault"),
+                Some(Profile::RuntimeDefault),
+            ),
+            (
+                None,
+                Some("localhost/old"),
+                Some("Localhost"),
+                Some(Profile::Localhost("old")),
+            ),
+            (None, Some("unconfined"), Some("Localhost"), None),
+            (Some("Unconfined"), Some("runtime/default"), None, None),
+            (
+                Some("Localhost"),
+                None,
+                Some("Unconfined"),
+                Some(Profile::Localhost("field")),
+            ),
+        ] {
+            let pod: Pod = serde_json::from_value(json!({
+                "metadata": {"annotations": annotation.map(|it| json!({format!("{ANNOTATION}c"): it}))},
+                "spec": {"securityContext": context(of_pod), "containers": [{"name": "c", "securityContext": context(own)}]},
+            }))
+            .unwrap();
+            let container = &pod.spec.as_ref().unwrap().containers[0];
+            assert_eq!(of_container(&pod, container), expected);
+        }
+    }
+}
