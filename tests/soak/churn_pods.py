@@ -59,7 +59,12 @@ def never_starting(it: Trial) -> None:
 
 @churn
 def device_plugin(it: Trial) -> None:
-    it.passes('test -c /dev/widget -a "$FROM_CDI" = yes', {"resources": {"limits": {"example.com/widget": 1}}})
+    """A Deployment, because a node rejects a pod that arrives while the plugin is down."""
+    probe = {"exec": {"command": ["sh", "-c", 'test -c /dev/widget -a "$FROM_CDI" = yes']}, "periodSeconds": 1}
+    main = container(readinessProbe=probe, resources={"limits": {"example.com/widget": 1}})
+    labels = {"trial": it.name}
+    spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": it.pod_spec(main)}}
+    it.wait(it.create("apps/v1", "Deployment", spec=spec), lambda deployment: deployment.get("status", {}).get("readyReplicas"))
 
 
 @churn

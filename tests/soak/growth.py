@@ -21,3 +21,9 @@ def keeps_growing(samples: Sequence[float], tolerance: float) -> bool:
     """True if the minimum rose from each quarter to the next, by more than `tolerance` both times."""
     second, third, fourth = floors(samples)
     return third - second > tolerance and fourth - third > tolerance
+
+
+def has_risen(samples: Sequence[float]) -> bool:
+    """True if the last quarter never got back to the minimum of the second. This finds a leak that happened only once."""
+    second, _, fourth = floors(samples)
+    return fourth > second

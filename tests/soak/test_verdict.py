@@ -46,6 +46,15 @@ class Verdicts(unittest.TestCase):
                 table, problems = judge_growth([{host: {measure: first + per_round * n}} for n in range(8)])
                 self.assertEqual((len(problems), "LEAK" in table), (is_leak, is_leak))
 
+    def test_a_single_leak_counts_only_for_exact_measures(self) -> None:
+        for measure, series, is_leak in [
+            ("cgroups", [68, 68, 68, 68, 68, 84, 84, 84], True),
+            ("cgroups", [60, 60, 68, 68, 84, 84, 68, 84], False),
+            ("daemon MiB", [68, 68, 68, 68, 68, 84, 84, 84], False),
+        ]:
+            with self.subTest(measure=measure, series=series):
+                self.assertEqual(len(judge_growth([{STEADY_NODE: {measure: value}} for value in series])[1]), is_leak)
+
     def test_churn_must_have_happened(self) -> None:
         worked = Counter({("job", "a"): 10, ("job", "b"): 8, ("attach", "a"): 7})
         self.assertEqual(

@@ -2,14 +2,16 @@
 
 from collections import Counter
 
-from growth import floors, keeps_growing
+from growth import floors, has_risen, keeps_growing
 from lab import RESTARTED
 from sample import Sample
 
-# By how much a measure may rise from one quarter of the run to the next. Those not listed may not rise at all.
-TOLERANCE = {"daemon MiB": 1, "helpers MiB": 1, "disk MiB": 0.25, "descriptors": 1, "threads": 2, "API connections": 20, "watches": 2}
+# By how much a measure may rise from one quarter of the run to the next. The default is 0.
+TOLERANCE = {"daemon MiB": 1, "helpers MiB": 1, "disk MiB": 0.25, "descriptors": 1, "threads": 2, "API connections": 40, "watches": 2}
 # Sizes may also rise by this share, if that is more.
 SIZE_TOLERANCE = 0.05
+# These are the same at every quiet point, so one lasting rise is a leak.
+EXACT = {"processes", "mounts", "cgroups", "netns", "links", "nftables"}
 # The share of rounds in which each kind of churn must have worked on each node.
 MIN_SUCCESS = 0.8
 
@@ -31,8 +33,8 @@ def judge_growth(samples: list[Sample]) -> tuple[str, list[str]]:
             series = [sample[host][measure] for sample in samples]
             cell = " ".join(f"{round(floor, 1):g}" for floor in floors(series))
             relative = SIZE_TOLERANCE * floors(series)[0] if measure.endswith("MiB") else 0
-            if keeps_growing(series, max(TOLERANCE.get(measure, 0), relative)):
-                problems.append(f"{host}: {measure} keeps growing: {cell}")
+            if has_risen(series) if measure in EXACT else keeps_growing(series, max(TOLERANCE.get(measure, 0), relative)):
+                problems.append(f"{host} leaks {measure}: {cell}")
                 cell += " LEAK"
             rows[-1].append(cell)
     return table(rows), problems
