@@ -9,6 +9,7 @@ use k8s_openapi::api::scheduling::v1::PriorityClass;
 use crate::resource::{Resource, Typed};
 
 mod disruption_budget;
+pub mod extended_usage;
 mod limit_range;
 mod pod_preset;
 pub mod priority_class;

@@ -4,11 +4,12 @@
 //! The quota controller lowers it.
 
 use super::{Admission, New, Old};
-use caravel_api::{ApiError, time};
+use caravel_api::{ApiError, Kind, ObjectName, time};
 use caravel_pod::resources::{self, ResourceList, limited, requested};
 use caravel_pod::spec::containers;
-use caravel_registry::policy::usage;
+use caravel_registry::policy::{extended_usage, usage};
 use k8s_openapi::api::core::v1::{Pod, PodSpec, ResourceQuota, ResourceRequirements};
+use k8s_openapi::api::resource::v1::ResourceClaim;
 
 pub(super) fn charge(
     write: &mut Admission<'_>,
@@ -46,6 +47,9 @@ pub(super) fn charge(
             .map(|old| usage::of_object(&target.row, old.as_any(), now))
             .unwrap_or_default();
         let mut more = usage::of_object(&target.row, object.as_any(), now);
+        if let Some(claim) = object.typed::<ResourceClaim>().filter(|_| old.is_none()) {
+            more.extend(as_extended(write, claim));
+        }
         more.retain(|resource, amount| {
             if let Some(before) = before.get(resource) {
                 *amount = amount.sub(before);
@@ -64,6 +68,28 @@ pub(super) fn charge(
         write.update_with(&quota)?;
     }
     Ok(())
+}
+
+/// The scheduler's claim for a pod's extended resources was paid for with the pod.
+fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
+    let uid =
+        extended_usage::made_for(claim).filter(|_| write.user.name == "system:kube-scheduler");
+    let pod = uid.and_then(|uid| {
+        write
+            .snapshot
+            .by_uid(uid)
+            .filter(|it| Pod::row().prefix(None).contains(&it.key))?
+            .decode::<Pod>()
+            .ok()
+    });
+    let class = |name: &str| {
+        write
+            .snapshot
+            .get(&ObjectName::cluster(name))
+            .ok()
+            .flatten()
+    };
+    extended_usage::of_claim(claim, class, pod.as_deref(), time::now())
 }
 
 fn fits(

@@ -2,15 +2,17 @@
 //!
 //! Admission raises `status.used` together with each object, so a count that missed one is refused as stale.
 
+use std::collections::HashSet;
+
 use caravel_api::{Kind, ObjectName, Quantity};
 use caravel_pod::resources::{self, ResourceList};
-use caravel_registry::policy::usage;
+use caravel_registry::policy::{extended_usage, usage};
 use caravel_store::{Snapshot, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
 };
-use k8s_openapi::api::resource::v1::ResourceClaim;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 
 use crate::action::{Action, Plan};
 use crate::row::{Changed, Row, Situation, itself, neighbours, on, on_any};
@@ -24,6 +26,7 @@ pub const CONTROLLER: Row = Row {
         on::<Pod>(neighbours::<ResourceQuota>),
         on::<Service>(neighbours::<ResourceQuota>),
         on::<PersistentVolumeClaim>(neighbours::<ResourceQuota>),
+        on::<DeviceClass>(every_quota),
         on_any(came_or_went),
     ],
     reconcile,
@@ -35,6 +38,11 @@ fn came_or_went(changed: &Changed<'_>) -> Vec<ObjectName> {
     } else {
         Vec::new()
     }
+}
+
+fn every_quota(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let all = changed.cluster.list(&ResourceQuota::row().prefix(None));
+    all.map(|entry| entry.key.object()).collect()
 }
 
 fn reconcile(
@@ -57,6 +65,7 @@ fn reconcile(
         .map(|(name, _)| (name.clone(), Quantity::from_value(0)))
         .collect();
     if usage::scopes(&quota).is_empty() {
+        resources::add(&mut all, &as_extended(cluster, namespace, now)?);
         for row in cluster.catalog().stored().filter(|row| {
             row.is_namespaced()
                 && usage::of_count(row, 0)
@@ -90,6 +99,32 @@ fn reconcile(
         }
     }
     Ok(plan)
+}
+
+/// Anyone can mark a claim as made for a pod, so a pod pays for one at most.
+fn as_extended(
+    cluster: &Snapshot,
+    namespace: Option<&str>,
+    now: Timestamp,
+) -> Result<ResourceList, Undecodable> {
+    let (mut used, mut paid) = (ResourceList::new(), HashSet::new());
+    let class = |name: &str| cluster.get(&ObjectName::cluster(name)).ok().flatten();
+    for claim in cluster.all::<ResourceClaim>(namespace) {
+        let claim = claim?;
+        let uid = extended_usage::made_for(&claim).filter(|uid| paid.insert((*uid).to_owned()));
+        let pod = uid.and_then(|uid| {
+            cluster
+                .by_uid(uid)
+                .filter(|it| Pod::row().prefix(None).contains(&it.key))?
+                .decode::<Pod>()
+                .ok()
+        });
+        resources::add(
+            &mut used,
+            &extended_usage::of_claim(&claim, class, pod.as_deref(), now),
+        );
+    }
+    Ok(used)
 }
 
 fn sum<K: Kind>(

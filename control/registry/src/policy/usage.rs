@@ -34,6 +34,9 @@ pub const COUNTED: &[&str] = &[
     "services",
 ];
 
+/// After a class's name: the devices that claims request of it.
+pub(super) const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
+
 /// `scopes` and `scopeSelector` as one list.
 pub fn scopes(quota: &ResourceQuota) -> Vec<Scope> {
     let Some(spec) = &quota.spec else {
@@ -194,7 +197,7 @@ pub fn of_object(row: &Row, object: &dyn Any, now: Timestamp) -> ResourceList {
 }
 
 /// Devices by class. Of a request's alternatives, the largest of each class counts.
-fn devices(claim: &ResourceClaim) -> ResourceList {
+pub(super) fn devices(claim: &ResourceClaim) -> ResourceList {
     /// An allocation holds no more.
     const ALL: i64 = 32;
     let requests = claim
@@ -211,9 +214,7 @@ fn devices(claim: &ResourceClaim) -> ResourceList {
         let mut largest = ResourceList::new();
         for (class, count) in exact.chain(choices.map(|it| (&it.device_class_name, it.count))) {
             let count = Quantity::from_value(count.unwrap_or(ALL));
-            let known = largest
-                .entry(format!("{class}.deviceclass.resource.k8s.io/devices"))
-                .or_insert(count);
+            let known = largest.entry(format!("{class}{DEVICES}")).or_insert(count);
             if count > *known {
                 *known = count;
             }
