@@ -123,10 +123,18 @@ fn status(write: &Admission<'_>, new: &ResourceClaimStatus, old: &ResourceClaimS
         if !(may("arbitrary-node:", "driver", namespace, driver)
             || on_node && may("associated-node:", "driver", namespace, driver))
         {
+            let verb = if on_node {
+                "associated-node:update"
+            } else {
+                "arbitrary-node:update"
+            };
+            let refused =
+                Attributes::resource(write.user, verb, GROUP, "resourceclaims", namespace);
+            let refused = refused.sub("driver").named(driver).forbidden_message("");
             return Err((
                 "status.devices",
                 format!(
-                    r#"changing status.devices requires resource="resourceclaims/driver" permission for {driver:?}"#
+                    r#"changing status.devices requires resource="resourceclaims/driver" permission: {refused}"#
                 ),
             ));
         }
