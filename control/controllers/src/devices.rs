@@ -5,3 +5,6 @@ pub mod eviction;
 pub mod pod_claims;
 pub mod release;
 pub mod taints;
+
+#[cfg(test)]
+mod tests;

@@ -19,7 +19,7 @@ use crate::pod::PodView;
 
 pub(crate) mod binding;
 mod capacity;
-pub(crate) mod extended;
+mod extended;
 pub(crate) mod grant;
 mod inventory;
 mod pool;
@@ -321,3 +321,6 @@ fn claims_of(pod: &Pod, objects: &impl Lookup) -> Result<Vec<Arc<ResourceClaim>>
     let ordered: BTreeMap<_, _> = all.into_values().collect();
     Ok(ordered.into_values().collect())
 }
+
+#[cfg(test)]
+mod tests;

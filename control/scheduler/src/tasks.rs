@@ -53,6 +53,7 @@ pub async fn run(
                 config: config.clone(),
                 epoch,
                 events,
+                turns: Arc::default(),
             }));
         }
         let ended = tokio::select! {

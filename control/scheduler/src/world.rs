@@ -41,6 +41,7 @@ pub struct World {
     pub config: Arc<Config>,
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
+    pub turns: Arc<claims::Turns>,
 }
 
 impl World {

@@ -48,8 +48,8 @@ fn users(changed: &Changed<'_>) -> Vec<ObjectName> {
             claims::allocation(&it).is_some() && claims::consumers(&it).len() < MAX_CONSUMERS
         })
     };
-    if !owners.is_empty() || !takes_more(changed.entry) || changed.previous.is_some_and(takes_more)
-    {
+    // A new claim has no allocation, and the first listing wakes every pod anyway.
+    if !owners.is_empty() || !takes_more(changed.entry) || changed.previous.is_none_or(takes_more) {
         return owners;
     }
     in_namespace(changed, true, |pod| {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use caravel_api::ObjectName;
 use caravel_controllers::devices::claims::{FINALIZER, generated};
 use caravel_pod::spec::is_sidecar;
+use caravel_registry::policy::extended_usage::{ANNOTATION, IMPLICIT};
 use k8s_openapi::api::core::v1::{Container, ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{
     DeviceClaim, DeviceClass, DeviceRequest, ExactDeviceRequest, ResourceClaim, ResourceClaimSpec,
@@ -14,11 +15,6 @@ use k8s_openapi::api::resource::v1::{
 
 use super::capacity::amount;
 use crate::lookup::Lookup;
-
-/// Marks such a claim.
-pub const ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
-/// With a class's name, the resource that every class provides.
-const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
 
 /// By resource name.
 pub type Classes = BTreeMap<String, Arc<DeviceClass>>;

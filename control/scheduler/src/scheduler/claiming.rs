@@ -10,6 +10,7 @@ use caravel_api::{Kind, ObjectName, Revision, time};
 use caravel_controllers::Action;
 use caravel_controllers::action::name_of;
 use caravel_controllers::devices::claims;
+use caravel_registry::policy::extended_usage::made_for;
 use caravel_store::{Entry, Snapshot};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 use super::Scheduler;
 use crate::decide::Refusal;
 use crate::devices::grant::{Grants, withdraw};
-use crate::devices::{PLUGIN, binding, extended};
+use crate::devices::{PLUGIN, binding};
 use crate::explain::explain;
 use crate::pod::{PodView, uid_of};
 use crate::step::{Claimed, Work};
@@ -265,8 +266,7 @@ impl Scheduler {
             .filter(|it| all.contains(&it.key) && it.meta.namespace == name_of(&**pod).namespace);
         let mut actions = Vec::new();
         for claim in owned.filter_map(|it| it.decode::<ResourceClaim>().ok()) {
-            let annotations = claim.metadata.annotations.as_ref();
-            if annotations.is_some_and(|it| it.contains_key(extended::ANNOTATION)) {
+            if made_for(&claim) == Some(uid_of(pod)) {
                 actions.extend(withdraw(&claim, uid_of(pod)));
                 let exists = claim.metadata.deletion_timestamp.is_none();
                 actions.extend(exists.then(|| Action::delete(&*claim)));
@@ -324,3 +324,6 @@ fn new_claims(grants: &Grants) -> impl Iterator<Item = ObjectName> {
 fn pre_bind(why: &str) -> String {
     format!("running PreBind plugin {PLUGIN:?}: {why}")
 }
+
+#[cfg(test)]
+mod tests;

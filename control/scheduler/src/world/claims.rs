@@ -1,7 +1,7 @@
-//! Writes a pod's allocations and reservations. Pods that share a claim conflict, so each write is decided on the stored claim.
+//! Writes a pod's allocations and reservations. Each write is decided on the stored claim, which others change too.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use caravel_api::{ApiError, Kind, ObjectName, Revision};
@@ -10,6 +10,7 @@ use caravel_controllers::action::name_of;
 use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus};
 use k8s_openapi::api::resource::v1::ResourceClaim;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep};
 
 use super::{DEADLINE, POLL, World};
@@ -18,7 +19,24 @@ use crate::pod::{needs_node, uid_of};
 use crate::step::Claimed;
 
 /// Writes to one object, of which all but two are conflicts.
-const WRITES: u32 = 40;
+const WRITES: u32 = 12;
+
+/// Pods that share a claim take turns, or all but one of each round of writes would conflict.
+#[derive(Default)]
+pub struct Turns(parking_lot::Mutex<HashMap<ObjectName, Weak<Mutex<()>>>>);
+
+impl Turns {
+    async fn take(&self, claim: &ObjectName) -> OwnedMutexGuard<()> {
+        let turn = {
+            let mut all = self.0.lock();
+            all.retain(|_, it| it.strong_count() > 0);
+            let turn = all.get(claim).and_then(Weak::upgrade).unwrap_or_default();
+            all.insert(claim.clone(), Arc::downgrade(&turn));
+            turn
+        };
+        turn.lock_owned().await
+    }
+}
 
 impl World {
     pub(super) async fn claim(&self, pod: &Pod, grants: Grants) -> Claimed {
@@ -59,6 +77,7 @@ impl World {
                 waiting(pod, snapshot)?;
                 grant.next_write(&stored, pod)
             };
+            let _turn = self.turns.take(&name).await;
             self.converge(&name, next).await?;
             names.insert(name.name);
         }

@@ -1,0 +1,89 @@
+//! The plans of the three controllers.
+
+use super::{eviction, pod_claims, release};
+use crate::testing::{plan, plan_after};
+
+const TEMPLATE: &str = "{apiVersion: resource.k8s.io/v1, kind: ResourceClaimTemplate, metadata: {name: t, namespace: ns}, spec: {spec: {}}}";
+const OURS: &str = "finalizers: [resource.kubernetes.io/delete-protection]";
+const GENERATED: &str = "ownerReferences: [{apiVersion: v1, kind: Pod, name: p, uid: u, controller: true}], annotations: {resource.kubernetes.io/pod-claim-name: e}";
+const RESERVED: &str = "allocation: {}, reservedFor: [{resource: pods, name: p, uid: u}]";
+const RECORDED: &str = "resourceClaimStatuses: [{name: e, resourceClaimName: c}]";
+
+fn pod(spec: &str, status: &str) -> String {
+    format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: ns, uid: u}}, spec: {{containers: [], resourceClaims: [{{name: e, resourceClaimTemplateName: t}}], {spec}}}, status: {{{status}}}}}"
+    )
+}
+
+fn claim(metadata: &str, status: &str) -> String {
+    format!(
+        "{{apiVersion: resource.k8s.io/v1, kind: ResourceClaim, metadata: {{name: c, namespace: ns, {metadata}}}, spec: {{}}, status: {{{status}}}}}"
+    )
+}
+
+#[tokio::test]
+#[rustfmt::skip]
+async fn claims_are_generated_recorded_and_reserved() {
+    let (template, create) = (TEMPLATE.to_owned(), "create resourceclaim ns/p-e-*");
+    for (objects, expected) in [
+        (vec![pod("", ""), template.clone()], create),
+        (vec![pod("", "phase: Failed"), template.clone()], ""),
+        (vec![pod("", ""), claim(GENERATED, "")], "status pod ns/p"),
+        (vec![pod("", RECORDED), claim(GENERATED, "allocation: {}")], ""),
+        (vec![pod("", RECORDED), claim("", ""), template.clone()], create),
+        (vec![pod("", "resourceClaimStatuses: [{name: e}]"), template.clone()], ""),
+        (vec![pod("nodeName: n1", RECORDED), claim(GENERATED, "allocation: {}")], "status resourceclaim ns/c"),
+        (vec![pod("nodeName: n1", RECORDED), claim(GENERATED, RESERVED)], ""),
+        (vec![pod("", "")], r#"event Warning FailedResourceClaimCreation: PodResourceClaim e: resource claim template "t": resourceclaimtemplate.resource.k8s.io "t" not found"#),
+    ] {
+        assert_eq!(plan(&pod_claims::CONTROLLER, "ns/p", &objects).await.trim(), expected, "{objects:?}");
+    }
+}
+
+#[tokio::test]
+#[rustfmt::skip]
+async fn claims_are_released() {
+    let deleted = format!("{OURS}, deletionTimestamp: '2026-01-01T00:00:00Z'");
+    let (status, update) = ("status resourceclaim ns/c", "update resourceclaim ns/c");
+    for (seconds, objects, expected) in [
+        (0, vec![claim(OURS, RESERVED), pod("", "")], ""),
+        (0, vec![claim(&deleted, RESERVED), pod("", "")], ""),
+        (0, vec![claim(OURS, RESERVED), pod("", "phase: Succeeded")], status),
+        (0, vec![claim(OURS, RESERVED)], status),
+        (0, vec![claim(OURS, "allocation: {}, reservedFor: [{resource: jobs, name: j, uid: j}]")], ""),
+        (0, vec![claim(OURS, "allocation: {}")], ""),
+        (0, vec![claim(&deleted, "allocation: {}")], status),
+        (0, vec![claim(&deleted, "")], update),
+        (0, vec![claim(OURS, "")], "again at 2026-01-01T00:01:30Z"),
+        (30, vec![claim(OURS, "")], update),
+        (0, vec![claim(GENERATED, ""), pod("", "")], ""),
+        (0, vec![claim(GENERATED, ""), pod("", "phase: Failed")], "delete resourceclaim ns/c"),
+    ] {
+        assert_eq!(plan_after(seconds, &release::CONTROLLER, "ns/c", &objects).await.trim(), expected, "{objects:?}");
+    }
+}
+
+#[tokio::test]
+#[rustfmt::skip]
+async fn a_taint_evicts_when_its_toleration_expires() {
+    let evicted = "status pod ns/p\ndelete pod ns/p";
+    for (device, effect, tolerations, expected) in [
+        ("a", "NoExecute", "", evicted),
+        ("b", "NoExecute", "", ""),
+        ("a", "NoSchedule", "", ""),
+        ("a", "NoExecute", "{key: other, operator: Exists}", evicted),
+        ("a", "NoExecute", "{key: k, tolerationSeconds: 60}", evicted),
+        ("a", "NoExecute", "{key: k, tolerationSeconds: 90}", "again at 2026-01-01T00:01:30Z"),
+        ("a", "NoExecute", "{key: k, tolerationSeconds: 1}, {operator: Exists}", ""),
+    ] {
+        let taint = format!("{{key: k, effect: {effect}, timeAdded: '2026-01-01T00:00:00Z'}}");
+        let slice = format!("ResourceSlice, spec: {{driver: d, nodeName: n1, pool: {{name: p, generation: 1, resourceSliceCount: 1}}, devices: [{{name: {device}, taints: [{taint}]}}]}}");
+        let rule = format!("DeviceTaintRule, spec: {{deviceSelector: {{device: {device}}}, taint: {taint}}}");
+        let allocation = format!("allocation: {{devices: {{results: [{{request: r, driver: d, pool: p, device: a, tolerations: [{tolerations}]}}]}}}}");
+        for source in [slice, rule] {
+            let source = format!("{{apiVersion: resource.k8s.io/v1, metadata: {{name: x}}, kind: {source}}}");
+            let objects = [source, pod("nodeName: n1", ""), claim(OURS, &RESERVED.replace("allocation: {}", &allocation))];
+            assert_eq!(plan(&eviction::CONTROLLER, "ns/c", &objects).await.trim(), expected, "{objects:?}");
+        }
+    }
+}

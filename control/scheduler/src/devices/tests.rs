@@ -1,0 +1,356 @@
+//! Slices and claims in, allocations out. Objects are YAML in flow style.
+
+use std::time::Duration;
+
+use caravel_api::Kind;
+use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceSlice};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::lookup::Listed;
+
+/// `base` with `spec` added to its spec.
+fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, spec: &str) -> K {
+    for (key, value) in
+        caravel_yaml::from_str::<BTreeMap<String, Value>>(&format!("{{{spec}}}")).unwrap()
+    {
+        base[key] = value;
+    }
+    let namespace = if K::row().kind == "ResourceClaim" || K::row().kind == "Pod" {
+        "ns"
+    } else {
+        ""
+    };
+    serde_json::from_value(
+        json!({"metadata": {"name": name, "namespace": namespace, "uid": name}, "spec": base}),
+    )
+    .unwrap()
+}
+
+/// Plays lines of `slice SPEC`, `rule SPEC`, `class NAME SPEC` and `NODE CLAIM [& CLAIM] => EXPECTED`. Allocations stay.
+fn play(script: &str) -> Vec<AllocationResult> {
+    let (mut objects, mut inventory, mut all) =
+        (Listed::default(), Inventory::default(), Vec::new());
+    objects.add::<DeviceClass>(object("any", json!({}), ""));
+    for (number, line) in script.lines().enumerate() {
+        let (verb, rest) = line.trim().split_once(' ').unwrap();
+        let name = format!("o{number}");
+        match verb {
+            "slice" => {
+                let mut base = json!({"driver": "d.io", "pool": {"name": name, "generation": 1, "resourceSliceCount": 1}});
+                if !["allNodes", "nodeSelector", "perDevice"]
+                    .iter()
+                    .any(|it| rest.contains(it))
+                {
+                    base["nodeName"] = "n1".into();
+                }
+                inventory.set_slice(
+                    &name,
+                    Some(Arc::new(object::<ResourceSlice>(&name, base, rest))),
+                );
+            }
+            "rule" => objects.add::<DeviceTaintRule>(object(&name, json!({}), rest)),
+            "class" => {
+                let (name, spec) = rest.split_once(' ').unwrap();
+                objects.add::<DeviceClass>(object(name, json!({}), spec));
+            }
+            node => {
+                let (claims, expected) = rest.split_once(" => ").unwrap();
+                let got = allocate(node, claims, &mut objects, &inventory).map(|grants| {
+                    all.extend(grants.new_allocations().cloned());
+                    grants
+                        .new_allocations()
+                        .for_each(|it| inventory.usage.add(it));
+                    grants
+                        .new_allocations()
+                        .map(show)
+                        .collect::<Vec<_>>()
+                        .join(" & ")
+                });
+                let got =
+                    got.unwrap_or_else(|why| why.replace("cannot allocate all claims", "none"));
+                assert_eq!(got, expected, "line {} of\n{script}", number + 1);
+            }
+        }
+    }
+    all
+}
+
+/// In a claim, `ONE` is a request `r` for any device, and `ANY` the class that has them all.
+fn allocate(
+    node: &str,
+    claims: &str,
+    objects: &mut Listed,
+    inventory: &Inventory,
+) -> Result<Grants, String> {
+    let claims = claims
+        .replace("ONE", "requests: [{name: r, exactly: {ANY}}]")
+        .replace("ANY", "deviceClassName: any");
+    let mut entries = Vec::new();
+    for (index, devices) in claims.split(" & ").enumerate() {
+        let name = format!("c{index}");
+        objects.add::<ResourceClaim>(object(&name, json!({}), &format!("devices: {{{devices}}}")));
+        entries.push(json!({"name": name, "resourceClaimName": name}));
+    }
+    let pod: Arc<Pod> = Arc::new(object(
+        "p",
+        json!({"containers": [], "resourceClaims": entries}),
+        "",
+    ));
+    let devices = Devices::read(&pod, &PodView::read(&pod), objects, &|_| false);
+    let demand = devices.demand.ok_or(devices.refusal.unwrap_or_default())?;
+    let node = NodeView {
+        name: node.to_owned(),
+        labels: [("rack".to_owned(), node.to_owned())].into(),
+        ..NodeView::default()
+    };
+    demand.judge(&node, inventory)?;
+    Ok(demand.grants(&node.name).unwrap())
+}
+
+fn show(allocation: &AllocationResult) -> String {
+    let each = claims::results(allocation).iter().map(|it| {
+        let consumed = it.consumed_capacity.iter().flatten();
+        let consumed: String = consumed
+            .map(|(_, amount)| format!(":{}", amount.0))
+            .collect();
+        format!("{}={}{consumed}", it.request, it.device)
+    });
+    each.collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn counts_selectors_and_admin_access() {
+    play(
+        "slice devices: [{name: a}, {name: b, attributes: {big: {bool: true}}}, {name: c}, {name: d}]
+        class big selectors: [{cel: {expression: \"has(device.attributes['d.io'].big)\"}}]
+        n2 ONE => none
+        n1 requests: [{name: r, exactly: {ANY, count: 5}}] => none
+        n1 requests: [{name: r, exactly: {ANY, count: 33}}] => claim ns/c0: number of requested devices 33 exceeds the claim limit of 32
+        n1 requests: [{name: r, exactly: {deviceClassName: x}}] => request r: device class x does not exist
+        n1 requests: [{name: r, exactly: {ANY, derivedAttributes: [{name: a, expression: b}]}}] => request r: derivedAttributes is not supported
+        n1 requests: [{name: r, exactly: {ANY, selectors: [{cel: {expression: \"device.attributes['d.io'].big\"}}]}}] => claim ns/c0: selector #0: CEL runtime error: no such key: big
+        n1 requests: [{name: r, exactly: {ANY, count: 2}}] & requests: [{name: s, exactly: {deviceClassName: big}}] => r=a r=c & s=b
+        n1 requests: [{name: r, exactly: {ANY, allocationMode: All}}] => none
+        n1 requests: [{name: r, exactly: {ANY, allocationMode: All, adminAccess: true}}] => r=a r=b r=c r=d
+        n1 ONE & ONE => none
+        n1 ONE => r=d
+        n1 ONE => none",
+    );
+}
+
+#[test]
+fn constraints_and_alternatives() {
+    play(
+        "slice devices: [{name: a, attributes: {numa: {int: 0}}}, {name: x}, {name: b, attributes: {numa: {int: 1}}}, {name: c, attributes: {d.io/numa: {int: 1}}}, {name: d, attributes: {numa: {int: 0}}}, {name: e, attributes: {numa: {int: 1}}}]
+        n1 requests: [{name: r, exactly: {ANY, count: 3}}], constraints: [{distinctAttribute: d.io/numa}] => none
+        n1 requests: [{name: r, exactly: {ANY, count: 2}}], constraints: [{matchAttribute: e.com/numa}] => none
+        n1 requests: [{name: r, firstAvailable: [{name: four, ANY, count: 4}, {name: two, ANY, count: 2}]}, {name: s, exactly: {ANY}}], constraints: [{matchAttribute: d.io/numa}] => r/two=b r/two=c s=e
+        n1 requests: [{name: r, firstAvailable: [{name: two, ANY, count: 2}, {name: other, ANY, count: 2}]}], constraints: [{requests: [r/two], distinctAttribute: d.io/numa}] => r/other=a r/other=x",
+    );
+}
+
+#[test]
+fn only_complete_and_valid_pools_count() {
+    play(
+        "slice pool: {name: p, generation: 1, resourceSliceCount: 1}, devices: [{name: old}]
+        slice pool: {name: p, generation: 2, resourceSliceCount: 2}, devices: [{name: a}]
+        n1 ONE => none
+        slice devices: [{name: x}]
+        n1 requests: [{name: r, exactly: {ANY, allocationMode: All}}] => claim ns/c0, request r: asks for all devices, but resource pool d.io/p is currently being updated
+        slice pool: {name: p, generation: 2, resourceSliceCount: 2}, nodeName: n2, devices: [{name: b}]
+        n1 requests: [{name: r, exactly: {ANY, allocationMode: All}}] => r=x r=a
+        slice pool: {name: q, generation: 1, resourceSliceCount: 2}, devices: [{name: twin}]
+        slice pool: {name: q, generation: 1, resourceSliceCount: 2}, devices: [{name: twin}]
+        n1 ONE => invalid resource pools were encountered: d.io/q: duplicate device name twin
+        n2 ONE => r=b
+        n2 ONE => none",
+    );
+}
+
+#[test]
+fn taints() {
+    play(
+        "slice devices: [{name: a, taints: [{key: k, value: v, effect: NoSchedule}]}, {name: b}, {name: c, taints: [{key: k, effect: None}]}]
+        rule deviceSelector: {device: b}, taint: {key: l, effect: NoExecute}
+        rule taint: {key: selects-nothing, effect: NoSchedule}
+        n1 ONE => r=c
+        n1 requests: [{name: r, exactly: {ANY, tolerations: [{key: k, value: w}, {key: l, effect: NoSchedule}]}}] => none
+        n1 requests: [{name: r, exactly: {ANY, tolerations: [{key: k, value: v}]}}] => r=a
+        n1 requests: [{name: r, exactly: {ANY, tolerations: [{operator: Exists}]}}] => r=b",
+    );
+}
+
+#[test]
+fn partitions_share_counters_across_nodes() {
+    let part = |name, node, size| {
+        format!(
+            "{{name: {name}, nodeName: {node}, consumesCounters: [{{counterSet: gpu, counters: {{memory: {{value: {size}}}}}}}]}}"
+        )
+    };
+    let parts = [
+        ("whole", "n1", "4Gi"),
+        ("half", "n1", "2Gi"),
+        ("quarter", "n1", "1Gi"),
+        ("far", "n2", "2Gi"),
+        ("last", "n2", "1Gi"),
+    ];
+    play(&format!(
+        "slice pool: {{name: p, generation: 1, resourceSliceCount: 2}}, allNodes: true, sharedCounters: [{{name: gpu, counters: {{memory: {{value: 4Gi}}}}}}]
+        slice pool: {{name: p, generation: 1, resourceSliceCount: 2}}, perDeviceNodeSelection: true, devices: [{}]
+        n1 requests: [{{name: r, exactly: {{ANY, count: 2}}}}] => r=half r=quarter
+        n2 ONE => r=last
+        n2 ONE => none",
+        parts.map(|(name, node, size)| part(name, node, size)).join(", ")
+    ));
+}
+
+#[test]
+fn consumable_capacity() {
+    let wants = |amount| {
+        format!(
+            "requests: [{{name: r, exactly: {{ANY, capacity: {{requests: {{memory: {amount}}}}}}}}}]"
+        )
+    };
+    let [small, odd, large, huge] = ["1Mi", "2500Mi", "4Gi", "5Gi"].map(wants);
+    play(&format!(
+        "slice devices: [{{name: a, allowMultipleAllocations: true, capacity: {{memory: {{value: 8Gi, requestPolicy: {{default: 2Gi, validRange: {{min: 1Gi, max: 4Gi, step: 1Gi}}}}}}}}}}]
+        n1 {huge} => none
+        n1 {small} & {odd} => r=a:1Gi & r=a:3Gi
+        n1 {large} & {small} => none
+        n1 ONE & ONE => r=a:2Gi & r=a:2Gi
+        n1 {small} => none
+        slice devices: [{{name: none}}, {{name: little, capacity: {{memory: {{value: 1Gi}}}}}}, {{name: whole, capacity: {{memory: {{value: 6Gi}}}}}}]
+        n1 {large} => r=whole
+        slice devices: [{{name: b, allowMultipleAllocations: true, capacity: {{memory: {{value: 9Gi, requestPolicy: {{default: 1Gi, validValues: [1Gi, 4Gi]}}}}}}}}]
+        n1 {huge} => none
+        n1 {odd} => r=b:4Gi"
+    ));
+}
+
+#[test]
+fn the_search_is_bounded_and_prunes() {
+    let devices = (0..64).map(|n| {
+        format!(
+            "{{name: d{n}, attributes: {{half: {{bool: {}}}, pair: {{int: {}}}}}}}",
+            n < 31,
+            n % 20
+        )
+    });
+    let devices = devices.collect::<Vec<_>>().join(", ");
+    let last_half = (31..63)
+        .map(|n| format!("r=d{n}"))
+        .collect::<Vec<_>>()
+        .join(" ");
+    play(&format!(
+        "slice devices: [{devices}]
+        n1 requests: [{{name: r, exactly: {{ANY, count: 21}}}}], constraints: [{{distinctAttribute: d.io/pair}}] => timed out trying to allocate devices
+        n1 requests: [{{name: r, exactly: {{ANY, count: 16}}}}, {{name: s, exactly: {{ANY, selectors: [{{cel: {{expression: 'false'}}}}]}}}}] => none
+        n1 requests: [{{name: r, exactly: {{ANY, count: 32}}}}], constraints: [{{matchAttribute: d.io/half}}] => {last_half}
+        n1 requests: [{{name: r, exactly: {{ANY, count: 16}}}}] & requests: [{{name: r, exactly: {{ANY, count: 17}}}}] => none"
+    ));
+}
+
+#[test]
+fn an_allocation_has_its_nodes_and_configuration() {
+    let all = play(
+        "class tuned config: [{opaque: {driver: d.io, parameters: {from: class}}}]
+        slice devices: [{name: slow, bindingConditions: [Up], bindingFailureConditions: [Down], bindsToNode: true}], allNodes: true
+        slice devices: [{name: a}], allNodes: true
+        slice devices: [{name: b}, {name: c}], nodeSelector: {nodeSelectorTerms: [{matchExpressions: [{key: rack, operator: In, values: [n1]}]}]}
+        n1 ONE => r=a
+        n1 requests: [{name: r, exactly: {deviceClassName: tuned}}, {name: s, firstAvailable: [{name: one, deviceClassName: tuned}, {name: two, ANY}]}], config: [{requests: [s/two], opaque: {driver: d.io, parameters: {}}}, {requests: [s], opaque: {driver: d.io, parameters: {from: claim}}}] => r=b s/one=c
+        n2 ONE => r=slow",
+    );
+    let [everywhere, rack, slow] =
+        [0, 1, 2].map(|index| serde_json::to_value(&all[index]).unwrap());
+    assert_eq!(everywhere["nodeSelector"], Value::Null);
+    let terms = |it: &Value| it["nodeSelector"]["nodeSelectorTerms"].clone();
+    assert_eq!(
+        terms(&rack),
+        json!([{"matchExpressions": [{"key": "rack", "operator": "In", "values": ["n1"]}]}])
+    );
+    assert_eq!(
+        terms(&slow),
+        json!([{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n2"]}]}])
+    );
+    assert_eq!(
+        rack["devices"]["config"],
+        json!([
+            {"source": "FromClass", "requests": ["r", "s/one"], "opaque": {"driver": "d.io", "parameters": {"from": "class"}}},
+            {"source": "FromClaim", "requests": ["s"], "opaque": {"driver": "d.io", "parameters": {"from": "claim"}}},
+        ])
+    );
+    let since = all[2].allocation_timestamp.clone().unwrap().0;
+    for (condition, seconds, expected) in [
+        ("Other", 4, Ok(Some(Duration::from_secs(6)))),
+        ("Other", 10, Err("device binding timeout: claim=c")),
+        ("Up", 99, Ok(None)),
+        (
+            "Down",
+            0,
+            Err("device binding failed: claim=c, reason=R, message=\"m\""),
+        ),
+    ] {
+        let conditions = json!([{"type": condition, "status": "True", "reason": "R", "message": "m", "lastTransitionTime": time::rfc3339(since)}]);
+        let devices =
+            json!([{"driver": "d.io", "pool": "o1", "device": "slow", "conditions": conditions}]);
+        let claim =
+            json!({"metadata": {"name": "c"}, "status": {"allocation": slow, "devices": devices}});
+        let got = binding::awaited(
+            &serde_json::from_value(claim).unwrap(),
+            Duration::from_secs(10),
+            time::after(since, seconds),
+        );
+        assert_eq!(got, expected.map_err(str::to_owned), "{condition}");
+    }
+}
+
+#[test]
+fn init_containers_borrow_the_devices_of_an_extended_resource() {
+    let one = |name, count, more| {
+        format!(
+            "{{name: {name}, resources: {{requests: {{cpu: '1', e.com/gpu: '{count}'}}}}, {more}}}"
+        )
+    };
+    let init = [
+        one("early", 4, ""),
+        one("side", 1, "restartPolicy: Always"),
+        one("late", 5, ""),
+        one("small", 1, ""),
+    ];
+    let spec = format!(
+        "initContainers: [{}], containers: [{}, {}]",
+        init.join(", "),
+        one("main", 2, ""),
+        one("idle", 0, "")
+    );
+    let classes = [(
+        "e.com/gpu".to_owned(),
+        Arc::new(object("gpu", json!({}), "")),
+    )];
+    let (claim, mappings) = extended::claim(&object("p", json!({}), &spec), &classes.into());
+    let requests = request::spec(&claim)
+        .unwrap()
+        .requests
+        .iter()
+        .flatten()
+        .map(|request| {
+            let users = mappings.iter().filter(|it| it.request_name == request.name);
+            let users: Vec<_> = users.map(|it| it.container_name.as_str()).collect();
+            format!(
+                "{} {} {}",
+                request.name,
+                request.exactly.as_ref().unwrap().count.unwrap(),
+                users.join(",")
+            )
+        });
+    assert_eq!(
+        requests.collect::<Vec<_>>(),
+        [
+            "container-1-request-1 1 side,early",
+            "container-2-request-1 3 early,late",
+            "container-4-request-1 2 main,early,late,small"
+        ]
+    );
+}
