@@ -196,4 +196,5 @@ def pod_resources():
                 print(pod.text(1), container.text(1), device.text(1), device.text(2))
 
 
-{"csi": csi, "devices": devices, "pod-resources": pod_resources}[sys.argv[1]]()
+if __name__ == "__main__":
+    {"csi": csi, "devices": devices, "pod-resources": pod_resources}[sys.argv[1]]()
