@@ -41,3 +41,24 @@ reboot_machine() {
   systemctl reboot
   exit
 }
+
+user() { # POD CLAIM [POD-SPEC-MEMBERS [MOUNT-MEMBERS]]: creates a pod with the claim at /data
+  sleeper "$1" "volumes: [{name: v, persistentVolumeClaim: {claimName: $2}}], ${3:-}" "volumeMounts: [{name: v, mountPath: /data, ${4:-}}]"
+}
+static_volume() { # NAME SPEC-MEMBERS: creates a PersistentVolume and its claim
+  kubectl create --validate=false -f - > /dev/null <<END
+---
+{apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {capacity: {storage: 1Gi}, accessModes: [ReadWriteMany], $2}}
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1},
+ spec: {volumeName: $1, storageClassName: "", accessModes: [ReadWriteMany], resources: {requests: {storage: 1Gi}}}}
+END
+}
+node_metrics() { kubectl get --raw /api/v1/nodes/caravel-vm/proxy/metrics; }
+kill_daemon() { # and wait until the next one serves the API
+  local before
+  before=$(daemon)
+  kill -9 "$before"
+  until_ok 60 sh -c "! [ -e /proc/$before ]"
+  until_ok 600 node_metrics
+}
