@@ -58,7 +58,7 @@ say 'the server is down: its pods get events; other pods start and keep their st
 echo 2 > /proc/sys/vm/drop_caches
 id=$(kubectl get pod v4 -o jsonpath='{.status.containerStatuses[0].containerID}')
 echo 1 > "$(find /sys/fs/cgroup -type d -name "*${id#*://}*" -print -quit)/cgroup.kill"
-until_ok 180 prints "failed to prepare subPath for volumeMount \"v\" of container \"main\": timed out" kubectl get pod v4 -o yaml
+until_ok 180 prints 'subPath for volumeMount "v" of container "main": timed out' kubectl get pod v4 -o 'jsonpath={..waiting.message}'
 say "a container's restart waits for its subPath"
 
 kill_daemon
