@@ -19,8 +19,9 @@ pod root "hostUsers: false, $volumes, securityContext: {sysctls: [{name: kernel.
   "$mounts, workingDir: /new, securityContext: {capabilities: {add: [SYS_ADMIN, NET_ADMIN]}}"
 pod user 'hostUsers: false, shareProcessNamespace: true, securityContext: {runAsUser: 1000, fsGroup: 2000, seccompProfile: {type: RuntimeDefault}}' \
   'stdin: true, tty: true, securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false}, readinessProbe: {exec: {command: [id]}}'
+pod privileged 'hostUsers: false' 'securityContext: {privileged: true}'
 pod high 'hostUsers: false, securityContext: {runAsUser: 70000}' ''
-ready root user
+ready root user privileged
 (($(first_id root) >= 65536 && $(first_id user) >= 65536 && $(first_id root) != $(first_id user))) || die 'the pods share IDs'
 gives '0 0 0 0 hidden 1' inside root \
   'touch /host/made /new/file /bin/new /dev/shm/new; echo $(id -u) $(stat -c %u /bin/sh /host/made /proc/1) $(cat /key/key) $(cat /proc/sys/kernel/shm_rmid_forced)'
@@ -28,17 +29,18 @@ gives 0 on node-1 'stat -c %u /var/lib/kubelet/shared/made'
 inside root 'ip link set eth0 mtu 1300 && mount -t tmpfs none /new && ! mount -o remount,bind,rw /key 2> /dev/null && ! mknod /disk b 8 0 2> /dev/null'
 gives '1000 0 2000 65535' inside user 'echo x > /dev/stderr; echo $(id -u) $(id -G) $(stat -c %u /proc/1/status | sed s/65534/65535/)' 2> /dev/null
 has "$(terminal user)" /dev/pts/
+gives 65534 inside privileged 'stat -c %u $(find /dev -type b) | sort -u'
 eventually 30 shows 'user or group 70000 is above 65535' said high
+pod tracer 'shareProcessNamespace: true' 'securityContext: {capabilities: {add: [SYS_PTRACE, DAC_READ_SEARCH]}}'; ready tracer
+gives '' inside tracer 'ls /proc/1/root/../.. && cat /proc/1/environ && cmp /proc/1/net/route /proc/self/net/route'
 ok "a pod with hostUsers: false is root of its own namespaces only, and its files keep their owners"
 
 handler() { on node-1 "mkdir -p /etc/caravel/runtimes && cd /etc/caravel/runtimes && cat > $1 && chmod +x $1"; }
 handler broken <<< $'#!/bin/sh\nexit 3'
-# crun runs under cgroup v1 or v2, and not under a mix of both, so a machine that has the mix shows it v1.
 handler crun << END
 #!/bin/sh
 echo "\$*" >> $work/calls
-[ -e /sys/fs/cgroup/unified/cgroup.procs ] || exec crun "\$@"
-exec unshare --mount --propagation slave sh -c 'mount -t tmpfs none /sys/fs/cgroup/unified && exec crun "\$@"' crun "\$@"
+exec $(realpath "$(dirname "${BASH_SOURCE[0]}")")/crun-handler "\$@"
 END
 for handler in crun broken runsc; do
   kubectl create -f - > /dev/null <<< "apiVersion: node.k8s.io/v1
@@ -61,7 +63,7 @@ eventually 30 gives 7 field pod/once '{.status.containerStatuses[0].state.termin
 gives out kubectl logs once
 eventually 30 shows 'OCI runtime /etc/caravel/runtimes/broken: exit status: 3' said broken
 eventually 30 shows 'no runtime for "runsc" is configured' said absent
-kubectl delete pod broken absent high once --now > /dev/null
+kubectl delete pod broken absent high once privileged --now > /dev/null
 for verb in ' create --bundle' ' start ' ' exec --detach' ' delete --force'; do (($(calls "$verb") > 0)) || die "crun got no$verb"; done
 ok "a RuntimeClass names an external runtime"
 

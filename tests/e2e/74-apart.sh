@@ -32,11 +32,16 @@ readable=$(lab exec "$node" -- setpriv --reuid=65534 --regid=65534 --clear-group
 is "$readable" '' 'what other users of the node can read'
 ok "other users of a node read nothing of its pods"
 
-said=$(k run apart --image=busybox:1.36 --overrides='{"spec": {"volumes": [{"name": "v", "projected": {"sources": [{"clusterTrustBundle": {"name": "b", "path": "p"}}]}}]}}' 2>&1) || die "$said"
-[[ $said == *'Warning: spec.volumes[0].projected.sources[0].clusterTrustBundle: Caravel does not support'* ]] || die "$said"
+said=$(k create -f - 2>&1 <<< 'apiVersion: v1
+kind: Pod
+metadata: {name: apart}
+spec:
+  containers: [{name: main, image: "busybox:1.36"}]
+  volumes: [{name: v, projected: {sources: [{podCertificate: {signerName: example.com/s, keyType: ED25519, credentialBundlePath: p}}]}}]') || die "$said"
+[[ $said == *'Warning: spec.volumes[0].projected.sources[0].podCertificate: Caravel does not support'* ]] || die "$said"
 k wait --for=jsonpath='{.status.containerStatuses[0].state.waiting.message}' pod/apart --timeout=30s > /dev/null
 said=$(k get pod apart -o jsonpath='{.status.phase} {.status.containerStatuses[0].state.waiting.message}')
-[[ $said == 'Pending '*'does not support trust bundles'* ]] || die "$said"
+[[ $said == 'Pending '*'does not support pod certificates'* ]] || die "$said"
 said=$("$CARAVEL" doctor 2>&1) || true
 [[ $said == *'/apart: spec.volumes[0]'* ]] || die "$said"
 ok 'a pod does not run without a volume source that Caravel lacks'

@@ -68,6 +68,27 @@ def device_plugin(it: Trial) -> None:
 
 
 @churn
+def user_namespace(it: Trial) -> None:
+    it.passes("grep -q 65536 /proc/self/uid_map", hostUsers=False, shareProcessNamespace=True)
+
+
+@churn
+def external_runtime(it: Trial) -> None:
+    it.create("node.k8s.io/v1", "RuntimeClass", namespaced=False, handler="crun")
+    probe = {"exec": {"command": ["true"]}, "periodSeconds": 1}
+    it.wait(it.pod(container(readinessProbe=probe), runtimeClassName=it.name), is_ready)
+
+
+@churn
+def resource_claim(it: Trial) -> None:
+    it.create("resource.k8s.io/v1", "DeviceClass", namespaced=False, spec={})
+    request = {"name": "it", "exactly": {"deviceClassName": it.name}}
+    it.create("resource.k8s.io/v1", "ResourceClaimTemplate", spec={"spec": {"devices": {"requests": [request]}}})
+    claims = [{"name": "gadget", "resourceClaimTemplateName": it.name}]
+    it.passes('test -n "$GADGET_it"', {"resources": {"claims": [{"name": "gadget"}]}}, resourceClaims=claims)
+
+
+@churn
 def service(it: Trial) -> None:
     """The pod calls itself by the Service's name, under a NetworkPolicy."""
     own = {"matchLabels": {"trial": it.name}}

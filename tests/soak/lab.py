@@ -1,8 +1,10 @@
-"""The soak test's lab: its hosts, and the test CSI driver and device plugin on each node."""
+"""The soak test's lab: its hosts, and the test drivers, device plugin and runtime handler on each node."""
 
 import base64
 import json
 import os
+import re
+import shlex
 import shutil
 import signal
 import ssl
@@ -17,7 +19,8 @@ STEADY_NODE, KILLED_NODE, REBOOTED_NODE = NODES = ("node-1", "node-2", "node-3")
 STEADY_SERVER, KILLED_SERVER, _ = SERVERS = ("server-1", "server-2", "server-3")
 RESTARTED = (KILLED_NODE, REBOOTED_NODE, KILLED_SERVER)
 
-PLUGINS = f"/var/lib/caravel-tests/grpc/bin/python {Path(__file__).resolve().parents[1]}/e2e/node_plugins.py"
+E2E = Path(__file__).resolve().parents[1] / "e2e"
+PLUGINS = ["node_plugins.py csi", "node_plugins.py devices", "dra_driver.py v1"]
 CDI_SPEC = {
     "cdiVersion": "0.6.0",
     "kind": "example.com/widget",
@@ -60,7 +63,11 @@ class Lab:
         tls = self.credentials()
         self.servers = {host["name"]: Server(f"{host['address']}:6443", tls) for host in record["hosts"] if host["name"] in SERVERS}
         self.server = self.servers[STEADY_SERVER]
+        steady = next(host["address"] for host in record["hosts"] if host["name"] == STEADY_SERVER)
+        config = (self.dir / "kubeconfig.yaml").read_text()
+        (self.work / "kubeconfig").write_text(re.sub("server: .*", f"server: https://{steady}:6443", config))
         for node in NODES:
+            self.shell(node, f"mkdir -p /etc/caravel/runtimes; ln -s {E2E}/crun-handler /etc/caravel/runtimes/crun")
             self.start_plugins(node)
 
     def credentials(self) -> ssl.SSLContext:
@@ -78,8 +85,9 @@ class Lab:
     def start_plugins(self, node: str) -> None:
         """Each is restarted when it exits, as in a DaemonSet, and has a process group of its own. They end with their host."""
         script = f"mkdir -p /var/run/cdi; echo '{json.dumps(CDI_SPEC)}' > /var/run/cdi/widget.json"
-        for kind in ("csi", "devices"):
-            loop = f"while :; do {PLUGINS} {kind} {self.work} {node}; sleep 1; done"
+        script += f"\nexport PATH={shlex.quote(os.environ['PATH'])}"
+        for plugin in PLUGINS:
+            loop = f"while :; do /var/lib/caravel-tests/grpc/bin/python -B {E2E}/{plugin} {self.work} {node}; sleep 1; done"
             script += f"\nsetsid sh -c '{loop}' >> {self.dir}/logs/plugin.log 2>&1 < /dev/null & echo $!"
         self.plugins[node] = [int(pid) for pid in self.shell(node, script).split()]
 

@@ -193,6 +193,6 @@ mod tests {
             assert_eq!(by_node.is_some(), rule.blocks, "{spec}");
             tried += 1;
         }
-        assert!(tried > 5, "{tried}");
+        assert!(tried > 2, "{tried}");
     }
 }

@@ -38,6 +38,8 @@ struct Claim {
     pods: BTreeSet<String>,
     /// Every driver that may have prepared something, with the devices that it named.
     drivers: BTreeMap<String, Vec<Device>>,
+    /// `driver/pool/device` of the allocation that is prepared.
+    allocation: BTreeSet<String>,
     /// The boot in which all of them had prepared it.
     prepared_in: Option<String>,
 }
@@ -60,6 +62,10 @@ impl Dra {
             claims: Record::open(data_dir.join("claims.json"))?,
             turns: Locks::default(),
         })
+    }
+
+    pub fn is_used_by(&self, pod_uid: &str) -> bool {
+        (self.claims.lock().values()).any(|it| it.pods.contains(pod_uid))
     }
 
     /// The container's claims, each with the devices that are meant for this container.

@@ -171,6 +171,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         let null = OpenOptions::new().read(true).write(true).open("/dev/null");
         null.map(OwnedFd::from).map_err(|error| error.to_string())
     };
+    let starting = crate::removal::postpone(dir).ok_or("the container is gone")?;
     let order: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
     let order = order.ok_or("the container is gone")?;
     let external = External::of(&order.sandbox, dir);
@@ -213,6 +214,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         ),
     };
     let _ = std::fs::remove_file(&console_path);
+    drop(starting);
     let pid = started?;
     let terminal = match console {
         Some(listener) => {

@@ -41,6 +41,7 @@ mod paths;
 mod process;
 mod protocol;
 mod record;
+mod removal;
 mod sandbox;
 mod seccomp;
 pub mod shim;

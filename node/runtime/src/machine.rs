@@ -41,6 +41,16 @@ impl DeviceNode {
     }
 
     pub fn of(device: &crate::spec::Device) -> std::io::Result<Option<DeviceNode>> {
+        let [mode, uid, gid] = device.access;
+        Ok(Self::on_machine(device)?.map(|node| DeviceNode {
+            mode: mode.map_or(node.mode, |it| it & 0o777),
+            uid: uid.unwrap_or(node.uid),
+            gid: gid.unwrap_or(node.gid),
+            ..node
+        }))
+    }
+
+    fn on_machine(device: &crate::spec::Device) -> std::io::Result<Option<DeviceNode>> {
         let Some((block, major, minor)) = device.number else {
             return Self::read(&device.source);
         };

@@ -185,7 +185,12 @@ impl Shims {
     /// Runs `caravel shim <verb> <dir>` up to its report.
     async fn shim(&self, verb: &str, dir: &Path) -> Result<Report, RuntimeError> {
         let spawn = RuntimeError::io(format!("running {}", self.config.program.display()));
-        let mut child = program::command(&self.config.program)
+        let mut command = program::command(&self.config.program);
+        if verb == "pause" {
+            // The pod may be able to read it, and the daemon's may hold a join token.
+            command.env_clear();
+        }
+        let mut child = command
             .args([OsStr::new("shim"), OsStr::new(verb), dir.as_os_str()])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

@@ -160,6 +160,8 @@ pub struct Device {
     /// Whether it is a block device, and its major and minor number. With these, `source` is not read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub number: Option<(bool, i64, i64)>,
+    /// Its mode, user and group in the container, where they are not those of `source`.
+    pub access: [Option<u32>; 3],
 }
 
 /// A program of the machine that runs at a stage of the container's life.

@@ -8,6 +8,8 @@ use crate::downward::{self, Facts};
 use crate::error::Cause;
 use crate::needs::{Objects, request};
 
+mod trust_bundle;
+
 /// One file of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct File {
@@ -70,10 +72,17 @@ pub fn files(
             downward_api(s.items.as_deref(), mode, pod, facts)
         } else if let Some(s) = &source.service_account_token {
             token(s, mode, pod, objects)
+        } else if let Some(s) = &source.cluster_trust_bundle {
+            let Access { mode, user } = mode.with(None, s.user);
+            let text = trust_bundle::certificates(s, &objects.trust_bundles).map_err(Cause::Field);
+            let file = text.map(|it| File {
+                content: it.into_bytes(),
+                mode,
+                user,
+            });
+            file.and_then(|file| Ok(Files::from([(inside(&s.path)?, file)])))
         } else {
-            Err(Cause::Unsupported(
-                "clusterTrustBundle or podCertificate projection".into(),
-            ))
+            Err(Cause::Unsupported("podCertificate projection".into()))
         };
         match part {
             Ok(part) => all.extend(part),

@@ -26,6 +26,8 @@ pub struct Needs {
     pub claims: BTreeSet<String>,
     /// Tokens of the Pod's service account.
     pub tokens: BTreeSet<TokenRequest>,
+    /// Whether it projects a ClusterTrustBundle.
+    pub trust_bundles: bool,
 }
 
 /// What was fetched. What is not in here does not exist.
@@ -41,6 +43,8 @@ pub struct Objects {
     pub published: BTreeMap<String, std::path::PathBuf>,
     /// Tokens, or why there is none.
     pub tokens: BTreeMap<TokenRequest, Result<String, String>>,
+    /// All that the cluster has.
+    pub trust_bundles: Vec<k8s_openapi::api::certificates::v1::ClusterTrustBundle>,
 }
 
 /// A claim and its volume.
@@ -76,6 +80,7 @@ pub fn needs(pod: &Pod) -> Needs {
             if let Some(source) = &source.secret {
                 needs.secrets.insert(source.name.clone());
             }
+            needs.trust_bundles |= source.cluster_trust_bundle.is_some();
             if let Some(token) = &source.service_account_token {
                 needs.tokens.insert(request(token));
             }

@@ -151,12 +151,21 @@ fn empty_dir(
     if let Some(medium) = source.medium.as_deref().filter(unknown).filter(|_| fresh) {
         return Err(Cause::Field(format!("unknown storage medium {medium:?}")));
     }
-    let huge = source
-        .medium
-        .as_deref()
-        .filter(|it| it.starts_with("HugePages"));
+    // It is mounted already, or is the plain directory that an earlier release made of it.
+    let has_files = std::fs::read_dir(dir).is_ok_and(|mut it| it.next().is_some());
+    let huge = (source.medium.as_deref()).filter(|it| it.starts_with("HugePages") && !has_files);
     let page_size = huge.map(|medium| huge_pages::page_size(pod, medium));
-    let page_size = page_size.transpose().map_err(Cause::Field)?;
+    let page_size = page_size
+        .filter(|it| fresh || it.is_ok())
+        .transpose()
+        .map_err(Cause::Field)?;
+    // After a reboot, what is mounted here is new although the directory is not.
+    let mounts = page_size.is_some() || source.medium.as_deref() == Some("Memory");
+    let is_new = fresh
+        || mounts
+            && !mounter
+                .below(dir)
+                .is_ok_and(|all| all.iter().any(|it| it == dir));
     create(dir)?;
     if let Some(bytes) = page_size {
         let what = FileSystem {
@@ -178,8 +187,7 @@ fn empty_dir(
             .tmpfs(dir, bytes)
             .map_err(io("mount tmpfs on", dir))?;
     }
-    // After a reboot, what is mounted here is new although the directory is not.
-    if fresh || page_size.is_some() || source.mode.is_some() {
+    if is_new {
         // Anyone in the pod may write, as upstream has it; with a group, what is made inside belongs to it.
         let is_tmpfs = source.medium.as_deref() == Some("Memory");
         let default = if is_tmpfs { 0o1777 } else { 0o777 };

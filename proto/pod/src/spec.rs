@@ -2,6 +2,9 @@
 
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, PodSpec};
 
+/// The values of a volume mount's `bindMountOptions`.
+pub const BIND_MOUNT_OPTIONS: [&str; 3] = ["nodev", "noexec", "nosuid"];
+
 /// Priorities from here up belong to the built-in classes `system-*-critical`.
 pub const CRITICAL: i32 = 2_000_000_000;
 

@@ -8,9 +8,6 @@ pub fn of_pod(pod: &Pod) -> Option<&'static str> {
     let volumes = pod.spec.as_ref()?.volumes.iter().flatten();
     let projected = volumes.flat_map(|it| &it.projected);
     let mut sources = projected.flat_map(|it| &it.sources).flatten();
-    sources.find_map(|it| match (&it.cluster_trust_bundle, &it.pod_certificate) {
-        (Some(_), _) => Some("trust bundles (clusterTrustBundle)"),
-        (_, Some(_)) => Some("pod certificates (podCertificate)"),
-        _ => None,
-    })
+    let has_certificate = sources.any(|it| it.pod_certificate.is_some());
+    has_certificate.then_some("pod certificates (podCertificate)")
 }

@@ -132,15 +132,13 @@ async fn concurrent_evictions_spend_a_budget_exactly() {
 #[tokio::test]
 async fn an_unsupported_field_is_accepted_with_a_warning() {
     let [api, _] = servers().await;
-    let bundle = json!({"clusterTrustBundle": {"name": "b", "path": "p"}});
+    let source = json!({"podCertificate": {"signerName": "example.com/s", "keyType": "ED25519", "credentialBundlePath": "p"}});
     for (field, value, expected) in [
         ("hostUsers", json!(false), None),
         (
             "volumes",
-            json!([{"name": "v", "projected": {"sources": [bundle]}}]),
-            Some(
-                "clusterTrustBundle: Caravel does not support this source of a projected volume; nodes will not start",
-            ),
+            json!([{"name": "v", "projected": {"sources": [source]}}]),
+            Some("podCertificate: Caravel does not support pod certificates; nodes will not start"),
         ),
         (
             "schedulingGroup",

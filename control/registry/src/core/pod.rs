@@ -13,7 +13,8 @@ pub mod normalise;
 pub mod placement;
 pub mod probe;
 pub mod resize;
-pub mod security;
+pub mod references;
+mod security;
 pub mod spec;
 pub mod status;
 pub mod update;
@@ -119,6 +120,7 @@ impl Strategy for Pod {
         {
             found.forbidden(&at.child("ephemeralContainers"), "cannot be set on create");
         }
+        references::validate(&mut found, spec, &at);
         // Only here: earlier releases stored such pods and templates, and they must stay writable.
         for (name, value) in [
             ("setHostnameAsFQDN", spec.set_hostname_as_fqdn),

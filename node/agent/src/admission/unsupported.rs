@@ -52,13 +52,14 @@ mod tests {
     fn a_pod_runs_unless_it_depends_on_what_is_missing() {
         let profile = |kind: &str| json!({"securityContext": {"appArmorProfile": {"type": kind}}});
         let with = |kind| json!({"containers": [profile(kind)]});
-        let bundle = json!({"volumes": [{"projected": {"sources": [{"clusterTrustBundle": {}}]}}]});
+        let certificate =
+            json!({"volumes": [{"projected": {"sources": [{"podCertificate": {}}]}}]});
         for (spec, ran, has_apparmor, runs) in [
             (with("RuntimeDefault"), false, false, true),
             (with("Localhost"), false, false, false),
             (with("Localhost"), false, true, true),
             (with("Localhost"), true, false, true),
-            (bundle, false, true, false),
+            (certificate, false, true, false),
         ] {
             let status =
                 json!({"containerStatuses": [{"containerID": ran.then_some("caravel://1")}]});

@@ -90,7 +90,7 @@ pub(crate) fn environment(
         let value = match (&variable.value, &variable.value_from) {
             (_, Some(source)) => {
                 let value = match &source.file_key_ref {
-                    Some(file) => super::env_file::value(volumes, file).map_err(EnvError)?,
+                    Some(file) => super::env_file::value(pod, volumes, file).map_err(EnvError)?,
                     None => from(pod, container, namespace, source, objects, facts)?,
                 };
                 let Some(value) = value else { continue };

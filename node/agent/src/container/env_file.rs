@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use k8s_openapi::api::core::v1::FileKeySelector;
+use k8s_openapi::api::core::v1::{FileKeySelector, Pod};
 
 /// None if the key is optional, and missing or empty.
 pub(super) fn value(
+    pod: &Pod,
     volumes: &BTreeMap<String, PathBuf>,
     source: &FileKeySelector,
 ) -> Result<Option<Vec<u8>>, String> {
@@ -18,9 +19,12 @@ pub(super) fn value(
         volume_name,
         optional,
     } = source;
-    let volume = volumes.get(volume_name);
+    // Reading any other kind could block.
+    let mut all = pod.spec.iter().flat_map(|it| &it.volumes).flatten();
+    let is_empty_dir = all.any(|it| it.name == *volume_name && it.empty_dir.is_some());
+    let volume = volumes.get(volume_name).filter(|_| is_empty_dir);
     let volume = volume.ok_or_else(|| {
-        format!("cannot find the volume {volume_name:?} referenced by FileKeyRef")
+        format!("cannot find the emptyDir volume {volume_name:?} referenced by FileKeyRef")
     })?;
     let text = caravel_runtime::read_inside(volume, path).map_err(|error| error.to_string());
     let found = text.and_then(|text| find(&text, key));

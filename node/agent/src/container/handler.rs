@@ -8,7 +8,7 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use crate::sources::api::told;
 use crate::world::World;
 
-/// Each program in it is the handler of its name.
+/// Each program in it is the handler of its name. `default` also runs the pods without a class.
 const DIRECTORY: &str = "/etc/caravel/runtimes";
 /// Names for ordinary Linux containers, which the node runs itself unless the directory has one.
 const BUILT_IN: [&str; 4] = ["caravel", "crun", "runc", "youki"];
@@ -17,7 +17,8 @@ const BUILT_IN: [&str; 4] = ["caravel", "crun", "runc", "youki"];
 pub(crate) async fn runtime(world: &World, pod: &Pod) -> Result<Option<PathBuf>, String> {
     let name = (pod.spec.as_ref()).and_then(|spec| spec.runtime_class_name.as_deref());
     let Some(name) = name.filter(|name| !name.is_empty()) else {
-        return Ok(None);
+        let default = Path::new(DIRECTORY).join("default");
+        return Ok(default.symlink_metadata().is_ok().then_some(default));
     };
     let classes = caravel_client::Api::<RuntimeClass>::all(world.api.client());
     let class = world.api.request(classes.get(name)).await;

@@ -145,6 +145,14 @@ pub(crate) fn huge_pages_of_pod(
         .collect()
 }
 
+/// The page sizes of which a container gets none unless it has a limit: all but those that the pod shares by a limit of its own.
+pub(crate) fn closed_page_sizes(spec: &PodSpec, sizes: &huge_pages::Reserved) -> Vec<String> {
+    let limits = spec.resources.iter().flat_map(|it| &it.limits).flatten();
+    let shared = Vec::from_iter(limits.filter_map(|it| huge_pages::page_size(it.0)));
+    let closed = sizes.keys().filter(|it| !shared.contains(it));
+    closed.map(|it| huge_pages::cgroup_name(*it)).collect()
+}
+
 /// What all pods together may use: the node's allocatable resources.
 pub(crate) fn node(cpu_milli: i64, memory: i64) -> Resources {
     Resources {

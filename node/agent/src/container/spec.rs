@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use caravel_images::Image;
+use caravel_pod::spec::BIND_MOUNT_OPTIONS;
 use caravel_runtime::{
     ContainerSpec, LogSpec, Mount, Propagation, SandboxSpec, Seccomp, Security, UserSpec,
 };
@@ -173,6 +174,15 @@ pub(crate) fn container(
     }
 
     let mounts = container.volume_mounts.iter().flatten();
+    let mut options = mounts
+        .clone()
+        .flat_map(|it| &it.bind_mount_options)
+        .flatten();
+    if let Some(unknown) = options.find(|it| !BIND_MOUNT_OPTIONS.contains(&it.as_str())) {
+        return Err(SpecError::config(format!(
+            "unknown value {unknown:.40?} in bindMountOptions"
+        )));
+    }
     let mut all: Vec<Mount> = mounts
         .zip(&parts.sources)
         .map(|(mount, source)| volume(spec, mount, source.clone()))
@@ -282,13 +292,7 @@ fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
         target: absolute(&mount.mount_path),
         foreign: volumes.any(|v| v.name == mount.name && outlives_the_pod(v)),
         read_only: mount.read_only == Some(true) || is_only_read(spec, &mount.name),
-        options: mount
-            .bind_mount_options
-            .iter()
-            .flatten()
-            .filter(|it| ["noexec", "nodev", "nosuid"].contains(&it.as_str()))
-            .cloned()
-            .collect(),
+        options: mount.bind_mount_options.clone().unwrap_or_default(),
         recursive_read_only: matches!(
             mount.recursive_read_only.as_deref(),
             Some("Enabled" | "IfPossible")

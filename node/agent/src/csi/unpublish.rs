@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::client::TIMEOUT;
 use super::driver;
 use super::{Use, attachment};
-use crate::plugins::socket::call;
+use crate::plugins::socket::{Failure, call};
 use crate::status::events::Kind;
 use crate::tasks::blocking;
 use crate::world::World;
@@ -79,7 +79,15 @@ async fn one(world: &World, uid: &str, target: &Path, known: &Use) -> Result<(),
         && !hand_over(world, (uid, target), &used)
     {
         let mut client = driver::find(world, &used.driver).await?.client();
-        call(TIMEOUT, location(path), |it| client.node_unstage_volume(it)).await?;
+        let unstaged = call(TIMEOUT, location(path), |it| client.node_unstage_volume(it)).await;
+        if unstaged.as_ref().is_err_and(Failure::is_final) {
+            // Some drivers count each publish, also the one after a reboot, and refuse to unstage until as many have been undone.
+            let _ = call(TIMEOUT, location(target), |it| {
+                client.node_unpublish_volume(it)
+            })
+            .await;
+        }
+        unstaged?;
         remove(path.clone()).await?;
     }
     csi.uses.lock().retain(|owner, uses| {

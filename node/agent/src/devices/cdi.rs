@@ -43,6 +43,9 @@ struct Entry {
     r#type: String,
     major: i64,
     minor: i64,
+    file_mode: Option<u32>,
+    uid: Option<u32>,
+    gid: Option<u32>,
     options: Vec<String>,
     hook_name: String,
     args: Vec<String>,
@@ -110,6 +113,7 @@ fn add(edits: &mut Edits, more: &ContainerEdits) -> Result<(), &'static str> {
             source: node.host_path.unwrap_or(node.path.clone()),
             target: node.path,
             permissions: node.permissions,
+            access: [node.file_mode, node.uid, node.gid],
         });
     }
     for mount in more.mounts.iter().cloned() {
@@ -118,7 +122,10 @@ fn add(edits: &mut Edits, more: &ContainerEdits) -> Result<(), &'static str> {
         }
         let read_only = mount.options.iter().any(|it| it == "ro");
         let source = mount.host_path.unwrap_or_default();
-        (edits.mounts).push(Mount::bind(source, mount.container_path, read_only));
+        let mut options = mount.options;
+        options.retain(|it| caravel_pod::spec::BIND_MOUNT_OPTIONS.contains(&it.as_str()));
+        let bind = Mount::bind(source, mount.container_path, read_only);
+        edits.mounts.push(Mount { options, ..bind });
     }
     edits
         .hooks
@@ -141,7 +148,7 @@ mod tests {
     fn a_device_brings_its_own_edits_and_those_of_its_file() {
         let directory = tempfile::tempdir().unwrap();
         let spec = "\u{feff}kind: a.com/gpu\r\ncontainerEdits: {env: [ALL=1]}\r\ndevices:\r\n\
-            - {name: '0', containerEdits: {env: [ONE=a=b], deviceNodes: [{path: /dev/gpu0}, {path: /b, type: b, major: 1}]}}\r\n\
+            - {name: '0', containerEdits: {env: [ONE=a=b], deviceNodes: [{path: /dev/gpu0}, {path: /b, type: b, major: 1, fileMode: 432, gid: 44}], mounts: [{options: [ro, bind, noexec]}]}}\r\n\
             - {name: '1', containerEdits: {env: [OTHER=1]}}\r\n";
         std::fs::write(directory.path().join("a.yaml"), spec).unwrap();
         std::fs::write(directory.path().join("b.json"), "{").unwrap();
@@ -159,6 +166,8 @@ mod tests {
         );
         assert_eq!(edits.devices[0].source, Path::new("/dev/gpu0"));
         assert_eq!(edits.devices[1].number, Some((true, 1, 0)));
+        assert_eq!(edits.devices[1].access, [Some(0o660), None, Some(44)]);
+        assert!(edits.mounts[0].read_only && edits.mounts[0].options == ["noexec"]);
         let error = of("a.com/gpu=2").unwrap_err();
         assert!(error.starts_with("unresolvable CDI devices a.com/gpu=2"));
         assert!(error.contains("b.json is invalid"), "{error}");

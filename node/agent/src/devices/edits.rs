@@ -31,7 +31,7 @@ impl From<Allocation> for Edits {
             source: it.host_path.into(),
             target: it.container_path.into(),
             permissions: it.permissions,
-            number: None,
+            ..Default::default()
         });
         let annotations = it.annotations.iter();
         let annotated = annotations.filter(|(key, _)| key.starts_with("cdi.k8s.io/"));

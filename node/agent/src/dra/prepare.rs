@@ -1,8 +1,10 @@
 //! Prepares a pod's claims before its sandbox is created, and unprepares each after the last pod that uses it here.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use caravel_kubelet::dra::v1;
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::resource::v1::ResourceClaim;
+use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 
 use super::{Claim, Device, driver, references};
 use crate::sources::api::told;
@@ -44,30 +46,53 @@ fn check(pod: &Pod, claim: &ResourceClaim, is_generated: bool) -> Result<(), &'s
     }
 }
 
+/// A force-deleted pod's claim can be replaced while its devices are still prepared here.
+fn check_predecessor(
+    records: &BTreeMap<String, Claim>,
+    claim: &ResourceClaim,
+) -> Result<(), String> {
+    let meta = &claim.metadata;
+    let old = records.iter().find(|(uid, it)| {
+        Some(&it.name) == meta.name.as_ref()
+            && Some(&it.namespace) == meta.namespace.as_ref()
+            && Some(*uid) != meta.uid.as_ref()
+    });
+    match old {
+        Some((uid, Claim { name, .. })) => Err(format!(
+            "old ResourceClaim with same name {name} and different UID {uid} still exists (previous pod force-deleted?!)"
+        )),
+        None => Ok(()),
+    }
+}
+
 async fn prepare(world: &World, pod: &Pod, claim: &ResourceClaim) -> Result<(), String> {
     let (dra, meta) = (&world.dra, &claim.metadata);
     let uid = meta.uid.clone().unwrap_or_default();
     let _turn = dra.turns.lock(&uid).await;
+    check_predecessor(&dra.claims.lock(), claim)?;
     let known = dra.claims.lock().get(&uid).cloned();
     let mut record = known.unwrap_or_else(|| Claim {
         namespace: meta.namespace.clone().unwrap_or_default(),
         name: meta.name.clone().unwrap_or_default(),
         ..Claim::default()
     });
+    let (names, allocation) = allocated(claim);
+    // The last pod was deleted by force, and the claim has been allocated again.
+    if !record.pods.is_empty() && record.allocation != allocation {
+        return Err(format!(
+            "ResourceClaim {} is still prepared with other devices for an earlier pod",
+            record.name
+        ));
+    }
+    record.allocation = allocation;
     record.pods.extend(pod.metadata.uid.clone());
-    let allocation = claim.status.iter().flat_map(|it| &it.allocation);
-    let results = allocation
-        .flat_map(|it| &it.devices)
-        .flat_map(|it| &it.results);
-    let names = std::collections::BTreeSet::from_iter(results.flatten().map(|it| &it.driver));
-    let is_prepared = record.prepared_in.as_ref() == Some(&world.machine.boot_id)
-        && names.iter().all(|it| record.drivers.contains_key(*it));
+    let is_prepared = record.prepared_in.as_ref() == Some(&world.machine.boot_id);
     if !is_prepared {
         // A driver that is absent has nothing to unprepare, so it is not recorded and does not hold up the pod's deletion.
         let mut drivers = Vec::new();
         for name in names {
-            drivers.push(driver::find(world, name).await?);
-            record.drivers.entry(name.clone()).or_default();
+            drivers.push(driver::find(world, &name).await?);
+            record.drivers.entry(name).or_default();
         }
         record.prepared_in = None;
         save(world, &uid, &record).await?;
@@ -88,6 +113,16 @@ async fn prepare(world: &World, pod: &Pod, claim: &ResourceClaim) -> Result<(), 
         record.prepared_in = Some(world.machine.boot_id.clone());
     }
     save(world, &uid, &record).await
+}
+
+/// The claim's drivers, and its devices as `driver/pool/device`.
+fn allocated(claim: &ResourceClaim) -> (BTreeSet<String>, BTreeSet<String>) {
+    let allocation = claim.status.iter().flat_map(|it| &it.allocation);
+    let devices = allocation.flat_map(|it| &it.devices);
+    let results = devices.flat_map(|it| &it.results).flatten();
+    let name =
+        |it: &DeviceRequestAllocationResult| format!("{}/{}/{}", it.driver, it.pool, it.device);
+    results.map(|it| (it.driver.clone(), name(it))).unzip()
 }
 
 /// The pod's containers are gone.
@@ -151,6 +186,18 @@ impl Claim {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_claim_waits_until_its_predecessor_is_unprepared() {
+        let record = json!({"namespace": "ns", "name": "c", "pods": ["old"]});
+        let records = serde_json::from_value(json!({"uid": record})).unwrap();
+        for (name, uid, is_allowed) in [("c", "uid", true), ("c", "new", false), ("d", "new", true)]
+        {
+            let claim = json!({"metadata": {"namespace": "ns", "name": name, "uid": uid}});
+            let checked = check_predecessor(&records, &serde_json::from_value(claim).unwrap());
+            assert_eq!(checked.is_ok(), is_allowed, "{name} {uid}");
+        }
+    }
 
     #[test]
     fn a_pod_uses_only_a_claim_that_is_reserved_for_it() {

@@ -209,10 +209,9 @@ impl Actor {
         self.watch_limits();
         loop {
             self.look().await;
-            if let Some(spec) = &self.pod.spec {
-                super::restart_all::observe(spec, &mut self.seen);
-            }
             let now = caravel_api::time::now_micro();
+            super::restart_all::observe(&self.pod, &mut self.seen, now);
+            self.seen.holds_claims = self.world.dra.is_used_by(&uid);
             let demand = demands.borrow_and_update().get(&uid).cloned();
             if let Some(demand) = demand {
                 self.follow(demand, now);
@@ -545,6 +544,13 @@ impl Actor {
                         message,
                     );
                 }
+            }
+            Step::Unprepare => {
+                self.seen.unpreparing = true;
+                tasks::step(&mut self.jobs, async move {
+                    steps::unprepare(&world, &pod).await;
+                    Done::Probed
+                });
             }
             Step::CleanUp => {
                 self.seen.cleaning = true;

@@ -37,6 +37,8 @@ pub(crate) struct Observed {
     pub suspended: Option<i64>,
     /// All containers are being killed, to be started again.
     pub restarting: bool,
+    /// A DRA driver may still have devices prepared for the pod.
+    pub holds_claims: bool,
     pub sandbox: Stage<()>,
     /// The pod's address: its own, or the machine's on the host network.
     pub ip: Option<IpAddr>,
@@ -62,6 +64,7 @@ pub(crate) struct Observed {
     /// When the pod began to end: its containers share one grace period.
     pub ending: Option<Timestamp>,
     /// Steps of the pod's end that are under way or done.
+    pub unpreparing: bool,
     pub cleaning: bool,
     pub cleaned: bool,
     pub deleting: bool,

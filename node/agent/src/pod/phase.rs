@@ -35,7 +35,11 @@ impl Phase {
 
 /// The phase to report for an outcome.
 pub(crate) fn phase(pod: &Pod, seen: &Observed, outcome: Phase) -> Phase {
-    if !outcome.over() || !seen.runs() || caravel_pod::status::is_terminal(pod) {
+    // A final phase also frees the pod's claims for other pods.
+    if !outcome.over()
+        || !(seen.runs() || seen.holds_claims)
+        || caravel_pod::status::is_terminal(pod)
+    {
         return outcome;
     }
     let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);

@@ -48,6 +48,8 @@ pub(crate) enum Step {
         container: String,
         message: String,
     },
+    /// Have the DRA drivers unprepare its claims.
+    Unprepare,
     /// Give back everything the pod holds: containers, address, sandbox, volumes.
     CleanUp,
     /// The pod has ended here: take its object away.
@@ -270,6 +272,7 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
         .flat_map(|(name, list)| list.iter().map(move |a| (name, a)))
     {
         if attempt.running()
+            && (attempt.superseded || !seen.restarting)
             && !seen.stopping.contains_key(&attempt.id)
             && !is_still_needed(spec, seen, container)
         {
@@ -296,7 +299,9 @@ fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> 
         // The last word on the containers goes out while they are still known.
         // An eviction does not wait for that: a server on the same full disk accepts no writes.
         let evicted = (seen.termination.as_ref()).is_some_and(|it| it.cause != Cause::Shutdown);
-        if !seen.cleaning && (seen.written || seen.gone || evicted) {
+        if seen.holds_claims && !seen.gone && !evicted {
+            steps.extend((!seen.unpreparing).then_some(Step::Unprepare));
+        } else if !seen.cleaning && (seen.written || seen.gone || evicted) {
             steps.push(Step::CleanUp);
         }
         return steps;

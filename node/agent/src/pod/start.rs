@@ -21,8 +21,8 @@ use crate::container::apparmor;
 use crate::container::env;
 use crate::container::expand::expand_text;
 use crate::container::hosts;
-use crate::container::image_volumes;
 use crate::container::spec::{self, Parts, SpecError};
+use crate::container::{image_volumes, qos};
 use crate::status::events::Kind;
 use crate::tasks::blocking;
 use crate::world::World;
@@ -244,6 +244,13 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
         seccomp_root: world.config.kubelet_dir.join("seccomp"),
     };
     let mut spec = spec::container(pod, container, parts)?;
+    let of_pod = pod
+        .spec
+        .iter()
+        .flat_map(|it| qos::closed_page_sizes(it, &world.machine.huge_pages));
+    for size in of_pod {
+        spec.resources.hugepages.entry(size).or_default();
+    }
     let profile = apparmor::profile(world, pod, container).await;
     spec.security.apparmor = profile.map_err(|message| SpecError {
         reason: "CreateContainerError",
@@ -255,7 +262,7 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
             source: order.volumes.get(&device.name).ok_or_else(missing)?.clone(),
             target: spec::absolute(&device.device_path),
             permissions: spec::device_permissions(pod, &device.name).into(),
-            number: None,
+            ..Default::default()
         });
     }
     edits.apply(&mut spec, |name| own_variables.iter().any(|it| it == name));

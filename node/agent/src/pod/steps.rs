@@ -307,8 +307,16 @@ async fn pull_secrets(world: &World, pod: &Pod) -> Vec<caravel_images::Credentia
 
 /// Gives back everything the pod holds; goes on until it is done.
 pub(crate) async fn clean_up(world: &World, pod: &Pod, containers: Vec<String>) {
+    until_done(pod, || clean_up_once(world, pod, &containers)).await;
+}
+
+pub(crate) async fn unprepare(world: &World, pod: &Pod) {
+    until_done(pod, || crate::dra::prepare::release(world, pod)).await;
+}
+
+async fn until_done<F: Future<Output = Result<(), String>>>(pod: &Pod, attempt: impl Fn() -> F) {
     let mut pause = RETRY / 4;
-    while let Err(message) = clean_up_once(world, pod, &containers).await {
+    while let Err(message) = attempt().await {
         tracing::warn!(
             pod = pod.metadata.name,
             namespace = pod.metadata.namespace,

@@ -1,4 +1,4 @@
-//! `grpc` probes: one call of grpc.health.v1.Health/Check over plain HTTP/2.
+//! `grpc` probes: one call of grpc.health.v1.Health/Check over HTTP/2, in plain text or with TLS.
 //!
 //! Upstream: pkg/probe/grpc. The two messages are small enough to be written by hand.
 
@@ -10,6 +10,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::{Container, GRPCAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::probes::handler;
 
@@ -24,10 +25,18 @@ pub(crate) async fn check(
     let exchange = async {
         let stream =
             handler::connect(container, None, ip, &IntOrString::Int(action.port), timeout).await?;
+        let peer = stream.peer_addr().map_err(|e| e.to_string())?;
+        let service = action.service.as_deref().unwrap_or_default();
+        if action.mode.as_deref() != Some("TLS") {
+            return call(stream, &format!("http://{peer}"), service).await;
+        }
+        let secured = super::trusting::http2_connector()
+            .connect(peer.ip().into(), stream)
+            .await;
         call(
-            TokioIo::new(stream),
-            &caravel_net::host_port(&ip.map(|i| i.to_string()).unwrap_or_default(), action.port),
-            action.service.as_deref().unwrap_or_default(),
+            secured.map_err(|e| e.to_string())?,
+            &format!("https://{peer}"),
+            service,
         )
         .await
     };
@@ -42,15 +51,15 @@ pub(crate) async fn check(
 }
 
 async fn call(
-    stream: TokioIo<tokio::net::TcpStream>,
-    authority: &str,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    origin: &str,
     service: &str,
 ) -> Result<(), String> {
     let (mut sender, connection) =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), stream)
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
             .await
             .map_err(|e| e.to_string())?;
-    let request = http::Request::post(format!("http://{authority}/grpc.health.v1.Health/Check"))
+    let request = http::Request::post(format!("{origin}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", "kube-probe/1.37")

@@ -6,9 +6,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http_body_util::{BodyExt, Empty};
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::TcpStream;
@@ -127,38 +129,65 @@ async fn ask(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String>), S
         .body(Empty::new())
         .map_err(|e| e.to_string())?;
     *request.headers_mut() = headers(url, get).map_err(|e| e.to_string())?;
+    let is_http2 = get.protocol.as_deref() == Some("HTTP2");
+    if is_http2 {
+        // HTTP/2 has the scheme and the host in the request's target.
+        let host = request.headers_mut().remove(header::HOST);
+        let host = host
+            .as_ref()
+            .and_then(|it| it.to_str().ok())
+            .unwrap_or(url.authority());
+        let target = format!("{}://{host}{}", url.scheme(), request.uri());
+        *request.uri_mut() = target
+            .parse()
+            .map_err(|_| format!("invalid host {host:?}"))?;
+    }
     let host = url.host_str().unwrap_or_default();
     let address = format!("{host}:{}", url.port_or_known_default().unwrap_or(80));
     let stream = TcpStream::connect(&address)
         .await
         .map_err(|e| format!("dial tcp {address}: connect: {}", plain(&e)))?;
     if url.scheme() != "https" {
-        return answer(TokioIo::new(stream), request).await;
+        return answer(TokioIo::new(stream), request, is_http2).await;
     }
     let name = rustls::pki_types::ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
         .map_err(|e| e.to_string())?;
-    let stream = crate::probes::trusting::connector()
+    let connector = match is_http2 {
+        true => crate::probes::trusting::http2_connector(),
+        false => crate::probes::trusting::connector(),
+    };
+    let stream = connector
         .connect(name, stream)
         .await
         .map_err(|e| e.to_string())?;
-    answer(TokioIo::new(stream), request).await
+    answer(TokioIo::new(stream), request, is_http2).await
 }
 
 async fn answer<S>(
     stream: S,
     request: http::Request<Empty<Bytes>>,
+    is_http2: bool,
 ) -> Result<(Page, Option<String>), String>
 where
     S: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
-        .await
-        .map_err(|e| e.to_string())?;
+    let failed = |error: hyper::Error| error.to_string();
+    let (response, connection) = if is_http2 {
+        let opened = http2::handshake(TokioExecutor::new(), stream).await;
+        let (mut sender, connection) = opened.map_err(failed)?;
+        (
+            async move { sender.send_request(request).await }.left_future(),
+            connection.left_future(),
+        )
+    } else {
+        let (mut sender, connection) = http1::handshake(stream).await.map_err(failed)?;
+        (
+            async move { sender.send_request(request).await }.right_future(),
+            connection.right_future(),
+        )
+    };
     let exchange = async {
-        let response = sender
-            .send_request(request)
-            .await
-            .map_err(|e| e.to_string())?;
+        let response = response.await.map_err(failed)?;
         let code = response.status().as_u16();
         let location = response
             .headers()

@@ -52,3 +52,10 @@ static CONFIG: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
 pub(crate) fn connector() -> TlsConnector {
     TlsConnector::from(CONFIG.clone())
 }
+
+/// Offers HTTP/2, and nothing else, by ALPN.
+pub(crate) fn http2_connector() -> TlsConnector {
+    let mut config = ClientConfig::clone(&CONFIG);
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    TlsConnector::from(Arc::new(config))
+}

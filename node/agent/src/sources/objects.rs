@@ -22,11 +22,14 @@ use crate::sources::followed::{self, Followed, Key, Kind};
 
 /// In every namespace, and in every pod that has a token.
 const ROOT_CA: &str = "kube-root-ca.crt";
+const BUNDLES_PERIOD: SignedDuration = SignedDuration::from_secs(60);
 
 #[derive(Default)]
 pub(crate) struct ObjectCache {
     followed: Followed,
     tokens: Mutex<BTreeMap<(String, TokenRequest), Token>>,
+    /// When each pod that projects ClusterTrustBundles reads them again.
+    bundles_due: Mutex<BTreeMap<String, Timestamp>>,
 }
 
 struct Token {
@@ -74,6 +77,18 @@ impl ObjectCache {
             self.followed.used(uid, &key, read.max(newest));
         }
         objects.tokens.extend(tokens);
+        if needs.trust_bundles {
+            let bundles = caravel_client::Api::all(api.client());
+            let all = api.request(bundles.list(&Default::default())).await;
+            let failed = |error| FetchError {
+                kind: "ClusterTrustBundle",
+                name: "*".into(),
+                source: Box::new(error),
+            };
+            objects.trust_bundles = all.map_err(failed)?.items;
+            let due = caravel_api::time::now() + BUNDLES_PERIOD;
+            self.bundles_due.lock().insert(uid.to_owned(), due);
+        }
         Ok(objects)
     }
 
@@ -98,18 +113,20 @@ impl ObjectCache {
         self.followed.waker(uid)
     }
 
-    /// When the first of the pod's tokens is to be renewed.
+    /// When the first of the pod's tokens or trust bundles is to be renewed.
     pub fn renewal(&self, uid: &str) -> Option<Timestamp> {
         self.tokens
             .lock()
             .iter()
             .filter(|((pod, _), _)| pod == uid)
             .map(|(_, token)| token.renew)
+            .chain(self.bundles_due.lock().get(uid).copied())
             .min()
     }
 
     pub fn forget(&self, api: &Api, uid: &str) {
         self.followed.release(api, uid);
+        self.bundles_due.lock().remove(uid);
         self.tokens.lock().retain(|(pod, _), _| pod != uid);
     }
 

@@ -16,6 +16,8 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use oci_spec::runtime::{LinuxDevice, LinuxDeviceType, Mount, Spec};
 
+use crate::oci::is_default_device;
+use crate::spec::ContainerSpec;
 use crate::state::{Sandbox, Users};
 
 /// Every machine has it, and anybody can reach it. It is covered in the shim's namespace only.
@@ -67,7 +69,7 @@ impl Mapper {
     pub fn stage(
         &self,
         oci: &Spec,
-        sandbox: &Sandbox,
+        (spec, sandbox): (&ContainerSpec, &Sandbox),
         rootfs: &Path,
         upper: &Path,
     ) -> io::Result<Spec> {
@@ -131,8 +133,13 @@ impl Mapper {
         for (tree, path) in trees {
             attach(&tree, &path)?;
         }
-        for (index, device) in linux.devices_mut().take().iter().flatten().enumerate() {
-            mounts.push(self.device(device, Path::new(STAGE).join(format!("device-{index}")))?);
+        let devices = linux.devices_mut().take().unwrap_or_default();
+        let devices = devices.iter().filter(|it| !is_default_device(it.path()));
+        for (index, device) in devices.enumerate() {
+            let source = Path::new(STAGE).join(format!("device-{index}"));
+            // A privileged container sees the machine's devices, and must not own them.
+            let is_given = spec.devices.iter().any(|it| it.target == *device.path());
+            mounts.push(self.device(device, source, is_given)?);
         }
         // A user namespace may mount these two only where it already sees all of one, and parts of the machine's may be covered.
         for kind in ["proc", "sysfs"] {
@@ -145,7 +152,7 @@ impl Mapper {
     }
 
     /// A user namespace cannot create devices.
-    fn device(&self, device: &LinuxDevice, source: PathBuf) -> io::Result<Mount> {
+    fn device(&self, device: &LinuxDevice, source: PathBuf, is_given: bool) -> io::Result<Mount> {
         let kind = match device.typ() {
             LinuxDeviceType::B => SFlag::S_IFBLK,
             _ => SFlag::S_IFCHR,
@@ -154,7 +161,9 @@ impl Mapper {
         mknod(&source, kind, Mode::empty(), number)?;
         let id =
             |id: Option<u32>| Some(self.first + id.filter(|it| *it < Users::COUNT).unwrap_or(0));
-        lchown(&source, id(device.uid()), id(device.gid()))?;
+        if is_given {
+            lchown(&source, id(device.uid()), id(device.gid()))?;
+        }
         let mode = device.file_mode().unwrap_or(0o666) & 0o777;
         fs::set_permissions(&source, fs::Permissions::from_mode(mode))?;
         let mut bind = Mount::default();

@@ -81,7 +81,7 @@ pub fn launch(
     };
     match &mapper {
         Some(mapper) => {
-            let staged = mapper.stage(&oci, sandbox, &rootfs, &layer.join("upper"));
+            let staged = mapper.stage(&oci, (spec, sandbox), &rootfs, &layer.join("upper"));
             save(&staged.map_err(|error| error.to_string())?)?;
         }
         None => save(&oci)?,

@@ -3,8 +3,10 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 
+use libcontainer::syscall::syscall::create_syscall;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -51,13 +53,19 @@ fn begin(dir: &Path) -> std::io::Result<Process> {
 
 /// The pod's containers can see this process and may be allowed to trace it, so it has no privileges and an empty root.
 fn start(dir: &Path) -> std::io::Result<Pid> {
-    let users = File::open(dir.join("user")).ok();
+    // The user namespace last: it takes the right to do the rest.
+    let [net, ipc, uts, users] =
+        ["net", "ipc", "uts", "user"].map(|name| File::open(dir.join(name)).ok());
     let root = dir.join("empty");
     std::fs::create_dir_all(&root)?;
-    std::env::set_current_dir(root)?;
+    // A mount that is attached nowhere has no `..`.
+    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
+    let root = create_syscall().open_tree(libc::AT_FDCWD, root.to_str(), flags);
+    let root = root.map_err(std::io::Error::other)?;
+    nix::unistd::fchdir(root.as_raw_fd())?;
     nix::unistd::chroot(".")?;
-    if let Some(users) = users {
-        setns(users, CloneFlags::CLONE_NEWUSER)?;
+    for namespace in [net, ipc, uts, users].into_iter().flatten() {
+        setns(namespace, CloneFlags::empty())?;
     }
     unshare(CloneFlags::CLONE_NEWPID)?;
     nix::unistd::setgroups(&[])?;

@@ -12,6 +12,7 @@ use crate::state::Process;
 /// Blocks.
 pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Result<()> {
     let dir = paths.container(id);
+    let _no_execs = crate::removal::begin(&dir);
     let order: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
     let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);
     if let Some(shim) = shim {

@@ -104,7 +104,7 @@ fn restarting_all_containers_kills_the_others_and_initializes_again() {
         for name in ["init", "main", "side"] {
             seen.images.insert(name.into(), ImageState::Present);
         }
-        crate::pod::restart_all::observe(pod.spec.as_ref().unwrap(), &mut seen);
+        crate::pod::restart_all::observe(&pod, &mut seen, at(14));
         let steps = plan(&pod, &seen, at(14))
             .into_iter()
             .filter_map(|step| match step {
@@ -116,5 +116,51 @@ fn restarting_all_containers_kills_the_others_and_initializes_again() {
             });
         assert_eq!(Vec::from_iter(steps).join(","), expected);
         assert_eq!(status(&pod, &seen, None, at(14)).phase.unwrap(), "Running");
+    }
+}
+
+#[test]
+fn an_exit_restarts_all_containers_once_and_not_after_the_pod_has_finished() {
+    let rule = json!({"action": "RestartAllContainers", "exitCodes": {"operator": "NotIn", "values": [0]}});
+    let side = json!({"name": "side", "restartPolicy": "Always", "restartPolicyRules": [rule]});
+    let pod = pod(
+        json!({"restartPolicy": "Never", "initContainers": [side], "containers": [{"name": "main"}]}),
+    );
+    // As a new daemon finds them: the first exit has had its effect.
+    for (side, main, phase) in [
+        (
+            vec![ended(0, 0, 1, -9, -8), running(1)],
+            running(1),
+            "Running",
+        ),
+        (
+            vec![ended(0, 0, 143, 0, 11)],
+            ended(0, 0, 0, 1, 10),
+            "Succeeded",
+        ),
+        (
+            vec![ended(0, 0, 1, 0, 9)],
+            ended(0, 0, 137, 1, 10),
+            "Running",
+        ),
+    ] {
+        let mut seen = with(with(ready(), "side", side), "main", vec![main]);
+        crate::pod::restart_all::observe(&pod, &mut seen, at(12));
+        assert!(!seen.restarting);
+        assert_eq!(status(&pod, &seen, None, at(12)).phase.unwrap(), phase);
+    }
+}
+
+#[test]
+fn claims_are_unprepared_before_the_phase_is_final() {
+    let pod = pod(json!({"restartPolicy": "Never", "containers": [{"name": "main"}]}));
+    for (holds_claims, phase, step) in [
+        (true, "Running", Step::Unprepare),
+        (false, "Succeeded", Step::CleanUp),
+    ] {
+        let mut seen = with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]);
+        (seen.holds_claims, seen.written) = (holds_claims, true);
+        assert_eq!(status(&pod, &seen, None, at(2)).phase.unwrap(), phase);
+        assert_eq!(plan(&pod, &seen, at(2)), [step]);
     }
 }

@@ -1,0 +1,48 @@
+//! Checks for new pods only: earlier releases stored pods and templates that fail them, and those must stay writable.
+
+use caravel_pod::spec::BIND_MOUNT_OPTIONS;
+use k8s_openapi::api::core::v1::{Container, PodSpec};
+
+use crate::found::{At, Found};
+
+pub(super) fn validate(found: &mut Found, spec: &PodSpec, at: &At) {
+    let inits = spec.init_containers.as_deref().unwrap_or_default();
+    for (list, containers) in [("initContainers", inits), ("containers", &spec.containers)] {
+        for (index, container) in containers.iter().enumerate() {
+            of_container(found, spec, container, &at.child(list).index(index));
+        }
+    }
+}
+
+fn of_container(found: &mut Found, spec: &PodSpec, container: &Container, at: &At) {
+    for (index, variable) in container.env.iter().flatten().enumerate() {
+        let Some(file) = (variable.value_from.as_ref()).and_then(|it| it.file_key_ref.as_ref())
+        else {
+            continue;
+        };
+        let (env, name) = (at.child("env"), file.volume_name.as_str());
+        let variable = env.index(index);
+        let at = variable.child("valueFrom.fileKeyRef.volumeName");
+        match spec.volumes.iter().flatten().find(|it| it.name == name) {
+            None => found.not_found(&at, name),
+            Some(it) if it.empty_dir.is_none() => {
+                found.invalid(&at, name, "referenced volume must be of type emptyDir")
+            }
+            Some(_) => {}
+        }
+    }
+    for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
+        for option in mount.bind_mount_options.iter().flatten() {
+            if !BIND_MOUNT_OPTIONS.contains(&option.as_str()) {
+                let why = "must be one of nodev, noexec and nosuid";
+                found.invalid(
+                    &at.child("volumeMounts")
+                        .index(index)
+                        .child("bindMountOptions"),
+                    option.as_str(),
+                    why,
+                );
+            }
+        }
+    }
+}

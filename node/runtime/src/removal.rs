@@ -1,0 +1,52 @@
+//! Keeps an exec from starting while its container is removed: libcontainer would create the cgroups again, and they would stay.
+
+use std::fs::File;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// An exec that hangs while it starts must not keep a pod from being deleted.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// A lock on a container's directory.
+pub struct Lock(File);
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Closing is not enough while a forked child has the descriptor too.
+        let _ = self.0.unlock();
+    }
+}
+
+/// None if the container is being removed, or has been.
+pub fn postpone(dir: &Path) -> Option<Lock> {
+    let file = File::open(dir).ok()?;
+    file.try_lock_shared().ok()?;
+    dir.join(crate::paths::SPEC).exists().then_some(Lock(file))
+}
+
+/// Waits for the execs that are starting. Blocks.
+pub fn begin(dir: &Path) -> Option<Lock> {
+    let (file, since) = (File::open(dir).ok()?, Instant::now());
+    while file.try_lock().is_err() && since.elapsed() < PATIENCE {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Some(Lock(file))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_exec_starts_once_the_removal_has_begun() {
+        let dir = tempfile::tempdir().unwrap();
+        let spec = dir.path().join(crate::paths::SPEC);
+        std::fs::write(&spec, "").unwrap();
+        assert!(postpone(dir.path()).zip(postpone(dir.path())).is_some());
+        let removing = begin(dir.path());
+        assert!(postpone(dir.path()).is_none());
+        std::fs::remove_file(spec).unwrap();
+        drop(removing);
+        assert!(postpone(dir.path()).is_none());
+    }
+}
