@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use caravel_api::{ObjectName, time};
 use caravel_controllers::action::name_of;
@@ -13,9 +14,9 @@ use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{DeviceTaintRule, ResourceClaim};
 use parking_lot::Mutex;
 
-use crate::cluster::NodeView;
 use crate::lookup::Lookup;
-use crate::pod::PodView;
+use crate::resources::Amounts;
+use crate::volumes::Location;
 
 pub(crate) mod binding;
 mod capacity;
@@ -96,11 +97,12 @@ impl Devices {
     /// `is_pending`: is another pod's allocation for this claim being written?
     pub fn read(
         pod: &Arc<Pod>,
-        view: &PodView,
+        requests: &Amounts,
+        binding_timeout: Duration,
         objects: &impl Lookup,
         is_pending: &dyn Fn(&ObjectName) -> bool,
     ) -> Devices {
-        let requested = view.requests.extended.iter();
+        let requested = requests.extended.iter();
         let classes: extended::Classes = requested
             .filter(|(name, count)| **count > 0 && name.contains('/'))
             .filter_map(|(name, _)| Some((name.clone(), extended::class_of(name, objects)?)))
@@ -108,7 +110,7 @@ impl Devices {
         if classes.is_empty() && claims::entries(pod).is_empty() {
             return Devices::default();
         }
-        let demand = Demand::read(pod, view, classes.clone(), objects, is_pending);
+        let demand = Demand::read(pod, binding_timeout, classes.clone(), objects, is_pending);
         Devices {
             classes,
             refusal: demand.as_ref().err().cloned(),
@@ -116,9 +118,9 @@ impl Devices {
         }
     }
 
-    /// Does the pod get this resource from a claim on this node?
-    pub fn provide(&self, resource: &str, node: &NodeView) -> bool {
-        self.classes.contains_key(resource) && node.allocatable.get(resource) == 0
+    /// Does the pod get this resource from a claim, on a node that advertises this?
+    pub fn provide(&self, resource: &str, allocatable: &Amounts) -> bool {
+        self.classes.contains_key(resource) && allocatable.get(resource) == 0
     }
 
     /// The error of a selector, once nodes have been judged.
@@ -130,7 +132,7 @@ impl Devices {
 impl Demand {
     fn read(
         pod: &Arc<Pod>,
-        view: &PodView,
+        binding_timeout: Duration,
         classes: extended::Classes,
         objects: &impl Lookup,
         is_pending: &dyn Fn(&ObjectName) -> bool,
@@ -140,14 +142,16 @@ impl Demand {
             let name = name_of(&*claim);
             if let Some(allocation) = claims::allocation(&claim) {
                 if claims::consumers(&claim).len() >= MAX_CONSUMERS
-                    && !claims::is_reserved_for(&claim, &view.uid)
+                    && !claims::is_reserved_for(
+                        &claim,
+                        pod.metadata.uid.as_deref().unwrap_or_default(),
+                    )
                 {
                     return Err("resourceclaim in use".to_owned());
                 }
                 allocated.push(Allocated {
                     nodes: allocation.node_selector.as_ref().map(pool::terms),
-                    has_failed: binding::awaited(&claim, view.args.binding_timeout, time::now())
-                        .is_err(),
+                    has_failed: binding::awaited(&claim, binding_timeout, time::now()).is_err(),
                     claim,
                 });
             } else if is_pending(&name) {
@@ -176,12 +180,17 @@ impl Demand {
     }
 
     /// The error is the reason why the node does not fit.
-    pub fn judge(&self, node: &NodeView, inventory: &Inventory) -> Result<(), String> {
+    pub fn judge(
+        &self,
+        node: Location<'_>,
+        allocatable: &Amounts,
+        inventory: &Inventory,
+    ) -> Result<(), String> {
         let found = &mut *self.found.lock();
         if let Some(error) = &found.error {
             return Err(error.clone());
         }
-        if found.nodes.contains_key(&node.name) {
+        if found.nodes.contains_key(node.name) {
             return Ok(());
         }
         let is_usable = |it: &Allocated| {
@@ -198,7 +207,7 @@ impl Demand {
             found.unavailable.extend(unusable);
             return Err("resourceclaim not available on the node".to_owned());
         }
-        let plan = self.plan(node, found)?;
+        let plan = self.plan(allocatable, found)?;
         let picks = match plan.wanted.is_empty() {
             true => Ok(Vec::new()),
             false => search::allocate(
@@ -210,16 +219,16 @@ impl Demand {
             ),
         };
         match picks {
-            Ok(picks) => drop(found.nodes.insert(node.name.clone(), (plan, picks))),
+            Ok(picks) => drop(found.nodes.insert(node.name.to_owned(), (plan, picks))),
             Err(Stop::Unfit(why)) => return Err(why),
             Err(Stop::Error(why)) => return Err(found.error.insert(why).clone()),
         }
         Ok(())
     }
 
-    fn plan(&self, node: &NodeView, found: &mut Found) -> Result<Arc<Plan>, String> {
+    fn plan(&self, allocatable: &Amounts, found: &mut Found) -> Result<Arc<Plan>, String> {
         let mut classes = self.classes.clone();
-        classes.retain(|resource, _| node.allocatable.get(resource) == 0);
+        classes.retain(|resource, _| allocatable.get(resource) == 0);
         let resources: Vec<String> = classes.keys().cloned().collect();
         if let Some(plan) = found.plans.get(&resources) {
             return Ok(plan.clone());

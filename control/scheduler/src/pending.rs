@@ -74,7 +74,13 @@ pub fn explain(pod: &Pod, config: &Config, objects: &impl Lookup) -> Result<Repo
     if profile.filters_by(devices::PLUGIN)
         && (view.may_need_devices() || claims::awaits_claims(pod))
     {
-        view.devices = Devices::read(&pod.clone().into(), &view, objects, &|_| false);
+        view.devices = Devices::read(
+            &pod.clone().into(),
+            &view.requests,
+            view.args.binding_timeout,
+            objects,
+            &|_| false,
+        );
     }
     if let Some(why) = &view.devices.refusal {
         report.notes.push(format!(

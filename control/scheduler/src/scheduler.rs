@@ -148,9 +148,13 @@ impl Scheduler {
             if self.discard_leftovers(&pod, snapshot) {
                 return;
             }
-            view.devices = Devices::read(&pod, &view, snapshot, &|claim| {
-                self.claiming.is_pending(claim)
-            });
+            view.devices = Devices::read(
+                &pod,
+                &view.requests,
+                view.args.binding_timeout,
+                snapshot,
+                &|claim| self.claiming.is_pending(claim),
+            );
         }
         let found = search(&profile, &view, &self.cluster, self.start, opinion);
         if let Some(error) = view.devices.error() {

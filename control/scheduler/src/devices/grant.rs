@@ -8,8 +8,6 @@ use caravel_controllers::devices::claims::{
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 
-use crate::pod::uid_of;
-
 /// What a pod gets on its node.
 #[derive(Debug, Default)]
 pub struct Grants {
@@ -51,7 +49,9 @@ impl Grant {
         }
         match allocation(stored) {
             Some(other) if !is_same(other, &self.allocation) => meanwhile("allocated elsewhere"),
-            Some(_) if is_reserved_for(stored, uid_of(pod)) => Ok(None),
+            Some(_) if is_reserved_for(stored, pod.metadata.uid.as_deref().unwrap_or_default()) => {
+                Ok(None)
+            }
             Some(_) => Ok(Some(Action::update_status(&reserved_for(stored, pod)))),
             None if !self.is_new => meanwhile("deallocated elsewhere"),
             None if !has_finalizer(stored) => {

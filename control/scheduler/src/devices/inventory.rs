@@ -8,7 +8,7 @@ use k8s_openapi::api::resource::v1::{AllocationResult, ResourceSlice};
 
 use super::pool::{Pool, selects, terms};
 use super::usage::Usage;
-use crate::cluster::NodeView;
+use crate::volumes::Location;
 
 /// Driver and pool.
 pub type PoolId = (String, String);
@@ -79,8 +79,8 @@ impl Inventory {
     }
 
     /// The pools that may have devices for a node, by name. A faulty pool is listed if one of its slices may be for the node.
-    pub fn pools_of(&self, node: &NodeView) -> Vec<(&PoolId, &Pool)> {
-        let lists = [Some(node.name.clone()), None].map(|key| self.by_node.get(&key));
+    pub fn pools_of(&self, node: Location<'_>) -> Vec<(&PoolId, &Pool)> {
+        let lists = [Some(node.name.to_owned()), None].map(|key| self.by_node.get(&key));
         let ids: BTreeSet<_> = lists
             .into_iter()
             .flatten()
@@ -100,7 +100,7 @@ fn pool_id(slice: &ResourceSlice) -> PoolId {
     (slice.spec.driver.clone(), slice.spec.pool.name.clone())
 }
 
-fn may_serve(slice: &ResourceSlice, node: &NodeView) -> bool {
+fn may_serve(slice: &ResourceSlice, node: Location<'_>) -> bool {
     match (&slice.spec.node_name, &slice.spec.node_selector) {
         (Some(name), _) => *name == node.name,
         (None, Some(selector)) => selects(&terms(selector), node),

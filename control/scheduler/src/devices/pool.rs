@@ -13,7 +13,7 @@ use k8s_openapi::api::resource::v1::{Device, DeviceAttribute, ResourceSlice};
 
 use super::capacity::amount;
 use super::usage::DeviceId;
-use crate::cluster::NodeView;
+use crate::volumes::Location;
 
 #[derive(Clone, Debug, Default)]
 pub struct Pool {
@@ -136,8 +136,8 @@ pub fn terms(selector: &NodeSelector) -> Arc<[NodeTerm]> {
     terms.map(NodeTerm::read).collect()
 }
 
-pub fn selects(terms: &[NodeTerm], node: &NodeView) -> bool {
-    terms.iter().any(|it| it.matches(&node.name, &node.labels))
+pub fn selects(terms: &[NodeTerm], node: Location<'_>) -> bool {
+    terms.iter().any(|it| it.matches(node.name, node.labels))
 }
 
 impl Offer {
@@ -160,7 +160,7 @@ impl Offer {
         own.or(self.slice.spec.node_selector.as_ref())
     }
 
-    pub fn is_available_on(&self, node: &NodeView) -> bool {
+    pub fn is_available_on(&self, node: Location<'_>) -> bool {
         match (self.node_name(), &self.terms) {
             (Some(name), _) => name == node.name,
             (None, Some(terms)) => selects(terms, node),

@@ -14,7 +14,7 @@ use super::inventory::{Inventory, PoolId};
 use super::pool::{Fault, Offer, Pool};
 use super::request::{MAX_DEVICES, Request, Wanted, too_many};
 use super::usage::{Usage, Use};
-use crate::cluster::NodeView;
+use crate::volumes::Location;
 
 mod candidate;
 
@@ -87,7 +87,7 @@ struct Search<'a> {
 pub fn allocate(
     claims: &[Arc<Wanted>],
     rules: &[Arc<DeviceTaintRule>],
-    node: &NodeView,
+    node: Location<'_>,
     inventory: &Inventory,
     effort: &mut Effort,
 ) -> Result<Vec<Pick>, Stop> {
@@ -132,7 +132,7 @@ impl<'a> Search<'a> {
     }
 
     /// Pools with binding conditions come last: their devices take time to become ready.
-    fn gather(&mut self, node: &NodeView) -> Result<(), Stop> {
+    fn gather(&mut self, node: Location<'_>) -> Result<(), Stop> {
         let mut slow = Vec::new();
         for index in 0..self.pools.len() {
             let pool = self.pools[index].1;

@@ -1,12 +1,11 @@
 //! Slices and claims in, allocations out. Objects are YAML in flow style.
 
-use std::time::Duration;
-
 use caravel_api::Kind;
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceSlice};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::cluster::NodeView;
 use crate::lookup::Listed;
 
 /// `base` with `spec` added to its spec.
@@ -97,14 +96,16 @@ fn allocate(
         json!({"containers": [], "resourceClaims": entries}),
         "",
     ));
-    let devices = Devices::read(&pod, &PodView::read(&pod), objects, &|_| false);
+    let devices = Devices::read(&pod, &Amounts::default(), Duration::ZERO, objects, &|_| {
+        false
+    });
     let demand = devices.demand.ok_or(devices.refusal.unwrap_or_default())?;
     let node = NodeView {
         name: node.to_owned(),
         labels: [("rack".to_owned(), node.to_owned())].into(),
         ..NodeView::default()
     };
-    demand.judge(&node, inventory)?;
+    demand.judge(node.location(), &node.allocatable, inventory)?;
     Ok(demand.grants(&node.name).unwrap())
 }
 

@@ -66,7 +66,7 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
     for (name, wanted) in pod.needs() {
         let has = node.allocatable.get(name);
         let free = has.saturating_sub(node.requested.get(name));
-        if wanted <= free || pod.devices.provide(name, node) {
+        if wanted <= free || pod.devices.provide(name, &node.allocatable) {
             continue;
         }
         let show = |amount| match name {

@@ -8,7 +8,7 @@ use crate::pod::PodView;
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
     let demand = pod.devices.demand.as_ref()?;
     Some(Box::new(|node| {
-        match demand.judge(node, &cluster.devices) {
+        match demand.judge(node.location(), &node.allocatable, &cluster.devices) {
             Ok(()) => Verdict::Fits,
             Err(reason) => Verdict::Unfit {
                 reasons: vec![reason.into()],

@@ -48,7 +48,7 @@ pub fn resources(pod: &PodView, change: Change<'_>) -> bool {
         _ => return false,
     };
     pod.needs().all(|(name, wanted)| {
-        wanted <= node.allocatable.get(name) || pod.devices.provide(name, node)
+        wanted <= node.allocatable.get(name) || pod.devices.provide(name, &node.allocatable)
     })
 }
 

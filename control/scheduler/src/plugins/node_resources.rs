@@ -13,7 +13,10 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
         if node.pods.len() as i64 + 1 > node.max_pods {
             lack.reasons.push(Cow::Borrowed("Too many pods"));
         }
-        for (name, wanted) in needs.iter().filter(|it| !pod.devices.provide(it.0, node)) {
+        for (name, wanted) in needs
+            .iter()
+            .filter(|it| !pod.devices.provide(it.0, &node.allocatable))
+        {
             lack.check(
                 name,
                 *wanted,
