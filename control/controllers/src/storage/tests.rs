@@ -109,6 +109,83 @@ async fn what_a_claim_comes_to() {
 }
 
 #[tokio::test]
+async fn local_path_sizes_and_free_space() {
+    let node = NODE.replace(
+        "labels:",
+        r#"annotations: {caravel.io/local-path-space: '{"": {"device": 1, "capacity": 1000, "available": 1000}, "/none": null}'}, labels:"#,
+    );
+    let class = |parameters: &str| {
+        class("Immediate").replace(
+            "reclaimPolicy",
+            &format!("parameters: {{{parameters}}}, reclaimPolicy"),
+        )
+    };
+    let new = || {
+        vec![a_claim(
+            "s",
+            "volume.kubernetes.io/storage-provisioner: rancher.io/local-path",
+            "",
+        )]
+    };
+    let growing = |annotation: &str| {
+        let claim = a_claim(
+            "s",
+            "pv.kubernetes.io/bind-completed: 'yes'",
+            ", volumeName: v",
+        );
+        let status = "phase: Bound, accessModes: [ReadWriteOnce], capacity: {storage: 1Mi}";
+        let owner = ", claimRef: {apiVersion: v1, kind: PersistentVolumeClaim, namespace: a, name: c, uid: c}";
+        let annotations = format!(
+            "uid: v, annotations: {{pv.kubernetes.io/provisioned-by: rancher.io/local-path, local.path.provisioner/selected-node: n1, {annotation}}}}}"
+        );
+        let volume = a_volume("s", owner, "Bound").replace("2Gi", "1Mi");
+        vec![
+            claim.replace("phase: Pending", status),
+            volume.replace("uid: v}", &annotations),
+        ]
+    };
+    let strict = "overcommit: 'false'";
+    for (parameters, mut objects, begins, tells) in [
+        ("", new(), "provision pvc-c on n1", "StorageOvercommitted"),
+        (
+            strict,
+            new(),
+            "event Warning ProvisioningFailed",
+            "more than its disk",
+        ),
+        (
+            "nodePath: /none",
+            new(),
+            "event Warning ProvisioningFailed",
+            "no writable directory /none",
+        ),
+        // A volume of an earlier release grows without its node.
+        (
+            "",
+            growing(""),
+            "update persistentvolume v",
+            "VolumeResizeSuccessful",
+        ),
+        (
+            "",
+            growing("caravel.io/size-enforced: 'true'"),
+            "provision v on n1",
+            "VolumeResizeSuccessful",
+        ),
+        (
+            strict,
+            growing(""),
+            "event Warning VolumeResizeFailed",
+            "more than its disk",
+        ),
+    ] {
+        objects.extend([node.clone(), class(parameters)]);
+        let got = plan(&claim::CONTROLLER, "a/c", &objects).await;
+        assert!(got.starts_with(begins) && got.contains(tells), "{got}");
+    }
+}
+
+#[tokio::test]
 async fn what_a_volume_comes_to() {
     let of = |uid: &str| format!(", claimRef: {{namespace: a, name: c, uid: {uid}}}");
     let made = |policy: &str| {
