@@ -23,7 +23,7 @@ help:
 	@echo "make bench  speed beside a peer measured in the same run"
 	@echo "make chaos  every fault under load, at length; ARGS='--kills 1000' for more"
 	@echo "make soak   churn with kills and reboots for MINUTES=60; fails if anything leaks"
-	@echo "make vm     a pod under systemd and cgroup v2, in an emulated machine (minutes)"
+	@echo "make vm     systemd, cgroup v2, NFS, quotas and AppArmor in an emulated machine; ONLY=nfs for one scenario"
 	@echo "make build  the release program: $(CARAVEL)"
 	@echo "make package  a Debian package of a size-optimized build, in $(TARGET)/package"
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# User namespaces and external OCI runtimes. AppArmor and huge pages need `make vm`.
+# User namespaces, external OCI runtimes, and the mount table. AppArmor and huge pages need `make vm`.
 # seconds: 40
 # tags: own-lab
 # shellcheck disable=SC2154,SC2016 # own_lab sets $work; variables in quotes are for the pod's shell
@@ -66,6 +66,14 @@ eventually 30 shows 'no runtime for "runsc" is configured' said absent
 kubectl delete pod broken absent high once privileged --now > /dev/null
 for verb in ' create --bundle' ' start ' ' exec --detach' ' delete --force'; do (($(calls "$verb") > 0)) || die "crun got no$verb"; done
 ok "a RuntimeClass names an external runtime"
+
+pod renamer 'volumes: [{name: v, emptyDir: {}}]' 'volumeMounts: [{name: v, mountPath: /whole}, {name: v, mountPath: /part, subPath: a}]'
+ready renamer
+inside renamer 'mv /whole/a "/whole/$(printf "\377")"'
+pod bystander 'restartPolicy: Always' ''; ready bystander
+inside bystander true
+kubectl delete pod renamer bystander --timeout=60s > /dev/null
+ok "a pod that puts bytes other than UTF-8 into the node's mount table stops no other"
 
 lab kill node-1; lab start node-1
 pod later 'hostUsers: false' ''; ready later

@@ -94,6 +94,7 @@ pub enum Action {
         node: NodeName,
     },
     /// Has a node make a directory, and creates the volume that lies in it. Until then `spec.local.path` is only its name.
+    /// For a stored volume, resizes it.
     Provision { node: NodeName, volume: Value },
     /// Has a node remove such a directory, if it is there.
     Discard { node: NodeName, path: String },

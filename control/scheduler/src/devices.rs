@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use caravel_api::{ObjectName, time};
 use caravel_controllers::action::name_of;
-use caravel_controllers::devices::claims::{self, MAX_CONSUMERS};
+use caravel_controllers::devices::claims::{self, MAX_CLAIMS, MAX_CONSUMERS};
 use caravel_pod::placement::NodeTerm;
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{DeviceTaintRule, ResourceClaim};
@@ -32,11 +32,10 @@ mod usage;
 use grant::{Grant, Grants};
 pub use inventory::Inventory;
 use request::Wanted;
+pub use search::NODES_PER_ATTEMPT;
 use search::{Effort, Pick, Stop};
 
 pub const PLUGIN: &str = "DynamicResources";
-/// Unallocated claims of one pod. It bounds the depth of the search.
-const MAX_CLAIMS: usize = 128;
 
 /// A pod's claims, looked up when a node is sought.
 #[derive(Clone, Debug, Default)]
@@ -289,12 +288,15 @@ impl Demand {
         })
     }
 
-    /// The allocated claims that kept the pod off a node.
+    /// The allocated claims that kept the pod off a node, and those that an earlier attempt has left reserved for it.
     pub(crate) fn unavailable(&self) -> Vec<Arc<ResourceClaim>> {
-        let indices = self.found.lock().unavailable.clone().into_iter();
-        indices
-            .map(|index| self.allocated[index].claim.clone())
-            .collect()
+        let (found, uid) = (self.found.lock(), crate::pod::uid_of(&self.pod));
+        let all = self.allocated.iter().map(|it| &it.claim).enumerate();
+        all.filter(|(index, claim)| {
+            found.unavailable.contains(index) || claims::is_reserved_for(claim, uid)
+        })
+        .map(|(_, claim)| claim.clone())
+        .collect()
     }
 }
 

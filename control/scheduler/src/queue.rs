@@ -65,7 +65,8 @@ impl Queue {
         extended: bool,
         now: Instant,
     ) {
-        let turn = (Reverse(priority), created, name.clone());
+        let age = created.max(self.waiting.get(name).and_then(|waiting| waiting.turn.1));
+        let turn = (Reverse(priority), age, name.clone());
         let attempts = match self.waiting.get(name) {
             Some(Waiting {
                 standing: Standing::Taken,
@@ -116,6 +117,15 @@ impl Queue {
         waiting.standing = Standing::Taken;
         waiting.attempts += 1;
         Some(name)
+    }
+
+    /// From now on, the pod that was taken queues as if it had been created at this time.
+    pub fn demote(&mut self, name: &ObjectName, to: Timestamp) {
+        if let Some(waiting) = self.waiting.get_mut(name)
+            && matches!(waiting.standing, Standing::Taken)
+        {
+            waiting.turn.1 = Some(to);
+        }
     }
 
     /// What was tried failed by itself: try again after a while.

@@ -157,6 +157,11 @@ impl Scheduler {
             );
         }
         let found = search(&profile, &view, &self.cluster, self.start, opinion);
+        if found.is_err() && view.devices.demand.is_some() {
+            // The search for devices can be slow: its retries must not hold up newer pods, or end at the same nodes each time.
+            self.queue.demote(name, time::after(time::now(), 60));
+            self.start = self.start.wrapping_add(devices::NODES_PER_ATTEMPT);
+        }
         if let Some(error) = view.devices.error() {
             return self.selector_failed(&pod, view, &error, now);
         }

@@ -92,7 +92,12 @@ async fn schedule(world: World) {
                     );
                 }
                 // An abandoned allocation could be committed after the next snapshot, and its devices be chosen again.
-                while scheduler.is_writing_claims() && writes.join_next().await.is_some() {}
+                let mut left = scheduler.claim_writes();
+                while left > 0
+                    && let Some(ended) = writes.join_next().await
+                {
+                    left -= usize::from(matches!(ended, Ok((_, Outcome::Claimed(_)))));
+                }
             }
             Err(error) => {
                 tracing::debug!(?error, "the scheduler cannot watch yet");

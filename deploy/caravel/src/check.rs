@@ -183,7 +183,8 @@ fn kernel() -> Finding {
 }
 
 fn cgroups() -> Finding {
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
+    let mounts = String::from_utf8_lossy(&mounts);
     let kinds: Vec<&str> = mounts
         .lines()
         .filter_map(|l| l.split(' ').nth(2))

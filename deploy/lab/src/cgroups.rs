@@ -15,7 +15,8 @@ pub const SYSTEM: &str = "system";
 
 /// The mount points of all cgroup hierarchies of this machine.
 pub fn hierarchies() -> Vec<PathBuf> {
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
+    let mounts = String::from_utf8_lossy(&mounts);
     let mut found: Vec<PathBuf> = mounts
         .lines()
         .filter_map(|line| {

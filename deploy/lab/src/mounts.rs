@@ -12,7 +12,8 @@ pub fn detach_below(dir: &Path) -> anyhow::Result<()> {
 
 /// As [`detach_below`], except for the mount points that are to stay.
 pub fn detach_below_but(dir: &Path, stays: impl Fn(&Path) -> bool) -> anyhow::Result<()> {
-    let mounts = fs::read_to_string("/proc/self/mounts")?;
+    let mounts = fs::read("/proc/self/mounts")?;
+    let mounts = String::from_utf8_lossy(&mounts);
     let points = mounts
         .lines()
         .filter_map(|line| line.split(' ').nth(1))

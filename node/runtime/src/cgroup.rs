@@ -28,8 +28,8 @@ pub enum Hierarchy {
 
 impl Hierarchy {
     pub fn detect() -> Hierarchy {
-        let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        Hierarchy::parse(&mountinfo)
+        let mountinfo = caravel_tree::mounts::table().unwrap_or_default();
+        Hierarchy::parse(&String::from_utf8_lossy(&mountinfo))
     }
 
     fn parse(mountinfo: &str) -> Hierarchy {

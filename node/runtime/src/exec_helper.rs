@@ -157,6 +157,7 @@ fn remove_stale_sockets(dir: &Path) {
 fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i32, String> {
     let (tty, probe) = (mode == "tty", mode == "probe");
     confinement::leave_daemon_session();
+    crate::mount_table::hide_undecodable().map_err(|error| format!("mount table: {error}"))?;
     remove_stale_sockets(dir);
     nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
     // `i`, `o`, `e`: which streams come with the message, in this order.

@@ -35,6 +35,7 @@ mod fds;
 mod inside;
 pub mod logs;
 mod machine;
+mod mount_table;
 mod oci;
 mod oom_score;
 mod paths;

@@ -408,7 +408,7 @@ mod tests {
             let pod = json!({"spec": {"securityContext": of_pod, "containers": containers}});
             let files = token(
                 &source,
-                0o644,
+                Access::DEFAULT,
                 &serde_json::from_value(pod).unwrap(),
                 &objects,
             )

@@ -16,8 +16,6 @@ pub const DIRECTORY: &str = "volumes";
 const MARKER: &str = ".local-path";
 /// What is being deleted is stored here: a large directory may take longer than the machine stays up.
 const GOING: &str = ".going";
-/// Held while that directory must not be removed.
-static GOING_IN_USE: std::sync::Mutex<()> = std::sync::Mutex::new(());
 
 /// A volume's directory.
 #[derive(Debug, PartialEq, Eq)]
@@ -89,14 +87,21 @@ pub fn resize(root: &Path, name: &str, bytes: u64) -> io::Result<Directory> {
 /// As [`make`].
 pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
     let path = place(root, name)?;
-    let shared = GOING_IN_USE.lock();
     match fs::symlink_metadata(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(path),
         found => found?,
     };
     let going = root.join(GOING);
-    let moved = create(&going).and_then(|()| fs::rename(&path, going.join(name)));
-    drop(shared);
+    let attempt = || create(&going).and_then(|()| fs::rename(&path, going.join(name)));
+    // A purge removes that directory when it is empty.
+    let has_lost_race = |it: &io::Result<()>| {
+        it.as_ref()
+            .is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
+    };
+    let moved = (0..8)
+        .map(|_| attempt())
+        .find(|it| !has_lost_race(it))
+        .unwrap_or_else(attempt);
     match moved.as_ref().map_err(io::Error::kind) {
         // Deleting a volume is how a full disk gets space again.
         Err(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => delete(&path)?,
@@ -129,7 +134,6 @@ pub fn retired(root: &Path) -> Vec<String> {
 /// As [`make`]; what was begun goes on with the next call.
 pub fn purge(root: &Path, name: &str) -> io::Result<()> {
     delete(&place(&root.join(GOING), name)?)?;
-    let _shared = GOING_IN_USE.lock();
     let _ = fs::remove_dir(root.join(GOING));
     Ok(())
 }

@@ -119,11 +119,9 @@ impl Mounter for KernelMounter {
     }
 
     fn below(&mut self, top: &Path) -> io::Result<Vec<PathBuf>> {
-        let table = std::fs::read_to_string("/proc/self/mountinfo")?;
-        let mut found: Vec<PathBuf> = table
-            .lines()
-            .filter_map(|line| line.split(' ').nth(4))
-            .map(unescape)
+        let table = caravel_tree::mounts::table()?;
+        let mut found: Vec<PathBuf> = caravel_tree::mounts::mount_points(&table)
+            .map(|(path, _)| path)
             .filter(|path| path.starts_with(top))
             .collect();
         found.sort();
@@ -160,29 +158,6 @@ impl Mounter for KernelMounter {
             _ => self.unmount(target),
         }
     }
-}
-
-/// Paths in the mount table have blanks and the like as octal numbers.
-fn unescape(path: &str) -> PathBuf {
-    let mut out = Vec::new();
-    let mut rest = path.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        let octal = rest
-            .get(1..4)
-            .and_then(|d| std::str::from_utf8(d).ok())
-            .and_then(|d| u8::from_str_radix(d, 8).ok());
-        match (first, octal) {
-            (b'\\', Some(byte)) => {
-                out.push(byte);
-                rest = &rest[4..];
-            }
-            _ => {
-                out.push(*first);
-                rest = after;
-            }
-        }
-    }
-    PathBuf::from(String::from_utf8_lossy(&out).into_owned())
 }
 
 /// A mount table in memory.

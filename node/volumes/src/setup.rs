@@ -108,7 +108,6 @@ fn one(
     }
     let dir = place(pod_dir, volume);
     if let Some(source) = &volume.nfs {
-        create(&dir)?;
         return nfs::mount(source, &[], &dir, mounter).map(|()| dir);
     }
     if let Some(source) = &volume.empty_dir {
@@ -292,7 +291,14 @@ mod tests {
                 json!({"medium": medium}),
             );
             let source = serde_json::from_value(source).unwrap();
-            empty_dir(&dir, &source, None, &mut FakeMounter::default()).unwrap();
+            empty_dir(
+                &dir,
+                &source,
+                &Pod::default(),
+                None,
+                &mut FakeMounter::default(),
+            )
+            .unwrap();
             assert_eq!(
                 fs::metadata(dir).unwrap().permissions().mode() & 0o7777,
                 expected

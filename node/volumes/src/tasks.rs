@@ -11,6 +11,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::error::{Cause, io as failed};
+use crate::mounter::{KernelMounter, Mounter as _};
 
 /// Threads for each kind of operation, so that one kind cannot starve another.
 const MAX_THREADS: usize = 256;
@@ -27,19 +28,27 @@ pub enum Operation {
     MountNfs,
     MountLocal,
     SubPath,
+    /// Of a CSI volume.
+    FsGroup,
     Unmount,
     Provision,
     Purge,
     /// For a metrics request.
     Statistics,
-    /// The periodic check of a mounted volume or of a provisioner's directory.
+    /// The periodic check of a mounted volume.
     Check,
+    /// The same for a provisioner's directory.
+    FreeSpace,
 }
 
 type Key = (Operation, PathBuf);
 
 enum State {
     Running,
+    /// Still running, for a pod whose directory, this one, has been removed.
+    Cancelled(PathBuf),
+    /// A mount that must not be repeated, because applying `fsGroup` can take long.
+    Mounted,
     Done(Result<(), Cause>, Instant),
 }
 
@@ -58,8 +67,9 @@ fn start<T>(
     work: impl FnOnce() -> T + Send + 'static,
     finish: impl FnOnce(T) -> Option<State> + Send + 'static,
 ) -> io::Result<()> {
-    let running =
-        |(other, state): &(&Key, &State)| other.0 == key.0 && matches!(state, State::Running);
+    let running = |(other, state): &(&Key, &State)| {
+        other.0 == key.0 && matches!(state, State::Running | State::Cancelled(_))
+    };
     if all.iter().filter(running).count() >= MAX_THREADS {
         let why = format!("{MAX_THREADS} such operations are blocked on this node");
         return Err(io::Error::other(why));
@@ -69,6 +79,13 @@ fn start<T>(
     thread.spawn(move || {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
         let mut all = operations();
+        if let Some(State::Cancelled(top)) = all.get(&own) {
+            let top = top.clone();
+            drop(all);
+            undo(&own.1, &top);
+            operations().remove(&own);
+            return;
+        }
         match result.ok().and_then(finish) {
             Some(state) => all.insert(own, state),
             None => all.remove(&own),
@@ -77,6 +94,16 @@ fn start<T>(
     })?;
     all.insert(key.clone(), State::Running);
     Ok(())
+}
+
+/// Takes back a mount that was finished after its pod, and the directories that it created.
+fn undo(target: &Path, top: &Path) {
+    let _ = KernelMounter.unmount_external(target);
+    // A subPath can be a file.
+    let _ = std::fs::remove_file(target);
+    for directory in target.ancestors().take_while(|it| it.starts_with(top)) {
+        let _ = std::fs::remove_dir(directory);
+    }
 }
 
 /// Runs `work` and blocks for at most ten seconds. [`Cause::Blocked`] means that it is still running.
@@ -90,7 +117,10 @@ pub(crate) fn run(
     all.retain(|_, state| !matches!(state, State::Done(_, at) if at.elapsed() > RESULT_TTL));
     let is_running = |all: &mut BTreeMap<Key, State>| matches!(all.get(&key), Some(State::Running));
     if !all.contains_key(&key) {
-        let keep = |result| Some(State::Done(result, Instant::now()));
+        let keep = move |result| match (operation, result) {
+            (Operation::MountLocal, Ok(())) => Some(State::Mounted),
+            (_, result) => Some(State::Done(result, Instant::now())),
+        };
         start(&mut all, &key, work, keep).map_err(failed("start an operation on", path))?;
         let is_patient = WAITERS.fetch_add(1, Ordering::Relaxed) < MAX_WAITERS;
         let wait = if is_patient { WAIT } else { SHORT_WAIT };
@@ -98,17 +128,32 @@ pub(crate) fn run(
         all = waited.unwrap_or_else(PoisonError::into_inner).0;
         WAITERS.fetch_sub(1, Ordering::Relaxed);
     }
-    if !is_running(&mut all)
-        && let Some(State::Done(result, _)) = all.remove(&key)
-    {
-        return result;
+    match all.get(&key) {
+        Some(State::Mounted) => return Ok(()),
+        Some(State::Done(..)) => {}
+        _ => return Err(Cause::Blocked),
     }
-    Err(Cause::Blocked)
+    match all.remove(&key) {
+        Some(State::Done(result, _)) => result,
+        _ => Err(Cause::Blocked),
+    }
 }
 
-/// Drops the uncollected results for paths below `top`, which is being removed.
+/// Drops the results for paths below `top`, which is being removed, and cancels the mounts that are still running there.
 pub(crate) fn forget(top: &Path) {
-    operations().retain(|key, state| matches!(state, State::Running) || !key.1.starts_with(top));
+    operations().retain(|(operation, path), state| {
+        use Operation::{MountLocal, MountNfs, SubPath};
+        let is_below = path.starts_with(top);
+        if is_below
+            && matches!(
+                (operation, &*state),
+                (MountLocal | MountNfs | SubPath, State::Running)
+            )
+        {
+            *state = State::Cancelled(top.to_owned());
+        }
+        !is_below || matches!(state, State::Running | State::Cancelled(_))
+    });
 }
 
 /// Starts `work` at once. The future resolves to its result, or to `None` if the same operation on `path` is still running or no

@@ -2,17 +2,19 @@
 //! anything is still mounted nothing is deleted.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::error::{Cause, io as failed};
 use crate::mounter::{Mounter, is_external};
 use crate::tasks::{self, Operation};
 
-/// Unmounts everything below the Pod's directory, then deletes it. A directory that is not there is no error.
+/// Unmounts everything below the Pod's directory, then deletes it. A directory that is not there is no error. Returns the
+/// mount points whose file systems have not finished their last writes.
 ///
 /// # Errors
 /// When something cannot be unmounted or deleted; trying again later is right.
-pub fn teardown(pod_dir: &Path, mounter: &mut dyn Mounter) -> io::Result<()> {
+pub fn teardown(pod_dir: &Path, mounter: &mut dyn Mounter) -> io::Result<Vec<PathBuf>> {
+    let mut blocked = Vec::new();
     for mounted in mounter.below(pod_dir)? {
         if !is_external(&mounted) {
             mounter.unmount(&mounted)?;
@@ -23,8 +25,9 @@ pub fn teardown(pod_dir: &Path, mounter: &mut dyn Mounter) -> io::Result<()> {
             (it.unmount_external(&target)).map_err(failed("unmount", &target))
         };
         match mounter.with_deadline(Operation::Unmount, &mounted, Box::new(work)) {
+            Ok(()) => {}
             // A lazy unmount leaves the mount table before it waits for the file system.
-            Ok(()) | Err(Cause::Blocked) => {}
+            Err(Cause::Blocked) => blocked.push(mounted),
             Err(cause) => return Err(io::Error::other(cause)),
         }
     }
@@ -35,5 +38,5 @@ pub fn teardown(pod_dir: &Path, mounter: &mut dyn Mounter) -> io::Result<()> {
             left.display()
         )));
     }
-    caravel_tree::remove(pod_dir)
+    caravel_tree::remove(pod_dir).map(|()| blocked)
 }

@@ -19,6 +19,8 @@ use crate::workload::pods;
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// The limit of `status.reservedFor`.
 pub const MAX_CONSUMERS: usize = 256;
+/// Generated or unallocated claims of one pod. It bounds what a pod adds to the store, and the depth of the scheduler's search.
+pub const MAX_CLAIMS: usize = 128;
 
 pub fn entries(pod: &Pod) -> &[PodResourceClaim] {
     let entries = pod

@@ -49,12 +49,19 @@ fn users(changed: &Changed<'_>) -> Vec<ObjectName> {
         })
     };
     // A new claim has no allocation, and the first listing wakes every pod anyway.
-    if !owners.is_empty() || !takes_more(changed.entry) || changed.previous.is_none_or(takes_more) {
+    if !takes_more(changed.entry) || changed.previous.is_none_or(takes_more) {
         return owners;
     }
-    in_namespace(changed, true, |pod| {
+    // A claim that is allocated and reserved in one write is the scheduler's, and usually has no other user.
+    let is_reserved = (changed.entry.decode::<ResourceClaim>())
+        .is_ok_and(|it| !claims::consumers(&it).is_empty());
+    if is_reserved && !owners.is_empty() {
+        return owners;
+    }
+    let waiting = in_namespace(changed, true, |pod| {
         claims::names(pod).contains(&*changed.meta().name)
-    })
+    });
+    [owners, waiting].concat()
 }
 
 fn in_namespace(
@@ -103,6 +110,22 @@ fn generate(cluster: &Snapshot, pod: &Pod) -> Result<Plan, Undecodable> {
     let in_namespace = |name: &str| ObjectName::new(namespace.clone(), name);
     let (recorded, owned) = (claims::generated_names(pod), owned(cluster, pod)?);
     let (mut plan, mut found) = (Plan::nothing(), HashMap::new());
+    let failed = |message| {
+        let event =
+            EventRecord::warning(reference(pod), "resource-claim-controller", FAILED, message);
+        Ok(Plan::of(vec![Action::Emit(event)]))
+    };
+    let entries = claims::entries(pod).iter();
+    if entries
+        .filter(|it| it.resource_claim_template_name.is_some())
+        .count()
+        > claims::MAX_CLAIMS
+    {
+        return failed(format!(
+            "pod has more than {} claims from templates",
+            claims::MAX_CLAIMS
+        ));
+    }
     for entry in claims::entries(pod) {
         let Some(template) = &entry.resource_claim_template_name else {
             continue;
@@ -126,9 +149,7 @@ fn generate(cluster: &Snapshot, pod: &Pod) -> Result<Plan, Undecodable> {
                 "PodResourceClaim {}: resource claim template {template:?}: resourceclaimtemplate.resource.k8s.io {template:?} not found",
                 entry.name
             );
-            let event =
-                EventRecord::warning(reference(pod), "resource-claim-controller", FAILED, message);
-            return Ok(Plan::of(vec![Action::Emit(event)]));
+            return failed(message);
         }
     }
     if plan.actions.is_empty() && !found.is_empty() {

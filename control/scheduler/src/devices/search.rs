@@ -21,6 +21,8 @@ mod candidate;
 /// A step is about one look at one device.
 const STEPS_PER_NODE: usize = 200_000;
 const STEPS_PER_POD: usize = 2_000_000;
+/// The fewest nodes that an attempt searches.
+pub const NODES_PER_ATTEMPT: usize = STEPS_PER_POD / STEPS_PER_NODE;
 const NO_DEVICES: &str = "cannot allocate all claims";
 
 /// Why there is no allocation.

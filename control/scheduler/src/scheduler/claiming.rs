@@ -60,8 +60,8 @@ impl Claiming {
 }
 
 impl Scheduler {
-    pub fn is_writing_claims(&self) -> bool {
-        self.claiming.writing > 0
+    pub fn claim_writes(&self) -> usize {
+        self.claiming.writing
     }
 
     /// A claim, a slice, a class or a taint rule changed.

@@ -20,6 +20,8 @@ use crate::step::Claimed;
 
 /// Writes to one object, of which all but two are conflicts.
 const WRITES: u32 = 12;
+/// After a time-out. A leader that commits nothing for that long has been replaced, and its writes are fenced.
+const SETTLING_WRITES: u32 = 120;
 
 /// Pods that share a claim take turns, or all but one of each round of writes would conflict.
 #[derive(Default)]
@@ -117,7 +119,7 @@ impl World {
             }
             writes += 1;
             let line = action.to_string();
-            match self.write(action).await {
+            match self.write_until_decided(action).await {
                 // Until this replica shows the write, its devices must stay held.
                 Ok(revision) => {
                     while self
@@ -134,15 +136,29 @@ impl World {
                     sleep(Duration::from_millis(pause)).await;
                     let _ = self.store.fresh_snapshot().await;
                 }
-                // It may yet be committed. Another write at the same revision settles that.
-                Err(error) if is_undecided(&error) => {
-                    writes -= 1;
-                    sleep(Duration::from_secs(1)).await;
-                }
                 Err(error) => return Err(format!("{line}: {error}")),
             }
         }
         Ok(())
+    }
+
+    /// A write that timed out may yet be committed. Only another at the same revision that reaches the store settles that.
+    async fn write_until_decided(&self, action: Action) -> Result<Revision, ApiError> {
+        let mut result = self.write(action.clone()).await;
+        if !result.as_ref().is_err_and(is_undecided) {
+            return result;
+        }
+        for _ in 0..SETTLING_WRITES {
+            sleep(Duration::from_secs(1)).await;
+            result = self.write(action.clone()).await;
+            let is_decided = !result
+                .as_ref()
+                .is_err_and(|it| ![404, 409].contains(&it.code));
+            if is_decided && self.store.fresh_snapshot().await.is_ok() {
+                break;
+            }
+        }
+        result
     }
 }
 

@@ -61,6 +61,18 @@ fn is_usable(world: &World, target: &Path, used: &Use) -> bool {
     is_ready(world, used) && (!used.mounted || is_mounted(target))
 }
 
+/// Not on the shared thread pool: the volume's server may be dead.
+async fn apply_fs_group(target: &Path, pod: &Pod) -> std::io::Result<()> {
+    loop {
+        let (path, pod) = (target.to_owned(), pod.clone());
+        let apply = move || caravel_volumes::apply_fs_group(&path, &pod);
+        match caravel_volumes::detached(caravel_volumes::Operation::FsGroup, target, apply).await {
+            Some(result) => return result,
+            None => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
+        }
+    }
+}
+
 /// Also true if the mount table cannot be read.
 fn is_mounted(path: &Path) -> bool {
     !KernelMounter.below(path).is_ok_and(|it| it.is_empty())
@@ -129,9 +141,8 @@ async fn one(
     progress.publish(volume, message).await.map_err(set_up)?;
     let policy = settings.fs_group_policy.as_deref();
     if request::fs_group(pod).is_some() && volume.gets_group(&features, policy) {
-        let (path, owner) = (target.clone(), pod.clone());
         // As in the kubelet, the pod starts anyway: NFS servers that squash root refuse this.
-        if let Err(error) = blocking(move || caravel_volumes::apply_fs_group(&path, &owner)).await {
+        if let Err(error) = apply_fs_group(&target, pod).await {
             let message = format!("applyFSGroup failed for volume {:?}: {error}", volume.name);
             (world.events).pod(pod, Kind::Warning, "FailedFSGroup", message);
         }

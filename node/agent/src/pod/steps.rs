@@ -352,9 +352,19 @@ async fn clean_up_once(world: &World, pod: &Pod, containers: &[String]) -> Resul
     Box::pin(csi::unpublish::all(world, pod)).await?;
     unprepared?;
     let directory = pod_directory(world, pod);
-    blocking(move || caravel_volumes::teardown(&directory, &mut KernelMounter))
-        .await
-        .map_err(|e| e.to_string())?;
+    let removed = blocking(move || caravel_volumes::teardown(&directory, &mut KernelMounter)).await;
+    let warn = |message| {
+        world
+            .events
+            .pod(pod, Kind::Warning, "FailedUnmount", message)
+    };
+    let blocked = removed.map_err(|e| e.to_string());
+    for path in blocked.inspect_err(|why| warn(format!("UnmountVolume failed: {why}")))? {
+        let name = path.file_name().unwrap_or_default();
+        warn(format!(
+            "Volume {name:?} is detached from the pod, but its disk or server has not confirmed its last writes"
+        ));
+    }
     world.objects.forget(&world.api, &uid);
     world.rules_changed.notify_one();
     world.policy_feed.changed.notify_one();

@@ -126,6 +126,7 @@ fn shown(steps: &[Step]) -> String {
         } => format!("stop {id} {grace}s ({message})"),
         Step::Remove { id, .. } => format!("remove {id}"),
         Step::BackingOff { container, .. } => format!("backing off {container}"),
+        Step::Unprepare => "unprepare".into(),
         Step::CleanUp => "clean up".into(),
         Step::DeleteObject => "delete".into(),
         Step::Again(when) => format!("again at {}", when.duration_since(at(0)).as_secs()),

@@ -29,7 +29,7 @@ use crate::oci::{self, Context};
 use crate::oom_score;
 use crate::paths::{self, LIBCONTAINER_ID, ROOTFS};
 use crate::seccomp;
-use crate::spec::{ContainerSpec, Mount, PidMode, Resources, Seccomp};
+use crate::spec::{ContainerSpec, Mount, PidMode, Propagation, Resources, Seccomp};
 use crate::state::{Process, Sandbox, Started, Users};
 use crate::user;
 
@@ -57,6 +57,10 @@ pub fn launch(
     group: &str,
 ) -> Result<Launched, String> {
     confinement::leave_daemon_session();
+    // From another namespace, the container's mounts would not reach the node.
+    if (spec.mounts.iter()).all(|it| it.propagation != Propagation::Bidirectional) {
+        crate::mount_table::hide_undecodable().map_err(|error| format!("mount table: {error}"))?;
+    }
     let mapper = sandbox.users.as_ref().map(Mapper::enter).transpose();
     let mapper = mapper.map_err(|error| format!("user namespace: {error}"))?;
     let rootfs = dir.join(ROOTFS);

@@ -65,7 +65,7 @@ async fn measure(world: &World, node_path: &str, is_new: bool) -> Option<Disk> {
     }
     // A disk may be mounted at either.
     let own = root.clone();
-    let measured = detached(Operation::Check, &root, move || {
+    let measured = detached(Operation::FreeSpace, &root, move || {
         space::of(&own).or_else(|_| space::of(&parent))
     });
     let space = timeout(RESPONDS_WITHIN, measured).await.ok()??.ok()?;

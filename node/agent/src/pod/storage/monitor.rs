@@ -83,9 +83,17 @@ impl Monitor<'_> {
     }
 
     async fn check(&mut self, path: &Path) -> Option<Problem> {
-        let directory = path.to_owned();
-        let measured = detached(Operation::Check, path, move || space::of(&directory));
-        let space = match timeout(RESPONDS_WITHIN, measured).await.ok().flatten() {
+        // Another pod's check of the same path may be running.
+        let measured = async {
+            loop {
+                let directory = path.to_owned();
+                match detached(Operation::Check, path, move || space::of(&directory)).await {
+                    Some(space) => return space,
+                    None => sleep(Duration::from_secs(1)).await,
+                }
+            }
+        };
+        let space = match timeout(RESPONDS_WITHIN, measured).await.ok() {
             Some(Ok(space)) => space,
             Some(Err(error)) if error.kind() == std::io::ErrorKind::NotADirectory => return None,
             Some(Err(error)) => return Some(("VolumeNotResponding", format!("fails: {error}"))),

@@ -1,0 +1,21 @@
+//! libcontainer fails on a mount table that is not UTF-8, and any pod can make it so by renaming the directory behind its `subPath`.
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, unshare};
+
+/// If there are such mounts, moves this process into a mount namespace without them. Only for a process with one thread.
+pub fn hide_undecodable() -> std::io::Result<()> {
+    let table = caravel_tree::mounts::table()?;
+    if std::str::from_utf8(&table).is_ok() {
+        return Ok(());
+    }
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    let none = None::<&str>;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
+    for (path, line) in caravel_tree::mounts::mount_points(&table) {
+        if std::str::from_utf8(line).is_err() {
+            let _ = umount2(&path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+        }
+    }
+    Ok(())
+}

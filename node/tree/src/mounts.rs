@@ -1,0 +1,44 @@
+//! The mount table of the calling process. It is bytes, not text: a pod chooses the name of the directory behind its `subPath`.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+/// The content of `/proc/self/mountinfo`.
+///
+/// # Errors
+/// What the system said.
+pub fn table() -> io::Result<Vec<u8>> {
+    std::fs::read("/proc/self/mountinfo")
+}
+
+/// Each mount point of a table, with its line.
+pub fn mount_points(table: &[u8]) -> impl Iterator<Item = (PathBuf, &[u8])> {
+    let lines = table.split(|it| *it == b'\n');
+    lines.filter_map(|line| Some((unescape(line.split(|it| *it == b' ').nth(4)?), line)))
+}
+
+/// Blanks and the like are written as octal numbers.
+fn unescape(mut rest: &[u8]) -> PathBuf {
+    let mut path = Vec::new();
+    while let Some(first) = rest.first() {
+        let digits = rest.get(1..4).filter(|_| *first == b'\\');
+        let octal = digits.and_then(|it| u8::from_str_radix(std::str::from_utf8(it).ok()?, 8).ok());
+        path.push(octal.unwrap_or(*first));
+        rest = &rest[if octal.is_some() { 4 } else { 1 }..];
+    }
+    OsString::from_vec(path).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::ffi::OsStrExt;
+
+    #[test]
+    fn any_name_is_read() {
+        let table = b"1 0 0:1 /\xff /a\\040b\\134 rw\n2 1 0:2 / /\xfe\\9 rw\n";
+        let found = super::mount_points(table).map(|it| it.0.as_os_str().as_bytes().to_vec());
+        assert_eq!(Vec::from_iter(found), [&b"/a b\\"[..], b"/\xfe\\9"]);
+    }
+}
