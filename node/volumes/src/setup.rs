@@ -168,7 +168,7 @@ fn empty_dir(
     create(dir)?;
     if let Some(bytes) = page_size {
         let what = FileSystem {
-            kind: "hugetlbfs".into(),
+            kind: "hugetlbfs",
             source: "nodev".into(),
             flags: nix::mount::MsFlags::MS_NOSUID | nix::mount::MsFlags::MS_NODEV,
             options: format!("pagesize={bytes}"),

@@ -74,7 +74,11 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
             "memory" | "ephemeral-storage" => Quantity::from_bytes(amount).canonical(),
             _ => Quantity::from_value(amount).canonical(),
         };
-        let or = if wanted > has {
+        let or = if has == 0 && name.starts_with("hugepages-") {
+            "reserve huge pages on the node".to_owned()
+        } else if has == 0 && name.contains('/') {
+            "check the name, and that a device plugin or a DeviceClass offers it".to_owned()
+        } else if wanted > has {
             "use a larger node".to_owned()
         } else {
             format!("free {}", show(wanted.saturating_sub(free)))

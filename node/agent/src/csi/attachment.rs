@@ -51,7 +51,7 @@ pub(super) async fn wait(world: &World, uid: &str, used: &Use) -> Result<(), Str
         let pod = world.pods.by_uid(uid);
         let is_deleted = pod.is_some_and(|it| it.pod.metadata.deletion_timestamp.is_some());
         if is_deleted || Instant::now() > end || world.health.borrow().is_shutting_down() {
-            return Err("the volume is not attached to this node yet".into());
+            return Err("the volume is not attached to this node yet: check its VolumeAttachment, and that its driver is installed".into());
         }
         tokio::time::sleep(pause).await;
         pause = MAX_POLL.min(pause * 3 / 2);

@@ -99,6 +99,11 @@ async fn one(
     let modes = (settings.volume_lifecycle_modes.clone()).unwrap_or(vec!["Persistent".into()]);
     if !modes.iter().any(|it| it == mode) {
         let driver = &source.driver;
+        if settings.volume_lifecycle_modes.is_none() {
+            return Err(set_up(format!(
+                "an inline volume needs a CSIDriver {driver:?} that lists the mode {mode:?}"
+            )));
+        }
         return Err(set_up(format!(
             "volume mode {mode:?} not supported by driver {driver} (only supports {modes:?})"
         )));

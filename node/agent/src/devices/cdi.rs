@@ -86,7 +86,10 @@ pub(super) fn resolve(mut edits: Edits, directories: &[&str]) -> Result<Edits, S
         true => Ok(edits),
         false => {
             let names = Vec::from_iter(missing).join(", ");
-            Err(format!("unresolvable CDI devices {names:.500}{problem}"))
+            let searched = directories.join(" or ");
+            Err(format!(
+                "unresolvable CDI devices {names:.500}: not in {searched}{problem}"
+            ))
         }
     }
 }

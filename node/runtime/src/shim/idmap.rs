@@ -22,6 +22,8 @@ use crate::state::{Sandbox, Users};
 
 /// Every machine has it, and anybody can reach it. It is covered in the shim's namespace only.
 const STAGE: &str = "/dev/shm";
+/// The same for the root, whose path runc needs outside that namespace too, for an exec.
+const ROOT: &str = "/dev/pts";
 const NONE: Option<&str> = None;
 
 /// The shim is in its own mount namespace until this is dropped.
@@ -82,7 +84,7 @@ impl Mapper {
             path
         };
         if let Some(root) = oci.root_mut() {
-            root.set_path(staged(clone(rootfs)?));
+            root.set_path(ROOT.into());
         }
         let mut mounts = oci.mounts().clone().unwrap_or_default();
         for bind in mounts
@@ -130,6 +132,7 @@ impl Mapper {
             MsFlags::MS_NOSUID,
             Some("mode=755"),
         )?;
+        attach(&clone(rootfs)?, ROOT.as_ref())?;
         for (tree, path) in trees {
             attach(&tree, &path)?;
         }
@@ -178,7 +181,7 @@ impl Mapper {
         set(tree, libc::MOUNT_ATTR_IDMAP, self.users.as_raw_fd(), 0).map_err(|error| {
             io::Error::other(format!(
                 "cannot make an ID-mapped mount of {}: {error}; hostUsers: false needs Linux 6.3, \
-                and file systems with ID-mapped mounts, which NFS lacks",
+                and file systems with ID-mapped mounts, which NFS, /proc and /sys lack",
                 source.display()
             ))
         })
@@ -230,7 +233,7 @@ fn set(tree: &OwnedFd, attr_set: u64, users: i32, depth: u32) -> io::Result<()> 
 /// Creates the mount point too.
 fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
     match rustix::fs::fstat(tree)?.st_mode & libc::S_IFMT {
-        libc::S_IFDIR => fs::create_dir(target)?,
+        libc::S_IFDIR => fs::create_dir_all(target)?,
         _ => drop(File::create(target)?),
     }
     let target = File::open(target)?;
