@@ -290,7 +290,10 @@ impl Demand {
 
     /// The allocated claims that kept the pod off a node, and those that an earlier attempt has left reserved for it.
     pub(crate) fn unavailable(&self) -> Vec<Arc<ResourceClaim>> {
-        let (found, uid) = (self.found.lock(), crate::pod::uid_of(&self.pod));
+        let (found, uid) = (
+            self.found.lock(),
+            self.pod.metadata.uid.as_deref().unwrap_or_default(),
+        );
         let all = self.allocated.iter().map(|it| &it.claim).enumerate();
         all.filter(|(index, claim)| {
             found.unavailable.contains(index) || claims::is_reserved_for(claim, uid)

@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use nix::mount::{MntFlags, umount2};
+
 use crate::error::{Cause, io as failed};
-use crate::mounter::{KernelMounter, Mounter as _};
 
 /// Threads for each kind of operation, so that one kind cannot starve another.
 const MAX_THREADS: usize = 256;
@@ -98,7 +99,7 @@ fn start<T>(
 
 /// Takes back a mount that was finished after its pod, and the directories that it created.
 fn undo(target: &Path, top: &Path) {
-    let _ = KernelMounter.unmount_external(target);
+    let _ = umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
     // A subPath can be a file.
     let _ = std::fs::remove_file(target);
     for directory in target.ancestors().take_while(|it| it.starts_with(top)) {
