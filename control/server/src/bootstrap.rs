@@ -102,7 +102,7 @@ async fn local_path(verbs: &Internal, store: &Store) -> Result<()> {
     for class in store.snapshot().all::<StorageClass>(None) {
         default &= !is_default(&class?.metadata);
     }
-    let class: StorageClass = caravel_codec::from_value(&json!({
+    let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
         "metadata": {
             "name": "local-path",
@@ -110,13 +110,8 @@ async fn local_path(verbs: &Internal, store: &Store) -> Result<()> {
         },
         "provisioner": LOCAL_PATH, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
-    }))?;
-    let found = store.snapshot().get::<StorageClass>(&name(&class))?;
-    // Earlier releases left the field unset.
-    restore(verbs, &class, found.as_deref(), |found| {
-        found.provisioner == LOCAL_PATH && found.allow_volume_expansion.replace(true).is_none()
-    })
-    .await?;
+    });
+    ensure(verbs, "storage.k8s.io", "storageclasses", "", class).await?;
 
     // Nodes report the free space of each class's directory.
     let (group, name) = ("rbac.authorization.k8s.io", "system:local-path-node");
