@@ -42,7 +42,8 @@ handler crun << END
 echo "\$*" >> $work/calls
 exec $(realpath "$(dirname "${BASH_SOURCE[0]}")")/crun-handler "\$@"
 END
-for handler in crun broken runsc; do
+on node-1 'ln -s /usr/sbin/runc /etc/caravel/runtimes/'
+for handler in crun runc broken runsc; do
   kubectl create -f - > /dev/null <<< "apiVersion: node.k8s.io/v1
 kind: RuntimeClass
 metadata: {name: $handler}
@@ -50,12 +51,13 @@ handler: $handler"
 done
 pod crun "runtimeClassName: crun, $volumes" "$mounts, resources: {limits: {memory: 64Mi}}, readinessProbe: {exec: {command: [id]}}"
 pod both "runtimeClassName: crun, hostUsers: false, $volumes" "$mounts"
+pod runc "runtimeClassName: runc, hostUsers: false, $volumes" "$mounts"
 pod broken 'runtimeClassName: broken' ''
 pod absent 'runtimeClassName: runsc' ''
 kubectl run once --image=busybox:1.36 --restart=Never --overrides='{"spec": {"runtimeClassName": "crun"}}' -- sh -c 'echo out; exit 7' > /dev/null
-ready crun both
+ready crun both runc
 gives 'hidden 67108864' inside crun 'echo $(cat /key/key) $(cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2> /dev/null)'
-gives 'hidden' inside both 'cat /key/key'
+for name in both runc; do gives 'hidden' inside "$name" 'cat /key/key'; done
 (($(first_id both) >= 65536)) || die 'crun ran the pod with the users of the node'
 gives typed kubectl exec --stdin crun -- cat <<< typed
 has "$(terminal crun)" /dev/pts/

@@ -22,8 +22,9 @@ use crate::state::{Sandbox, Users};
 
 /// Every machine has it, and anybody can reach it. It is covered in the shim's namespace only.
 const STAGE: &str = "/dev/shm";
-/// The same for the root, whose path runc needs outside that namespace too, for an exec.
-const ROOT: &str = "/dev/pts";
+/// The same for the root, whose path runc needs outside that namespace too, for an exec. It must not be the start of a mount's
+/// target, such as `/dev/pts`: runc would take that target for a path in the root.
+const ROOT: &str = "/sys/block";
 const NONE: Option<&str> = None;
 
 /// The shim is in its own mount namespace until this is dropped.
