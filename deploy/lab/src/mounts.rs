@@ -2,7 +2,6 @@
 
 use anyhow::Context as _;
 use nix::mount::{MntFlags, umount2};
-use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Unmounts everything below `dir`, the last mounted first. A mount at `dir` itself stays.
@@ -12,13 +11,9 @@ pub fn detach_below(dir: &Path) -> anyhow::Result<()> {
 
 /// As [`detach_below`], except for the mount points that are to stay.
 pub fn detach_below_but(dir: &Path, stays: impl Fn(&Path) -> bool) -> anyhow::Result<()> {
-    let mounts = fs::read("/proc/self/mounts")?;
-    let mounts = String::from_utf8_lossy(&mounts);
-    let points = mounts
-        .lines()
-        .filter_map(|line| line.split(' ').nth(1))
-        .map(unescape);
-    let mut points: Vec<PathBuf> = points
+    let table = caravel_tree::mounts::table()?;
+    let mut points: Vec<PathBuf> = caravel_tree::mounts::mount_points(&table)
+        .map(|(point, _)| point)
         .filter(|point| point.starts_with(dir) && point != dir && !stays(point))
         .collect();
     points.reverse();
@@ -32,14 +27,4 @@ pub fn detach_below_but(dir: &Path, stays: impl Fn(&Path) -> bool) -> anyhow::Re
         }
     }
     Ok(())
-}
-
-/// The kernel writes blanks in mount points as `\040`.
-fn unescape(point: &str) -> PathBuf {
-    PathBuf::from(
-        point
-            .replace("\\040", " ")
-            .replace("\\011", "\t")
-            .replace("\\134", "\\"),
-    )
 }
