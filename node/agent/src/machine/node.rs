@@ -78,10 +78,6 @@ async fn register_once(world: &World) -> kube::Result<Node> {
                 &node,
                 caravel_api::time::now(),
             ));
-            super::huge_pages::advertise(
-                &world.machine.huge_pages,
-                node.status.get_or_insert_default(),
-            );
             // A Node that was deleted while it had volumes mounted must not come back without them.
             let in_use = Vec::from_iter(world.csi.in_use());
             node.status.get_or_insert_default().volumes_in_use =
@@ -150,7 +146,7 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
         let counts = devices.borrow_and_update().clone();
         if changed || denied || counts != told_devices || Instant::now() >= due {
             let became_ready = health.is_ready() && !node_status::is_ready(&node);
-            let mut status = node_status::status(
+            let status = node_status::status(
                 &world.config,
                 &machine,
                 &images,
@@ -158,9 +154,6 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
                 &node,
                 caravel_api::time::now(),
             );
-            (status.declared_features.get_or_insert_default())
-                .extend([caravel_pod::restart::NODE_FEATURE.into()]);
-            super::huge_pages::advertise(&machine.huge_pages, &mut status);
             let nodes = caravel_client::Api::<Node>::all(world.api.client());
             let mut patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
             node_status::replace_addresses(&mut patch["status"], &node);

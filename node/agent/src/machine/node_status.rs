@@ -14,8 +14,8 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
 use crate::NodeConfig;
-use crate::machine::Machine;
 use crate::machine::health::Health;
+use crate::machine::{Machine, huge_pages};
 
 const RUNTIME: &str = concat!("caravel://", env!("CARGO_PKG_VERSION"));
 /// Images told of, largest first, as upstream.
@@ -67,7 +67,10 @@ pub(crate) fn status(
     };
     let mut shown: Vec<&Image> = images.iter().collect();
     shown.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
-    NodeStatus {
+    let features = caravel_pod::resize::NODE_FEATURES
+        .into_iter()
+        .chain([caravel_pod::restart::NODE_FEATURE]);
+    let mut status = NodeStatus {
         capacity: Some(amounts(machine.cpu_milli, machine.memory, machine.storage)),
         allocatable: Some(amounts(
             machine.cpu_milli - config.reserved_cpu_milli,
@@ -111,9 +114,11 @@ pub(crate) fn status(
                 .collect(),
         ),
         conditions: Some(conditions(health, known, now)),
-        declared_features: Some(caravel_pod::resize::NODE_FEATURES.map(String::from).into()),
+        declared_features: Some(features.map(String::from).collect()),
         ..NodeStatus::default()
-    }
+    };
+    huge_pages::advertise(&machine.huge_pages, &mut status);
+    status
 }
 
 /// Addresses merge by their type, which two of a dual-stack node share. So the patch replaces the list, and keeps the other types.
