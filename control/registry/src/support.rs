@@ -193,6 +193,7 @@ mod tests {
             assert_eq!(by_node.is_some(), rule.blocks, "{spec}");
             tried += 1;
         }
-        assert!(tried > 2, "{tried}");
+        // All but a Job's `scheduling` are fields of a pod.
+        assert_eq!(tried, rules(&["ignored", "blocks"]).len() - 1);
     }
 }
