@@ -52,6 +52,7 @@ impl ApiServer {
             audit,
             answered: Groups::new(config.answered),
             leader: config.leader,
+            ui: config.ui,
             admission: config.admission,
             dynamic: Default::default(),
             dynamic_metrics: dynamic::metrics::Metrics::new(&config.metrics)?,

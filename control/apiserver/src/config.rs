@@ -35,7 +35,13 @@ pub struct Config {
     /// Who answers for those.
     pub leader: Leader,
     pub admission: AdmissionSettings,
+    pub authentication: AuthenticationSettings,
+    pub ui: crate::endpoints::ui::Ui,
 }
+
+/// OIDC providers.
+#[derive(Clone, Debug, Default)]
+pub struct AuthenticationSettings {}
 
 /// Why a configuration cannot work.
 #[derive(Debug, thiserror::Error)]

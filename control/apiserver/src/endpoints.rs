@@ -11,4 +11,5 @@ pub(crate) mod policy_feed;
 pub(crate) mod reviews;
 pub(crate) mod router;
 pub(crate) mod subresource;
+pub mod ui;
 pub(crate) mod verbs;

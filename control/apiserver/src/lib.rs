@@ -20,9 +20,10 @@ mod write;
 
 pub use aggregation::answered::{Answer, AnsweredApi, Asked, Item, Offered};
 pub use aggregation::leader::{Leader, Leads};
-pub use config::{AdmissionSettings, Config, ConfigError};
+pub use config::{AdmissionSettings, AuthenticationSettings, Config, ConfigError};
 pub use connection::body::{Body, BoxError, empty as empty_body, full as full_body};
 pub use connection::peer::Peer;
+pub use endpoints::ui;
 pub use endpoints::verbs::protobuf_to_json;
 pub use filters::audit::AuditLog;
 pub use proxy::kubelet::{Endpoint, KubeletError, endpoint};

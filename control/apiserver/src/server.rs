@@ -40,6 +40,7 @@ pub struct ApiServer {
     pub(crate) audit: Option<audit::Log>,
     pub(crate) answered: Groups,
     pub(crate) leader: Leader,
+    pub(crate) ui: crate::endpoints::ui::Ui,
     pub(crate) admission: AdmissionSettings,
     pub(crate) dynamic: configuration::Cache,
     pub(crate) dynamic_metrics: metrics::Metrics,

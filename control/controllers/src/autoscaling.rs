@@ -16,11 +16,13 @@ mod replicas;
 mod selection;
 mod status;
 pub mod tasks;
+mod timeline;
 
 #[cfg(test)]
 mod fake;
 
 pub use api::Api;
+pub use timeline::Timelines;
 
 use std::time::Duration;
 

@@ -269,6 +269,22 @@ pub fn restore(
     Ok((head, aside))
 }
 
+#[derive(Clone, Debug)]
+pub struct S3Config {}
+
+/// Saves the scheduled backups. Never returns.
+pub(crate) async fn follow(
+    api: std::sync::Arc<caravel_apiserver::ApiServer>,
+    config: crate::ServerConfig,
+) {
+    if config.snapshot_hours == 0 {
+        return std::future::pending().await;
+    }
+    let every = std::time::Duration::from_secs(config.snapshot_hours * 3600);
+    let keep = config.snapshot_retention.max(1);
+    keep_saving(api.store().clone(), config.snapshots(), every, keep).await;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

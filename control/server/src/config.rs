@@ -60,6 +60,13 @@ pub struct ServerConfig {
     pub kubeconfig_server: Option<String>,
     /// How long failed nodes are waited for, and what else admission is told.
     pub admission: AdmissionSettings,
+    /// OIDC providers.
+    pub authentication: caravel_apiserver::AuthenticationSettings,
+    /// Where scheduled backups are uploaded.
+    pub snapshot_s3: Option<crate::backups::S3Config>,
+    /// `<data>/manifests` by default.
+    pub manifests_dir: Option<PathBuf>,
+    pub ui: crate::ui::UiConfig,
     /// Where each request is recorded (`--audit-log-path`); nowhere by default.
     pub audit_log: Option<AuditLog>,
     /// Where custom and external metrics come from.
@@ -148,6 +155,10 @@ impl Default for ServerConfig {
             kubeconfig: None,
             kubeconfig_server: None,
             admission: AdmissionSettings::default(),
+            authentication: Default::default(),
+            snapshot_s3: None,
+            manifests_dir: None,
+            ui: Default::default(),
             audit_log: None,
             metrics: MetricsConfig::default(),
             autoscaler: Tuning::default(),

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use caravel_adapter::{Adapter, PodSeries, Prometheus, Rules, Source};
 use caravel_api::{Kind, Revision};
 use caravel_apiserver::{AnsweredApi, endpoint};
+use caravel_controllers::autoscaling::Timelines;
 use caravel_controllers::{Hand, recorder};
 use caravel_gather::{Gatherer, Node, Progress, Reading};
 use caravel_metrics_api::{CustomMetrics, ExternalMetrics, ResourceMetrics};
@@ -29,6 +30,7 @@ pub(crate) struct Gathering {
     usages: Arc<Usages>,
     adapter: Arc<Adapter>,
     hurry: Arc<Notify>,
+    timelines: Arc<Timelines>,
 }
 
 impl Gathering {
@@ -42,7 +44,17 @@ impl Gathering {
             usages: Arc::default(),
             adapter: Arc::new(adapter(config, hurry.clone())?),
             hurry,
+            timelines: Arc::default(),
         })
+    }
+
+    /// Where the autoscaler records its decisions.
+    pub(crate) fn timelines(&self) -> Arc<Timelines> {
+        self.timelines.clone()
+    }
+
+    pub(crate) fn ui(&self, _config: &crate::config::ServerConfig) -> caravel_apiserver::ui::Ui {
+        caravel_apiserver::ui::Ui::default()
     }
 
     /// The API groups that answer from what is gathered.

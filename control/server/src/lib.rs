@@ -14,6 +14,7 @@ mod join;
 mod kubeconfig;
 mod level;
 mod living;
+mod manifests;
 mod metrics;
 mod node_token;
 mod place;
@@ -24,10 +25,12 @@ mod start;
 mod tasks;
 #[cfg(test)]
 mod tests;
+pub mod ui;
 
 pub use caravel_adapter::PrometheusConfig;
 pub use caravel_apiserver::AdmissionSettings;
 pub use caravel_apiserver::AuditLog;
+pub use caravel_apiserver::AuthenticationSettings;
 pub use caravel_controllers::autoscaling::Tuning as AutoscalerTuning;
 pub use config::{MetricsConfig, ServerConfig, ServerConfigError};
 pub use start::run;

@@ -106,8 +106,14 @@ async fn serve(
     let hand = Arc::new(ApiHand { api: api.clone() });
     running.controllers(store.clone(), hand.clone(), settings);
     running.scheduler(store.clone(), hand.clone(), config);
-    running.autoscaler(store.clone(), hand.clone(), config.autoscaler.clone());
-    running.backups(store.clone(), config);
+    running.autoscaler(
+        store.clone(),
+        hand.clone(),
+        config.autoscaler.clone(),
+        gathering.timelines(),
+    );
+    running.backups(api.clone(), config);
+    running.manifests(api.clone(), config);
     running.kubeconfig(kubeconfig, store.clone());
     running.gathering(gathering, hand, nodes);
     running.contact(store.clone(), config);
@@ -235,6 +241,8 @@ fn make_api(
         audit: config.audit_log.clone(),
         answered: gathering.apis(),
         admission: config.admission,
+        authentication: config.authentication.clone(),
+        ui: gathering.ui(config),
         leader: Leader {
             who: leader(store.clone()),
             tls: authority::proxy_client(authority)?,

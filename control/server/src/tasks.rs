@@ -59,10 +59,16 @@ impl Running {
     }
 
     /// Scales what has an autoscaler, while this server leads.
-    pub(crate) fn autoscaler(&mut self, store: Store, hand: Arc<ApiHand>, tuning: Tuning) {
+    pub(crate) fn autoscaler(
+        &mut self,
+        store: Store,
+        hand: Arc<ApiHand>,
+        tuning: Tuning,
+        timelines: Arc<autoscaling::Timelines>,
+    ) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            autoscaling::tasks::run(store, hand.clone(), hand, tuning, stop).await;
+            autoscaling::tasks::run(store, hand.clone(), hand, tuning, timelines, stop).await;
             Ok("autoscaler")
         });
     }
@@ -76,17 +82,21 @@ impl Running {
     }
 
     /// Saves backups by the clock.
-    pub(crate) fn backups(&mut self, store: Store, config: &ServerConfig) {
-        if config.snapshot_hours == 0 {
-            return;
-        }
-        let (stop, dir) = (self.stop.clone(), config.snapshots());
-        let every = Duration::from_secs(config.snapshot_hours * 3600);
-        let keep = config.snapshot_retention.max(1);
+    pub(crate) fn backups(&mut self, api: Arc<ApiServer>, config: &ServerConfig) {
+        let (stop, config) = (self.stop.clone(), config.clone());
         self.tasks.spawn(async move {
-            stop.run_until_cancelled(backups::keep_saving(store, dir, every, keep))
+            stop.run_until_cancelled(Box::pin(backups::follow(api, config)))
                 .await;
             Ok("backups")
+        });
+    }
+
+    pub(crate) fn manifests(&mut self, api: Arc<ApiServer>, config: &ServerConfig) {
+        let (stop, config) = (self.stop.clone(), config.clone());
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(Box::pin(crate::manifests::follow(api, config)))
+                .await;
+            Ok("manifests")
         });
     }
 

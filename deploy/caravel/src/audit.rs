@@ -29,11 +29,11 @@ pub struct AuditArgs {
 
 impl AuditArgs {
     /// Where records go, if anywhere.
-    pub fn into_log(self) -> Option<AuditLog> {
-        Some(AuditLog {
-            path: self.audit_log_path?,
+    pub fn into_log(self) -> anyhow::Result<Option<AuditLog>> {
+        Ok(self.audit_log_path.map(|path| AuditLog {
+            path,
             max_bytes: self.audit_log_maxsize.max(1) << 20,
             backups: self.audit_log_maxbackup,
-        })
+        }))
     }
 }

@@ -87,8 +87,11 @@ pub enum Command {
     Doctor(DoctorArgs),
     /// Explain, for each node, why a Pending pod cannot be scheduled there and what would help.
     ExplainPending(ExplainPendingArgs),
-    /// Print the admin kubeconfig.
-    Kubeconfig(KubeconfigArgs),
+    /// Print the admin kubeconfig, or create one for a user.
+    Kubeconfig(crate::kubeconfig::KubeconfigArgs),
+    /// Prepare an upgrade to this version.
+    #[command(subcommand)]
+    Upgrade(crate::upgrade::UpgradeCommand),
     /// Check that this machine has the kernel features and programs that Caravel needs.
     Check(CheckArgs),
     /// Install a server, a node or both: write the configuration file and a systemd unit, and start it.
@@ -311,6 +314,13 @@ pub struct ServerArgs {
     /// Built-in components to turn off. Give every server the same list.
     #[arg(long, env = "CARAVEL_DISABLE", value_delimiter = ',')]
     pub disable: Vec<Component>,
+    /// Directory of manifests that this server applies and keeps applied. Default: manifests in --server-data-dir.
+    #[arg(long, env = "CARAVEL_MANIFESTS_DIR", value_name = "DIR")]
+    pub manifests_dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub s3: crate::snapshot_s3::S3Args,
+    #[command(flatten)]
+    pub sign_in: crate::sign_in::SignInArgs,
     #[command(flatten)]
     pub audit: crate::audit::AuditArgs,
     #[command(flatten)]
@@ -546,15 +556,6 @@ pub struct AdminArgs {
         default_value = "/etc/caravel/kubeconfig.yaml"
     )]
     pub kubeconfig: PathBuf,
-}
-
-#[derive(Args, Debug)]
-pub struct KubeconfigArgs {
-    #[command(flatten)]
-    pub admin: AdminArgs,
-    /// API server URL to put in the printed kubeconfig. Default: unchanged.
-    #[arg(long)]
-    pub server: Option<String>,
 }
 
 #[derive(Args, Debug)]

@@ -34,11 +34,14 @@ mod resident;
 mod server;
 mod servers;
 mod shutdown;
+mod sign_in;
 mod snapshot;
+mod snapshot_s3;
 mod tasks;
 mod token;
 mod uninstall;
 mod up;
+mod upgrade;
 
 use clap::{CommandFactory as _, FromArgMatches as _};
 use std::ffi::OsString;
@@ -117,7 +120,8 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
         Command::Member(command) => member::run(command).await.map(|()| ExitCode::SUCCESS),
         Command::Snapshot(command) => snapshot::run(command).await.map(|()| ExitCode::SUCCESS),
         Command::Token(command) => token::run(command).await.map(|()| ExitCode::SUCCESS),
-        Command::Kubeconfig(args) => kubeconfig::run(&args).map(|()| ExitCode::SUCCESS),
+        Command::Kubeconfig(args) => kubeconfig::run(&args).await.map(|()| ExitCode::SUCCESS),
+        Command::Upgrade(command) => Box::pin(upgrade::run(command, config)).await,
         Command::Certificate(command) => {
             certificate::run(command).await.map(|()| ExitCode::SUCCESS)
         }

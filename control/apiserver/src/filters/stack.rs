@@ -37,6 +37,9 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
     if grpc::is_grpc(&request) {
         return grpc::call(api, request).await;
     }
+    if let Some(file) = api.ui.file(&request) {
+        return file;
+    }
     let started = Instant::now();
     let mut ask = Ask::new(&api.store, &request);
     let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
@@ -62,6 +65,7 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
     if negotiate::takes_gzip(&ask.headers) && ask.info.verb != "watch" {
         response = respond::gzip(response);
     }
+    crate::endpoints::ui::isolate(&ask, &mut response);
     response.headers_mut().insert("audit-id", ask.audit.clone());
     if let Some(schema) = flow {
         schema.identify(response.headers_mut());

@@ -35,6 +35,8 @@ pub fn config(store: Store, authority: Arc<Authority>, audit: Option<AuditLog>) 
         audit,
         answered: Vec::new(),
         admission: Default::default(),
+        authentication: Default::default(),
+        ui: Default::default(),
         leader: Leader {
             who: Arc::new(|| Leads::Here),
             tls: kubelet_tls,

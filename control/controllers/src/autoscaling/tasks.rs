@@ -56,6 +56,7 @@ pub async fn run(
     hand: Arc<dyn Hand>,
     api: Arc<dyn Api>,
     tuning: Tuning,
+    _timelines: Arc<super::Timelines>,
     cancel: CancellationToken,
 ) {
     let mut leadership = store.leadership();

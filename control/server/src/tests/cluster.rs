@@ -40,6 +40,8 @@ impl Cluster {
             metrics: Registry::new(),
             advertise: "192.0.2.1:6443".into(),
             audit: None,
+            authentication: Default::default(),
+            ui: Default::default(),
             answered: Vec::new(),
             admission: config.admission,
             leader: Leader {

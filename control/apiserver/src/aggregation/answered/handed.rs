@@ -24,7 +24,7 @@ const WITHIN: Duration = Duration::from_secs(20);
 const MOST: usize = 64 * 1024 * 1024;
 
 /// The leader's answer; none where this server leads.
-pub(super) async fn to_leader(
+pub(crate) async fn to_leader(
     api: &ApiServer,
     ask: &Ask,
     uri: &Uri,

@@ -50,6 +50,7 @@ async fn scene(objects: &[String]) -> Scene {
         hand,
         api.clone(),
         Tuning::default(),
+        Arc::default(),
         cancel.clone(),
     );
     Scene {
@@ -196,6 +197,7 @@ async fn a_policy_holds_across_a_change_of_leader() {
         hand,
         api.clone(),
         Tuning::default(),
+        Arc::default(),
         cancel.clone(),
     );
     let second = Scene {

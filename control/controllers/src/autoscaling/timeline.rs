@@ -1,0 +1,4 @@
+//! The last hour of each autoscaler.
+
+#[derive(Default)]
+pub struct Timelines {}
