@@ -9,7 +9,7 @@ IMAGES := /var/lib/caravel-lab/images
 export CARAVEL LAB IMAGES
 no_sabotage = ! grep -q CARAVEL_SABOTAGE $(1) || { echo "$(1) was built with the feature sabotage" >&2; exit 1; }
 
-.PHONY: help build up down test test-release sim fuzz lint conformance bench chaos soak vm deps images package
+.PHONY: help build up down test test-release sim fuzz lint conformance bench chaos soak vm deps images package ui
 
 help:
 	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer"
@@ -23,9 +23,10 @@ help:
 	@echo "make bench  speed beside a peer measured in the same run"
 	@echo "make chaos  every fault under load, at length; ARGS='--kills 1000' for more"
 	@echo "make soak   churn with kills and reboots for MINUTES=60; fails if anything leaks"
-	@echo "make vm     systemd, cgroup v2, NFS, quotas and AppArmor in an emulated machine; ONLY=nfs for one scenario"
+	@echo "make vm     install, upgrade, systemd, NFS, quotas and AppArmor in a virtual machine; ONLY=nfs for one scenario, VM_ACCEL=tcg (emulation, default) or kvm"
 	@echo "make build  the release program: $(CARAVEL)"
-	@echo "make package  a Debian package of a size-optimized build, in $(TARGET)/package"
+	@echo "make package  a static program, its Debian package and an air-gap archive (AIRGAP_IMAGES='a.tar b.tar'), in $(PACKAGE)"
+	@echo "make ui     rebuild the web UI's bundle; needs Node.js"
 
 deps:
 	@deploy/setup/install-packages build lab
@@ -65,10 +66,17 @@ TEST_BUILD := --workspace --locked --features caravel-sim/sabotage
 fuzz: deps
 	FUZZ_SECONDS=$(FUZZ_SECONDS) FUZZ_SEED=$(FUZZ_SEED) cargo test $(TEST_BUILD) --test fuzz -- --nocapture $(ONLY)
 
+PACKAGE := $(TARGET)/package
 package: deps
-	cargo build --profile dist --locked -p caravel
-	@$(call no_sabotage,$(TARGET)/dist/caravel)
-	@deploy/package/make-deb $(TARGET)/dist/caravel $(TARGET)/package
+	rm -f $(PACKAGE)/{caravel,caravel_*.deb,caravel-*.tar.gz,SHA256SUMS}
+	deploy/package/build-static $(PACKAGE)
+	@$(call no_sabotage,$(PACKAGE)/caravel)
+	@deploy/package/make-deb $(PACKAGE)/caravel $(PACKAGE)
+	@deploy/package/make-archive $(PACKAGE)/caravel $(PACKAGE) $(AIRGAP_IMAGES)
+	@cd $(PACKAGE) && sha256sum caravel caravel_*.deb caravel-*.tar.gz | tee SHA256SUMS
+
+ui:
+	@ui/build
 
 lint:
 	@deploy/setup/install-packages lint
