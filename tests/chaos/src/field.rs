@@ -390,9 +390,15 @@ impl<'a> Field<'a> {
     /// Requests lay in its socket while it slept. It answers them as what it believes to be, which the history judges.
     async fn resume(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
-        let woken = self.load.now();
-        self.lab.lab("resume", &[&name]).await?;
-        self.load.mark(format!("woke {name}"), false);
+        let wake = async {
+            sleep(AGAIN).await;
+            let woken = self.load.now();
+            self.lab.lab("resume", &[&name]).await?;
+            self.load.mark(format!("woke {name}"), false);
+            anyhow::Ok(woken)
+        };
+        let ((), woken) = tokio::join!(self.load.send_to_paused(&self.clients[&name]), wake);
+        let woken = woken?;
         let paused = self.paused;
         let waited = move |one: &Operation| {
             one.server == name

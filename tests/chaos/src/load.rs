@@ -174,6 +174,17 @@ impl Load {
         )
     }
 
+    /// Sends one read and one write to a paused server. Its own workers may all be stuck in operations that began before the pause.
+    pub async fn send_to_paused(&self, client: &Client) {
+        let within = self.shape.staying;
+        let shared = format!("r0-{}", self.generations[0].load(Ordering::Relaxed));
+        let own = format!("paused-{}", self.now());
+        tokio::join!(
+            self.read(client, &shared, within),
+            self.create(client, &own, own.clone(), within)
+        );
+    }
+
     /// Writes to an object of its own without reading it before, so that a server that sleeps finds writes when it wakes.
     async fn insist(&self, worker: usize, client: &Client) {
         let within = self.shape.staying;
