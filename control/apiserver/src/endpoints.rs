@@ -8,6 +8,7 @@ pub(crate) mod grpc;
 pub(crate) mod health;
 pub(crate) mod pages;
 pub(crate) mod policy_feed;
+pub(crate) mod reports;
 pub(crate) mod reviews;
 pub(crate) mod router;
 pub(crate) mod subresource;

@@ -2,9 +2,9 @@
 
 pub(crate) mod kubelet;
 mod links;
-pub(crate) mod log_socket;
 pub(crate) mod node_proxy;
 pub(crate) mod node_volumes;
 mod path;
 pub(crate) mod pod_network;
 pub(crate) mod pod_proxy;
+pub(crate) mod websocket;

@@ -11,6 +11,7 @@ mod limits;
 mod measure;
 mod memory;
 mod observe;
+mod plotted;
 mod pods;
 mod replicas;
 mod selection;

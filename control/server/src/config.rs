@@ -66,7 +66,7 @@ pub struct ServerConfig {
     pub snapshot_s3: Option<crate::backups::S3Config>,
     /// `<data>/manifests` by default.
     pub manifests_dir: Option<PathBuf>,
-    pub ui: crate::ui::UiConfig,
+    pub ui: UiConfig,
     /// Where each request is recorded (`--audit-log-path`); nowhere by default.
     pub audit_log: Option<AuditLog>,
     /// Where custom and external metrics come from.
@@ -85,6 +85,18 @@ pub struct ServerConfig {
     pub quorum_contact: watch::Sender<Option<Instant>>,
     /// Profiles and extenders (`--scheduler-config`).
     pub scheduler: Arc<caravel_scheduler::Config>,
+}
+
+/// Checks the cluster, given the path of the admin kubeconfig.
+pub type Check =
+    fn(PathBuf) -> futures::future::BoxFuture<'static, anyhow::Result<serde_json::Value>>;
+
+/// The parts of the web UI that the program supplies.
+#[derive(Clone, Debug, Default)]
+pub struct UiConfig {
+    pub files: &'static [caravel_apiserver::ui::File],
+    pub servers: Option<Check>,
+    pub doctor: Option<Check>,
 }
 
 /// By default nodes read their pods, and the usual rules make metrics of it.

@@ -53,8 +53,8 @@ impl Gathering {
         self.timelines.clone()
     }
 
-    pub(crate) fn ui(&self, _config: &crate::config::ServerConfig) -> caravel_apiserver::ui::Ui {
-        caravel_apiserver::ui::Ui::default()
+    pub(crate) fn ui(&self, config: &crate::config::ServerConfig) -> caravel_apiserver::ui::Ui {
+        crate::ui::new(config, self.store.clone(), self.timelines())
     }
 
     /// The API groups that answer from what is gathered.

@@ -8,6 +8,7 @@ mod bootstrap;
 mod cluster;
 mod config;
 mod contact;
+mod event;
 mod gathering;
 mod hand;
 mod join;
@@ -25,12 +26,13 @@ mod start;
 mod tasks;
 #[cfg(test)]
 mod tests;
-pub mod ui;
+mod ui;
 
 pub use caravel_adapter::PrometheusConfig;
 pub use caravel_apiserver::AdmissionSettings;
 pub use caravel_apiserver::AuditLog;
 pub use caravel_apiserver::AuthenticationSettings;
+pub use caravel_apiserver::ui::File as UiFile;
 pub use caravel_controllers::autoscaling::Tuning as AutoscalerTuning;
-pub use config::{MetricsConfig, ServerConfig, ServerConfigError};
+pub use config::{MetricsConfig, ServerConfig, ServerConfigError, UiConfig};
 pub use start::run;

@@ -1,4 +1,99 @@
-//! What the web UI needs from the server's other parts.
+//! Connects the web UI's reports to the parts that know them: the scheduler, the autoscaler and the program's `doctor`.
 
-#[derive(Clone, Debug, Default)]
-pub struct UiConfig {}
+mod tasks;
+
+use crate::config::ServerConfig;
+use caravel_api::{ApiError, ObjectName};
+use caravel_apiserver::ui::{Report, Ui};
+use caravel_controllers::autoscaling::Timelines;
+use caravel_store::Store;
+use futures::FutureExt as _;
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::Value;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// How long a check's result is reused, so that many open pages cost no more than one.
+const SERVERS_TTL: Duration = Duration::from_secs(2);
+const DOCTOR_TTL: Duration = Duration::from_secs(15);
+
+type Cached = Mutex<Option<(Instant, Value)>>;
+
+struct Reports {
+    store: Store,
+    config: ServerConfig,
+    timelines: Arc<Timelines>,
+    servers: Cached,
+    doctor: Cached,
+    /// An explanation reads all pods and nodes: one at a time.
+    explaining: Arc<Mutex<()>>,
+}
+
+pub(crate) fn new(config: &ServerConfig, store: Store, timelines: Arc<Timelines>) -> Ui {
+    let reports = Arc::new(Reports {
+        store,
+        config: config.clone(),
+        timelines,
+        servers: Cached::default(),
+        doctor: Cached::default(),
+        explaining: Arc::default(),
+    });
+    Ui {
+        files: config.ui.files,
+        reports: Some(Arc::new(move |report| {
+            reports.clone().answer(report).boxed()
+        })),
+    }
+}
+
+impl Reports {
+    async fn answer(self: Arc<Self>, report: Report) -> Result<Value, ApiError> {
+        let ui = &self.config.ui;
+        match report {
+            Report::Servers => self.check(ui.servers, &self.servers, SERVERS_TTL).await,
+            Report::Doctor => self.check(ui.doctor, &self.doctor, DOCTOR_TTL).await,
+            Report::Scheduling(name) => self.scheduling(&name).await,
+            Report::Autoscaler(name) => self.autoscaler(&name),
+        }
+    }
+
+    async fn check(
+        &self,
+        check: Option<crate::config::Check>,
+        cached: &Cached,
+        ttl: Duration,
+    ) -> Result<Value, ApiError> {
+        let check = check.ok_or_else(ApiError::no_such_resource)?;
+        let mut cached = cached.lock().await;
+        if let Some((_, value)) = cached.as_ref().filter(|(at, _)| at.elapsed() < ttl) {
+            return Ok(value.clone());
+        }
+        let value = check(self.config.kubeconfig_path()).await;
+        let value = value.map_err(|error| ApiError::unavailable(format!("{error:#}")))?;
+        Ok(cached.insert((Instant::now(), value)).1.clone())
+    }
+
+    async fn scheduling(&self, name: &ObjectName) -> Result<Value, ApiError> {
+        let turn = self.explaining.clone().lock_owned().await;
+        let (snapshot, config) = (self.store.snapshot(), self.config.scheduler.clone());
+        let pod = snapshot.get::<Pod>(name).map_err(ApiError::internal)?;
+        let pod = pod.ok_or_else(|| ApiError::not_found_in("", "pods", &name.name))?;
+        let report = tasks::blocking(move || {
+            let _turn = turn;
+            caravel_scheduler::pending::explain(&pod, &config, &snapshot)
+        });
+        let report = report.await.map_err(ApiError::internal)?;
+        serde_json::to_value(report.map_err(ApiError::internal)?).map_err(ApiError::internal)
+    }
+
+    fn autoscaler(&self, name: &ObjectName) -> Result<Value, ApiError> {
+        let hpa = self.store.snapshot().get::<HorizontalPodAutoscaler>(name);
+        let hpa = hpa.map_err(ApiError::internal)?.ok_or_else(|| {
+            ApiError::not_found_in("autoscaling", "horizontalpodautoscalers", &name.name)
+        })?;
+        serde_json::to_value(self.timelines.of(&hpa)).map_err(ApiError::internal)
+    }
+}

@@ -83,6 +83,8 @@ pub enum Command {
     /// List certificates, and manage the keys for encryption at rest.
     #[command(subcommand)]
     Certificate(CertificateCommand),
+    /// Open the web UI in a browser, signed in with a kubeconfig.
+    Ui(crate::ui::UiArgs),
     /// Diagnose the cluster and suggest fixes. Exits non-zero if it finds a problem.
     Doctor(DoctorArgs),
     /// Explain, for each node, why a Pending pod cannot be scheduled there and what would help.

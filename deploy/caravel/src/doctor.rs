@@ -9,6 +9,7 @@ mod facts;
 mod findings;
 mod network;
 mod node_remedies;
+pub mod quorum;
 mod redact;
 mod unsupported;
 mod webhooks;
@@ -16,21 +17,18 @@ mod webhooks;
 use crate::cli::{DoctorArgs, Output};
 use crate::member;
 use crate::plain::plain;
+use caravel_client::Kubeconfig;
 use findings::{Finding, Severity};
 use serde_json::json;
 use std::process::ExitCode;
 
 pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let kubeconfig = member::kubeconfig(&args.admin)?;
-    let facts = facts::gather(&kubeconfig).await;
-    let mut findings = findings::findings(&facts);
-    if facts.nodes.is_ok() {
-        findings.extend(unsupported::findings(&kubeconfig).await);
-        findings.extend(webhooks::findings(&kubeconfig, &facts).await);
-        findings.extend(api_services::findings(&kubeconfig).await);
-        if args.network {
-            findings.extend(Box::pin(network::findings(&kubeconfig, &args.image)).await);
-        }
+    let mut facts = facts::gather(&kubeconfig).await;
+    facts.lacking = facts::lacking();
+    let mut findings = examine(&kubeconfig, &facts).await;
+    if args.network && facts.nodes.is_ok() {
+        findings.extend(Box::pin(network::findings(&kubeconfig, &args.image)).await);
         findings.sort_by_key(|finding| finding.severity);
     }
     match args.output {
@@ -48,6 +46,23 @@ pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
         true => ExitCode::FAILURE,
         false => ExitCode::SUCCESS,
     })
+}
+
+/// What `caravel doctor -o json` prints, without the checks of this machine's kernel.
+pub async fn report(kubeconfig: &Kubeconfig) -> serde_json::Value {
+    let facts = facts::gather(kubeconfig).await;
+    document(&facts, &examine(kubeconfig, &facts).await)
+}
+
+async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> Vec<Finding> {
+    let mut findings = findings::findings(facts);
+    if facts.nodes.is_ok() {
+        findings.extend(unsupported::findings(kubeconfig).await);
+        findings.extend(webhooks::findings(kubeconfig, facts).await);
+        findings.extend(api_services::findings(kubeconfig).await);
+        findings.sort_by_key(|finding| finding.severity);
+    }
+    findings
 }
 
 fn table(facts: &facts::Facts, findings: &[Finding]) -> String {

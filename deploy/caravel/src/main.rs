@@ -26,6 +26,7 @@ mod manifests;
 mod member;
 mod metrics;
 mod node;
+mod nss;
 mod plain;
 mod progress;
 mod reference;
@@ -39,6 +40,7 @@ mod snapshot;
 mod snapshot_s3;
 mod tasks;
 mod token;
+mod ui;
 mod uninstall;
 mod up;
 mod upgrade;
@@ -57,6 +59,7 @@ const WORKERS: usize = 2;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    nss::use_built_in_sources();
     let args: Vec<OsString> = std::env::args_os().collect();
     // These clone processes and must never see a second thread: before anything else.
     match args.get(1).and_then(|a| a.to_str()) {
@@ -125,6 +128,7 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
         Command::Certificate(command) => {
             certificate::run(command).await.map(|()| ExitCode::SUCCESS)
         }
+        Command::Ui(args) => Box::pin(ui::run(args)).await.map(|()| ExitCode::SUCCESS),
         Command::Doctor(args) => Box::pin(doctor::run(args)).await,
         Command::ExplainPending(args) => Box::pin(explain_pending::run(args)).await,
         Command::Check(args) => check::run(&args),

@@ -79,6 +79,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         audit_log: args.audit.into_log()?,
         authentication: args.sign_in.into_settings()?,
         snapshot_s3: args.s3.into_config()?,
+        ui: crate::ui::embedded::config(),
         manifests_dir: args.manifests_dir,
         metrics: args.metrics.into_config(),
         autoscaler: args.autoscaler.into_tuning(),

@@ -2,6 +2,7 @@
 
 mod custom;
 mod external;
+mod history;
 mod resource;
 mod schema;
 mod values;

@@ -119,6 +119,9 @@ impl AnsweredApi for ResourceMetrics {
         if asked.name.is_empty() {
             return look.list(&snapshot, row, what, &selected);
         }
+        if asked.parameter("report") == Some("history") {
+            return crate::history::answer(&self.usages, &snapshot, row, asked);
+        }
         look.one(&snapshot, row, what, asked)
     }
 }

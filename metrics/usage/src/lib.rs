@@ -4,8 +4,10 @@
 //! `decode` reads an answer, `series` makes rates (both pure), [`Usages`] holds one [`Window`] for each node.
 
 mod decode;
+mod history;
 mod series;
 mod usages;
 
+pub use history::Sample;
 pub use series::Usage;
 pub use usages::{ContainerUsage, Usages, Window};

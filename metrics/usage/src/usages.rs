@@ -1,6 +1,7 @@
 //! What every node told last. A new window is made beside the old one and takes its place at once: readers never wait for a node.
 
 use crate::decode::{self, Page};
+use crate::history::{History, Sample};
 use crate::series::{Gap, Point, Series, Usage};
 use caravel_gather::{Answer, PERIOD, Reading, Unreadable};
 use parking_lot::RwLock;
@@ -16,14 +17,27 @@ const MOST: usize = 4 * 1024 * 1024;
 
 /// Of all nodes.
 #[derive(Default)]
-pub struct Usages(RwLock<HashMap<String, Arc<Window>>>);
+pub struct Usages {
+    windows: RwLock<HashMap<String, Arc<Window>>>,
+    histories: RwLock<HashMap<String, History>>,
+}
 
 impl Usages {
     /// What is known of a node; none where it was silent for too long.
     #[must_use]
     pub fn of_node(&self, node: &str) -> Option<Arc<Window>> {
-        let window = self.0.read().get(node).cloned();
+        let window = self.windows.read().get(node).cloned();
         window.filter(|window| window.heard.elapsed() < KEPT)
+    }
+
+    /// The last hour of a node, or of a pod (namespace, name) on it.
+    #[must_use]
+    pub fn history(&self, node: &str, pod: Option<(&str, &str)>) -> Vec<Sample> {
+        match (self.histories.read().get(node), pod) {
+            (None, _) => Vec::new(),
+            (Some(history), None) => history.of_node(),
+            (Some(history), Some((namespace, name))) => history.of_pod(namespace, name),
+        }
     }
 }
 
@@ -40,16 +54,27 @@ impl Reading for Usages {
         let heard_ago = i64::try_from(answer.heard.elapsed().as_millis()).unwrap_or(0);
         let now = jiff::Timestamp::now().as_millisecond() - heard_ago;
         let page = decode::page(&answer.body, now)?;
-        let before = self.0.read().get(node).cloned();
+        let before = self.windows.read().get(node).cloned();
         let window = Window::next(before.as_deref(), &page, &answer);
-        self.0.write().insert(node.to_owned(), Arc::new(window));
+        let pods = window.pods.iter().filter_map(|pod| {
+            let usages = pod.containers.iter().map(|it| it.series.usage());
+            Some((&*pod.namespace, &*pod.name, usages.collect::<Option<_>>()?))
+        });
+        let mut histories = self.histories.write();
+        let history = histories.entry(node.to_owned()).or_default();
+        history.record(now / 1000, window.node(), pods);
+        drop(histories);
+        self.windows
+            .write()
+            .insert(node.to_owned(), Arc::new(window));
         Ok(())
     }
 
     fn missed(&self, _: &str) {}
 
     fn forget(&self, node: &str) {
-        self.0.write().remove(node);
+        self.windows.write().remove(node);
+        self.histories.write().remove(node);
     }
 }
 

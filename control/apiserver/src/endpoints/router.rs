@@ -12,14 +12,16 @@ use crate::encoding::respond;
 use crate::endpoints::components;
 use crate::endpoints::discovery;
 use crate::endpoints::health;
+use crate::endpoints::reports;
 use crate::endpoints::reviews;
 use crate::endpoints::subresource;
+use crate::endpoints::ui::Report;
 use crate::endpoints::verbs;
 use crate::endpoints::{certificate_feed, policy_feed};
 use crate::filters::rights;
-use crate::proxy::log_socket;
 use crate::proxy::node_proxy;
 use crate::proxy::pod_proxy;
+use crate::proxy::websocket;
 use crate::request::ask::Ask;
 use crate::request::freshness;
 use crate::request::info::Route;
@@ -91,6 +93,8 @@ async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
         "caravel" if path == caravel_ingress_rules::feed::PATH => {
             Box::pin(certificate_feed::serve(api, ask)).await
         }
+        "caravel" if path == "/caravel/servers" => reports::answer(api, Report::Servers).await,
+        "caravel" if path == "/caravel/doctor" => reports::answer(api, Report::Doctor).await,
         "debug" if path == "/debug/webhooks" => {
             let report = Box::pin(webhooks::report(api)).await?.to_string();
             Ok(respond::plain(
@@ -193,11 +197,17 @@ async fn whole(
         return Err(ApiError::method_not_allowed(row, &info.verb));
     }
     let target = target(ask, row, "");
-    let body = request.into_body();
+    if info.verb == "watch" {
+        let events = verbs::watch::watch(api, ask, row).await?;
+        return websocket::offer(&api.outbox, events, request, websocket::Content::Watch);
+    }
+    let (head, body) = request.into_parts();
     match info.verb.as_str() {
-        "get" => verbs::read::get(api, ask, &target).await,
+        "get" => match reports::requested(ask, row) {
+            Some(report) => Box::pin(reports::of_object(api, ask, &head.uri, report)).await,
+            None => verbs::read::get(api, ask, &target).await,
+        },
         "list" => verbs::list::list(api, ask, row).await,
-        "watch" => verbs::watch::watch(api, ask, row).await,
         "create" if info.name.is_empty() => verbs::change::create(api, ask, target, body).await,
         "update" | "patch" if info.name.is_empty() => Err(ApiError::method_not_allowed_here()),
         "update" => verbs::change::replace(api, ask, &target, body).await,
@@ -224,7 +234,7 @@ async fn part_of(
     match (sub.name, info.verb.as_str()) {
         ("log", _) => {
             let log = node_proxy::log(api, ask, &target).await?;
-            log_socket::offer(log, request)
+            websocket::offer(&api.outbox, log, request, websocket::Content::Log)
         }
         ("exec" | "attach" | "portforward", _) => {
             // A WebSocket begins with a GET, and what it begins is no reading.

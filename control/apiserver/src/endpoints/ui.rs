@@ -1,16 +1,115 @@
-//! The web UI's files.
+//! The web UI's static files, which anyone may get, and the isolation of its origin from other people's pages (ADR 28).
 
-use crate::connection::body::Body;
+use crate::connection::body::{Body, empty, full};
 use crate::request::ask::Ask;
-use http::{Request, Response};
+use crate::request::negotiate;
+use bytes::Bytes;
+use caravel_api::{ApiError, ObjectName};
+use futures::future::BoxFuture;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use std::io::Read as _;
+use std::sync::{Arc, OnceLock};
+
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+/// Without `allow-same-origin`, a page has an origin of its own: no storage, window or service worker in common with the UI.
+const SANDBOX: &str = "sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads";
+
+/// A file below `/ui/`.
+#[derive(Debug)]
+pub struct File {
+    pub name: &'static str,
+    pub content_type: &'static str,
+    pub gzip: &'static [u8],
+    /// For clients that do not accept gzip.
+    pub plain: OnceLock<Bytes>,
+}
+
+/// Something that other parts of the server compute for the UI.
+#[derive(Clone, Debug)]
+pub enum Report {
+    Servers,
+    Doctor,
+    /// Of a pod.
+    Scheduling(ObjectName),
+    Autoscaler(ObjectName),
+}
+
+pub type Reports =
+    Arc<dyn Fn(Report) -> BoxFuture<'static, Result<serde_json::Value, ApiError>> + Send + Sync>;
 
 #[derive(Clone, Default)]
-pub struct Ui {}
+pub struct Ui {
+    pub files: &'static [File],
+    pub reports: Option<Reports>,
+}
 
 impl Ui {
-    pub(crate) fn file(&self, _request: &Request<Body>) -> Option<Response<Body>> {
-        None
+    /// None unless the request is for one of the files.
+    pub(crate) fn file(&self, request: &Request<Body>) -> Option<Response<Body>> {
+        let name = request.uri().path().strip_prefix("/ui")?;
+        if self.files.is_empty() || !matches!(*request.method(), Method::GET | Method::HEAD) {
+            return None;
+        }
+        let name = match name {
+            "" => {
+                let moved = Response::builder().status(StatusCode::FOUND);
+                return moved.header(header::LOCATION, "ui/").body(empty()).ok();
+            }
+            "/" => "index.html",
+            name => name.strip_prefix('/')?,
+        };
+        let file = self.files.iter().find(|file| file.name == name)?;
+        // gzip ends with the checksum and the length of the content.
+        let tag = format!("W/\"{:x}\"", u64::from_le_bytes(*file.gzip.last_chunk()?));
+        let response = Response::builder()
+            .header(header::CONTENT_TYPE, file.content_type)
+            .header(header::CONTENT_SECURITY_POLICY, POLICY)
+            .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+            .header(header::REFERRER_POLICY, "no-referrer")
+            .header("cross-origin-opener-policy", "same-origin")
+            .header(header::CACHE_CONTROL, "no-cache")
+            .header(header::VARY, "Accept-Encoding")
+            .header(header::ETAG, &tag);
+        let headers = request.headers();
+        let response = if (headers.get(header::IF_NONE_MATCH)).is_some_and(|it| *it == *tag) {
+            response.status(StatusCode::NOT_MODIFIED).body(empty())
+        } else if request.method() == Method::HEAD {
+            response.body(empty())
+        } else if negotiate::takes_gzip(headers) {
+            let response = response.header(header::CONTENT_ENCODING, "gzip");
+            response.body(full(Bytes::from_static(file.gzip)))
+        } else {
+            response.body(full(file.plain.get_or_init(|| gunzip(file.gzip)).clone()))
+        };
+        response.ok()
     }
 }
 
-pub(crate) fn isolate(_ask: &Ask, _response: &mut Response<Body>) {}
+fn gunzip(gzip: &[u8]) -> Bytes {
+    let mut plain = Vec::new();
+    if let Err(error) = flate2::read::GzDecoder::new(gzip).read_to_end(&mut plain) {
+        tracing::error!(%error, "a file of the web UI is damaged");
+    }
+    plain.into()
+}
+
+/// Sandboxes a response that a browser may show in the UI's origin. Pods, Services, nodes and extension servers choose its content.
+pub(crate) fn isolate(ask: &Ask, response: &mut Response<Body>) {
+    let is_browser = ask.headers.contains_key("sec-fetch-dest")
+        || ask
+            .user_agent()
+            .is_some_and(|it| it.starts_with("Mozilla/"));
+    // Through `kubectl proxy`, pages need their storage, and the UI has no credentials there. A navigation cannot set this header.
+    let has_own_origin = ask.headers.contains_key("x-forwarded-for") && !ask.user.is_anonymous();
+    if (is_browser || ask.info.subresource == "proxy") && !has_own_origin {
+        let headers = response.headers_mut();
+        // A browser enforces every policy, so the page's own cannot loosen this one.
+        headers.append(
+            header::CONTENT_SECURITY_POLICY,
+            HeaderValue::from_static(SANDBOX),
+        );
+        headers.remove("service-worker-allowed");
+        headers.remove("clear-site-data");
+    }
+}

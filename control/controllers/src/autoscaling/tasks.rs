@@ -25,7 +25,7 @@ use super::measure::Reading;
 use super::memory::{LONGEST, Memory};
 use super::observe::observe;
 use super::selection::Selectors;
-use super::{IDENTITY, Tuning, status};
+use super::{IDENTITY, Timelines, Tuning, status};
 use crate::action::{Action, name_of, reference};
 use crate::events::EventRecord;
 use crate::hand::Hand;
@@ -44,6 +44,7 @@ struct World {
     hand: Arc<dyn Hand>,
     api: Arc<dyn Api>,
     tuning: Tuning,
+    timelines: Arc<Timelines>,
     epoch: Epoch,
     began: Instant,
     selectors: Mutex<Selectors>,
@@ -56,7 +57,7 @@ pub async fn run(
     hand: Arc<dyn Hand>,
     api: Arc<dyn Api>,
     tuning: Tuning,
-    _timelines: Arc<super::Timelines>,
+    timelines: Arc<Timelines>,
     cancel: CancellationToken,
 ) {
     let mut leadership = store.leadership();
@@ -70,6 +71,7 @@ pub async fn run(
                 hand: hand.clone(),
                 api: api.clone(),
                 tuning: tuning.clone(),
+                timelines: timelines.clone(),
                 epoch,
                 began: Instant::now(),
                 selectors: Mutex::default(),
@@ -88,6 +90,7 @@ pub async fn run(
             changed = leadership.changed() => changed.is_err(),
         };
         reign.shutdown().await;
+        timelines.clear();
         if ended {
             return;
         }
@@ -179,6 +182,7 @@ async fn look_at(world: &World, memory: Option<Memory>, name: &ObjectName) -> Op
         Ok(Some(hpa)) => hpa,
         Ok(None) => {
             world.selectors.lock().remove(name);
+            world.timelines.remove(name);
             return None;
         }
         Err(error) => {
@@ -212,6 +216,7 @@ async fn look_at(world: &World, memory: Option<Memory>, name: &ObjectName) -> Op
         }
         decision.told(told.map_err(|error| error.to_string()));
     }
+    world.timelines.record(&hpa, &decision, now.as_second());
     tell(world, &hpa, &decision, &kept.history).await;
     let next = next(&seen, world.tuning.period, clock::now());
     Some(Looked { memory, next })

@@ -1,4 +1,185 @@
-//! The last hour of each autoscaler.
+//! The last hour of each autoscaler, for the web UI: replicas, metrics with their targets, and the reason for each decision.
+//!
+//! Kept in the leader's memory only. The autoscaler never reads it.
+
+use std::collections::{HashMap, VecDeque};
+
+use caravel_api::ObjectName;
+use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAutoscalerStatus};
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use super::decide::Decision;
+use super::plotted;
+use crate::action::name_of;
+
+/// One point is kept for each step, in seconds.
+const STEP: u32 = 15;
+const POINTS: usize = 240;
+const HOUR: u32 = 3600;
+const MAX_METRICS: usize = 8;
+const MAX_REASONS: usize = 120;
+const MAX_REASON_CHARS: usize = 300;
 
 #[derive(Default)]
-pub struct Timelines {}
+pub struct Timelines(Mutex<HashMap<ObjectName, Timeline>>);
+
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Timeline {
+    #[serde(skip)]
+    uid: Option<String>,
+    /// Current and desired.
+    replicas: Points,
+    metrics: Vec<Metric>,
+    /// One for each rescale, and one whenever the reason for not rescaling changes.
+    decisions: VecDeque<Reason>,
+}
+
+/// (seconds since 1970, value, target)
+#[derive(Clone, Debug, Default, Serialize)]
+struct Points(VecDeque<(u32, f32, f32)>);
+
+#[derive(Clone, Debug, Serialize)]
+struct Metric {
+    name: String,
+    unit: &'static str,
+    points: Points,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct Reason {
+    at: u32,
+    from: i32,
+    to: i32,
+    reason: Box<str>,
+}
+
+impl Points {
+    fn push(&mut self, at: u32, value: f32, target: f32) {
+        while self.0.back().is_some_and(|last| last.0 / STEP >= at / STEP) {
+            self.0.pop_back();
+        }
+        if self.0.len() == POINTS {
+            self.0.pop_front();
+        }
+        self.0.push_back((at, value, target));
+    }
+}
+
+impl Timelines {
+    /// Empty for an autoscaler that has not been evaluated yet.
+    #[must_use]
+    pub fn of(&self, hpa: &HorizontalPodAutoscaler) -> Timeline {
+        let all = self.0.lock();
+        let own = all.get(&name_of(hpa));
+        let own = own.filter(|it| it.uid == hpa.metadata.uid);
+        own.cloned().unwrap_or_default()
+    }
+
+    pub(super) fn record(&self, hpa: &HorizontalPodAutoscaler, decision: &Decision, now: i64) {
+        let mut all = self.0.lock();
+        let timeline = all.entry(name_of(hpa)).or_default();
+        if timeline.uid != hpa.metadata.uid {
+            *timeline = Timeline::default();
+            timeline.uid.clone_from(&hpa.metadata.uid);
+        }
+        let at = u32::try_from(now).unwrap_or(0);
+        timeline.record(hpa, decision.status(), at);
+        let from = decision.status().current_replicas.unwrap_or(0);
+        // A rescale that failed leaves the status as it was.
+        let rescale =
+            (decision.rescale.as_ref()).filter(|it| it.to == decision.status().desired_replicas);
+        let reason = plotted::reason(decision.status(), rescale.map(|it| it.why.as_str()));
+        timeline.explain(at, from, rescale.map_or(from, |it| it.to), &reason);
+    }
+
+    pub(super) fn remove(&self, name: &ObjectName) {
+        self.0.lock().remove(name);
+    }
+
+    pub(super) fn clear(&self) {
+        *self.0.lock() = HashMap::new();
+    }
+}
+
+impl Timeline {
+    fn record(
+        &mut self,
+        hpa: &HorizontalPodAutoscaler,
+        status: &HorizontalPodAutoscalerStatus,
+        at: u32,
+    ) {
+        let current = status.current_replicas.unwrap_or(0);
+        self.replicas
+            .push(at, current as f32, status.desired_replicas as f32);
+        let mut before = std::mem::take(&mut self.metrics);
+        let specs = hpa.spec.metrics.iter().flatten().take(MAX_METRICS);
+        for (index, spec) in specs.enumerate() {
+            let measured = status
+                .current_metrics
+                .as_ref()
+                .and_then(|all| all.get(index));
+            let Some(now) = plotted::metric(spec, measured) else {
+                continue;
+            };
+            let known = before
+                .iter()
+                .position(|it| it.name == now.name && it.unit == now.unit);
+            let mut points = known.map_or_else(Points::default, |it| before.remove(it).points);
+            if let Some(value) = now.value {
+                points.push(at, value, now.target);
+            }
+            let (name, unit) = (now.name, now.unit);
+            self.metrics.push(Metric { name, unit, points });
+        }
+    }
+
+    fn explain(&mut self, at: u32, from: i32, to: i32, reason: &str) {
+        let reason: Box<str> = reason.chars().take(MAX_REASON_CHARS).collect();
+        let is_repeated = |last: &Reason| (last.from, last.to, &last.reason) == (from, to, &reason);
+        if !self.decisions.back().is_some_and(is_repeated) {
+            self.decisions.push_back(Reason {
+                at,
+                from,
+                to,
+                reason,
+            });
+        }
+        // The newest of the old ones stays: it explains the start of the hour.
+        while self.decisions.len() > MAX_REASONS
+            || (self.decisions.get(1)).is_some_and(|next| next.at.saturating_add(HOUR) < at)
+        {
+            self.decisions.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn points_cover_an_hour_in_3_kib() {
+        let mut points = Points::default();
+        (0..2 * HOUR)
+            .step_by(5)
+            .for_each(|at| points.push(at, 1.0, 2.0));
+        assert_eq!((points.0.len(), points.0[0].0), (POINTS, HOUR + 10));
+        assert!(points.0.capacity() * size_of::<(u32, f32, f32)>() <= 3072);
+    }
+
+    #[test]
+    fn reasons_are_kept_when_they_change_and_expire() {
+        let mut timeline = Timeline::default();
+        let times = |it: &Timeline| it.decisions.iter().map(|it| it.at).collect::<Vec<_>>();
+        for (at, to, reason) in [(0, 1, "a"), (15, 1, "a"), (30, 2, "b"), (45, 1, "a")] {
+            timeline.explain(at, 1, to, reason);
+        }
+        assert_eq!(times(&timeline), [0, 30, 45]);
+        timeline.explain(HOUR + 40, 1, 1, "a");
+        assert_eq!(times(&timeline), [30, 45]);
+        (0..1000).for_each(|it| timeline.explain(HOUR + 50, 1, it, &"x".repeat(9000)));
+        assert_eq!(timeline.decisions.len(), MAX_REASONS);
+        assert_eq!(timeline.decisions[0].reason.len(), MAX_REASON_CHARS);
+    }
+}

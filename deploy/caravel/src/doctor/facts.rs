@@ -60,13 +60,19 @@ pub struct Facts {
     pub lacking: Vec<(String, String)>,
 }
 
-pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
+/// The members, and how each of them does.
+pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, String>, Vec<Server>) {
     let members = match timeout(WITHIN, members(kubeconfig)).await {
         Ok(members) => members.map_err(|error| format!("{error:#}")),
         Err(_) => Err(format!("no answer within {} s", WITHIN.as_secs())),
     };
     let there = members.iter().flatten().filter(|one| member::is_there(one));
-    let servers = join_all(there.map(|member| server(kubeconfig, member)));
+    let servers = join_all(there.map(|member| server(kubeconfig, member))).await;
+    (members, servers)
+}
+
+/// Everything but what this machine lacks.
+pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
     let nodes = async {
         match timeout(2 * WITHIN, nodes(kubeconfig)).await {
             Ok(nodes) => nodes.map_err(|error| match error.downcast_ref() {
@@ -76,7 +82,7 @@ pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
             Err(_) => Err(format!("no answer within {} s", 2 * WITHIN.as_secs())),
         }
     };
-    let (servers, nodes) = tokio::join!(servers, nodes);
+    let ((members, servers), nodes) = tokio::join!(servers(kubeconfig), nodes);
     let own = certificate::own(kubeconfig).into_iter();
     Facts {
         now: Timestamp::now().as_second(),
@@ -84,7 +90,7 @@ pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
         servers,
         nodes,
         certificates: own.map(|Shown { whose, span }| (whose, span)).collect(),
-        lacking: lacking(),
+        lacking: Vec::new(),
     }
 }
 
@@ -191,7 +197,7 @@ async fn one_node(
 }
 
 /// Only root can look; an administrator's own computer need run no pods.
-fn lacking() -> Vec<(String, String)> {
+pub fn lacking() -> Vec<(String, String)> {
     if !nix::unistd::geteuid().is_root() {
         return Vec::new();
     }

@@ -1,0 +1,50 @@
+//! Reports for the web UI and other tools (docs/ui.md). A report on an object is `?report=NAME` on that object, so that whoever may
+//! get the object may read it.
+
+use crate::aggregation::answered::handed;
+use crate::connection::body::Body;
+use crate::encoding::respond;
+use crate::endpoints::ui::Report;
+use crate::filters::rights;
+use crate::request::ask::Ask;
+use crate::server::ApiServer;
+use caravel_api::{ApiError, ObjectName, Row};
+use caravel_auth::Attributes;
+use http::{Response, StatusCode, Uri};
+
+/// The report that a `get` asks for. Other values of the parameter are ignored, like any unknown parameter.
+pub(crate) fn requested(ask: &Ask, row: &Row) -> Option<Report> {
+    let report = match (ask.query.text("report")?, &*row.group, &*row.plural) {
+        ("scheduling", "", "pods") => Report::Scheduling,
+        ("history", "autoscaling", "horizontalpodautoscalers") => Report::Autoscaler,
+        _ => return None,
+    };
+    Some(report(ObjectName::new(
+        &*ask.info.namespace,
+        &*ask.info.name,
+    )))
+}
+
+pub(crate) async fn of_object(
+    api: &ApiServer,
+    ask: &Ask,
+    uri: &Uri,
+    report: Report,
+) -> Result<Response<Body>, ApiError> {
+    if matches!(report, Report::Scheduling(_)) {
+        // It describes all nodes, and what other namespaces' pods take of them.
+        for resource in ["nodes", "pods"] {
+            let attributes = Attributes::resource(&ask.user, "list", "", resource, "");
+            rights::allowed(&attributes, &rights::decide(api, &attributes))?;
+        }
+    } else if let Some(response) = handed::to_leader(api, ask, uri).await? {
+        return Ok(response);
+    }
+    answer(api, report).await
+}
+
+pub(crate) async fn answer(api: &ApiServer, report: Report) -> Result<Response<Body>, ApiError> {
+    let reports = (api.ui.reports.as_ref()).ok_or_else(ApiError::no_such_resource)?;
+    let json = bytes::Bytes::from(reports(report).await?.to_string());
+    Ok(respond::plain(StatusCode::OK, "application/json", json))
+}

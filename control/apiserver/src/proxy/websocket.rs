@@ -1,0 +1,200 @@
+//! Sends a pod's log or a watch as WebSocket messages to a client that asks for an upgrade.
+//! Upstream: streaming/pkg/httpstream/wsstream, and `HandleWS` in apiserver/pkg/endpoints/handlers/watch.go.
+
+use crate::connection::body::{Body, BoxError, empty};
+use crate::connection::outbox::{Client, Outbox};
+use crate::connection::tasks;
+use crate::proxy::kubelet::wants_upgrade;
+use base64::Engine as _;
+use bytes::{Bytes, BytesMut};
+use caravel_api::ApiError;
+use futures::{SinkExt, StreamExt};
+use http::{Request, Response, StatusCode, header};
+use http_body_util::BodyExt;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+
+const BINARY: &str = "binary.k8s.io";
+const BASE64: &str = "base64.binary.k8s.io";
+const BEARER: &str = "base64url.bearer.authorization.k8s.io.";
+/// For the opening and the closing handshake.
+const HANDSHAKE: Duration = Duration::from_secs(10);
+/// The client has nothing to say.
+const INCOMING_MAX: usize = 4096;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    Log,
+    Watch,
+}
+
+/// How the stream is cut into messages.
+#[derive(Clone, Copy)]
+enum Framing {
+    Binary,
+    Base64,
+    /// A text message for each JSON event.
+    Lines,
+    /// A binary message for each protobuf event, without its length.
+    Prefixed,
+}
+
+impl Framing {
+    /// Takes the next whole message from the start of `data`.
+    fn next(self, data: &mut BytesMut) -> Result<Option<Message>, BoxError> {
+        Ok(match self {
+            _ if data.is_empty() => None,
+            Self::Binary => Some(Message::Binary(data.split().freeze())),
+            Self::Base64 => Some(Message::text(
+                base64::engine::general_purpose::STANDARD.encode(data.split()),
+            )),
+            Self::Lines => match data.iter().position(|byte| *byte == b'\n') {
+                Some(end) => Some(Message::Text(data.split_to(end + 1).try_into()?)),
+                None => None,
+            },
+            Self::Prefixed => {
+                let end = data
+                    .first_chunk()
+                    .map(|it| 4 + u32::from_be_bytes(*it) as usize);
+                let end = end.filter(|end| *end <= data.len());
+                end.map(|end| Message::Binary(data.split_to(end).freeze().slice(4..)))
+            }
+        })
+    }
+}
+
+/// `stream` as it is, unless the request is a WebSocket handshake.
+pub(crate) fn offer(
+    outbox: &Arc<Outbox>,
+    stream: Response<Body>,
+    mut request: Request<Body>,
+    content: Content,
+) -> Result<Response<Body>, ApiError> {
+    let headers = request.headers();
+    let upgrade = headers
+        .get(header::UPGRADE)
+        .filter(|_| wants_upgrade(headers));
+    if !upgrade.is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket")) {
+        return Ok(stream);
+    }
+    let key = headers
+        .get(header::SEC_WEBSOCKET_KEY)
+        .ok_or_else(|| ApiError::bad_request("the header Sec-WebSocket-Key is missing"))?;
+    let mut response = Response::builder()
+        .status(StatusCode::SWITCHING_PROTOCOLS)
+        .header(header::CONNECTION, "Upgrade")
+        .header(header::UPGRADE, "websocket")
+        .header(
+            header::SEC_WEBSOCKET_ACCEPT,
+            derive_accept_key(key.as_bytes()),
+        );
+    let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
+    let offered: Vec<_> = offered
+        .flat_map(|list| list.to_str().unwrap_or_default().split(','))
+        .map(str::trim)
+        .filter(|protocol| !protocol.is_empty() && !protocol.starts_with(BEARER))
+        .collect();
+    let chosen = offered
+        .iter()
+        .find(|protocol| content == Content::Watch || [BINARY, BASE64].contains(protocol));
+    match chosen {
+        Some(protocol) => response = response.header(header::SEC_WEBSOCKET_PROTOCOL, *protocol),
+        None if offered.is_empty() => {}
+        None => {
+            return Err(ApiError::bad_request(format!(
+                "none of the requested protocols is supported; use {BINARY} or {BASE64}"
+            )));
+        }
+    }
+    let is_json = (stream.headers().get(header::CONTENT_TYPE))
+        .is_some_and(|it| it.as_bytes().starts_with(b"application/json"));
+    let framing = match content {
+        Content::Log if chosen == Some(&BASE64) => Framing::Base64,
+        Content::Log => Framing::Binary,
+        Content::Watch if is_json => Framing::Lines,
+        Content::Watch => Framing::Prefixed,
+    };
+    let client = hyper::upgrade::on(&mut request);
+    // The limits for slow clients apply, as without the upgrade.
+    let reader = Client::new();
+    let stream = outbox.send(stream, &reader, reader.end.clone()).into_body();
+    tasks::drive(async move {
+        let sent = reader
+            .end
+            .run_until_cancelled(send(stream, client, framing));
+        if let Some(Err(error)) = sent.await {
+            tracing::debug!(%error, "a WebSocket failed");
+        }
+    });
+    response.body(empty()).map_err(ApiError::internal)
+}
+
+/// Until the stream ends or the client disconnects.
+async fn send(mut stream: Body, client: OnUpgrade, framing: Framing) -> Result<(), BoxError> {
+    let client = TokioIo::new(timeout(HANDSHAKE, client).await??);
+    let config = WebSocketConfig::default()
+        .read_buffer_size(INCOMING_MAX)
+        .max_frame_size(Some(INCOMING_MAX))
+        .max_message_size(Some(INCOMING_MAX));
+    let mut socket = WebSocketStream::from_raw_socket(client, Role::Server, Some(config)).await;
+    // Upstream begins a log with an empty message, and clients skip it.
+    match framing {
+        Framing::Binary => socket.send(Message::Binary(Bytes::new())).await?,
+        Framing::Base64 => socket.send(Message::text("")).await?,
+        Framing::Lines | Framing::Prefixed => {}
+    }
+    let mut data = BytesMut::new();
+    loop {
+        tokio::select! {
+            frame = stream.frame() => match frame.transpose()? {
+                Some(frame) => data.extend_from_slice(&frame.into_data().unwrap_or_default()),
+                None => return Ok(timeout(HANDSHAKE, socket.close(None)).await??),
+            },
+            received = socket.next() => if received.transpose()?.is_none() {
+                return Ok(());
+            },
+        }
+        while let Some(message) = framing.next(&mut data)? {
+            socket.feed(message).await?;
+        }
+        socket.flush().await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_is_one_whole_event() {
+        for (framing, stream, expected, rest) in [
+            (
+                Framing::Lines,
+                &b"{}\n[]\n{"[..],
+                [&b"{}\n"[..], b"[]\n"],
+                1,
+            ),
+            (
+                Framing::Prefixed,
+                b"\0\0\0\x02ab\0\0\0\x01c\0\0\0\x02d",
+                [b"ab", b"c"],
+                5,
+            ),
+        ] {
+            let mut data = BytesMut::from(stream);
+            let messages = std::iter::from_fn(|| framing.next(&mut data).unwrap());
+            assert_eq!(
+                messages.map(Message::into_data).collect::<Vec<_>>(),
+                expected
+            );
+            assert_eq!(data.len(), rest);
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Reduces an autoscaler's spec and status to what its graphs show: numbers, and one sentence of reason. Pure.
+
+use caravel_api::quantity::Quantity;
+use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+
+const MAX_NAME_CHARS: usize = 120;
+
+#[derive(Debug, PartialEq)]
+pub(super) struct Plotted {
+    pub name: String,
+    /// `percent`, `cores`, `bytes`, or empty.
+    pub unit: &'static str,
+    /// None if the metric could not be read.
+    pub value: Option<f32>,
+    pub target: f32,
+}
+
+pub(super) fn metric(spec: &MetricSpec, status: Option<&MetricStatus>) -> Option<Plotted> {
+    let (name, resource, target) = if let Some(it) = &spec.resource {
+        (it.name.clone(), &*it.name, &it.target)
+    } else if let Some(it) = &spec.container_resource {
+        (
+            format!("{} of container {}", it.name, it.container),
+            &*it.name,
+            &it.target,
+        )
+    } else if let Some(it) = &spec.pods {
+        (it.metric.name.clone(), "", &it.target)
+    } else if let Some(it) = &spec.object {
+        let (metric, of) = (&it.metric.name, &it.described_object);
+        (
+            format!("{metric} of {}/{}", of.kind, of.name),
+            "",
+            &it.target,
+        )
+    } else {
+        let it = spec.external.as_ref()?;
+        (it.metric.name.clone(), "", &it.target)
+    };
+    let current = status.and_then(|it| {
+        (it.resource.as_ref().map(|it| &it.current))
+            .or(it.container_resource.as_ref().map(|it| &it.current))
+            .or(it.pods.as_ref().map(|it| &it.current))
+            .or(it.object.as_ref().map(|it| &it.current))
+            .or(it.external.as_ref().map(|it| &it.current))
+    });
+    let unit = match resource {
+        "cpu" => "cores",
+        "memory" => "bytes",
+        _ => "",
+    };
+    let (unit, value, target) = match (&target.average_value, target.average_utilization) {
+        (Some(average), _) => (
+            unit,
+            current.and_then(|it| number(it.average_value.as_ref()?)),
+            number(average)?,
+        ),
+        (None, Some(percent)) => (
+            "percent",
+            current.and_then(|it| Some(it.average_utilization? as f32)),
+            percent as f32,
+        ),
+        (None, None) => (
+            unit,
+            current.and_then(|it| number(it.value.as_ref()?)),
+            number(target.value.as_ref()?)?,
+        ),
+    };
+    let name = name.chars().take(MAX_NAME_CHARS).collect();
+    Some(Plotted {
+        name,
+        unit,
+        value,
+        target,
+    })
+}
+
+fn number(text: &Text) -> Option<f32> {
+    Some(Quantity::parse(&text.0).ok()?.nanos() as f32 / 1e9)
+}
+
+/// Why the target was rescaled (`why` is given), or why it was not.
+pub(super) fn reason(status: &HorizontalPodAutoscalerStatus, why: Option<&str>) -> String {
+    let message = |kind: &str, holds: &dyn Fn(&str, &str) -> bool| {
+        let mut conditions = status.conditions.iter().flatten();
+        let found = conditions.find(|it| it.type_ == kind)?;
+        holds(&found.status, found.reason.as_deref()?).then_some(found.message.as_deref()?)
+    };
+    let failed = message("AbleToScale", &|status, _| status == "False");
+    let inactive = message("ScalingActive", &|status, _| status == "False");
+    let stabilized = message("AbleToScale", &|_, reason| reason.ends_with("Stabilized"));
+    let limited = message("ScalingLimited", &|status, _| status == "True");
+    match (why, limited) {
+        (Some(why), Some(limited)) => format!("{why}; {limited}"),
+        (Some(why), None) => why.to_owned(),
+        (None, _) => (failed.or(inactive).or(stabilized).or(limited))
+            .unwrap_or("the metrics ask for the current number of replicas")
+            .to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn each_target_is_plotted_against_the_value_of_its_type() {
+        let current = json!({"averageUtilization": 80, "averageValue": "250m", "value": "2k"});
+        let object = json!({"kind": "Service", "name": "web"});
+        for (kind, target, expected) in [
+            (
+                "resource",
+                json!({"averageUtilization": 50}),
+                ("cpu", "percent", 80.0, 50.0),
+            ),
+            (
+                "resource",
+                json!({"averageValue": "500m"}),
+                ("cpu", "cores", 0.25, 0.5),
+            ),
+            ("pods", json!({"averageValue": "1"}), ("rps", "", 0.25, 1.0)),
+            (
+                "object",
+                json!({"value": "4"}),
+                ("rps of Service/web", "", 2000.0, 4.0),
+            ),
+        ] {
+            let source = json!({"type": "", kind: {
+                "name": "cpu", "metric": {"name": "rps"}, "describedObject": object, "target": target, "current": current,
+            }});
+            let spec = caravel_codec::from_value(source.clone()).unwrap();
+            let status = caravel_codec::from_value(source).unwrap();
+            let it = metric(&spec, Some(&status)).unwrap();
+            assert_eq!(
+                (&*it.name, it.unit, it.value.unwrap().round(), it.target),
+                (expected.0, expected.1, f32::round(expected.2), expected.3)
+            );
+            assert_eq!(
+                metric(&spec, Some(&MetricStatus::default())).unwrap().value,
+                None
+            );
+        }
+    }
+
+    #[test]
+    fn the_most_specific_condition_is_the_reason() {
+        let limited = ("ScalingLimited", "True", "TooManyReplicas");
+        let stabilized = ("AbleToScale", "True", "ScaleDownStabilized");
+        let inactive = ("ScalingActive", "False", "FailedGetResourceMetric");
+        for (conditions, why, expected) in [
+            (
+                vec![limited],
+                Some("cpu above target"),
+                "cpu above target; TooManyReplicas",
+            ),
+            (vec![limited, stabilized], None, "ScaleDownStabilized"),
+            (
+                vec![limited, stabilized, inactive],
+                None,
+                "FailedGetResourceMetric",
+            ),
+            (
+                vec![],
+                None,
+                "the metrics ask for the current number of replicas",
+            ),
+        ] {
+            let conditions = conditions
+                .iter()
+                .map(|it| json!({"type": it.0, "status": it.1, "reason": it.2, "message": it.2}));
+            let status =
+                json!({"desiredReplicas": 1, "conditions": conditions.collect::<Vec<_>>()});
+            assert_eq!(
+                reason(&caravel_codec::from_value(status).unwrap(), why),
+                expected
+            );
+        }
+    }
+}

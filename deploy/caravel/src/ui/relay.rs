@@ -1,0 +1,208 @@
+//! Relays the browser's requests to the cluster with the kubeconfig's credentials, if they carry this run's random key.
+//!
+//! Other users of the machine and other web sites can connect to the port too. Without the key they get the UI's files only.
+
+use super::embedded::FILES;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::{HeaderMap, Method, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt as _, Limited};
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use kube::client::Body;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+const BEARER_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
+/// More than the API accepts.
+const MAX_BODY: usize = 4 << 20;
+/// Everything else, such as cookies of other programs on 127.0.0.1, stays here.
+const RELAYED: [&str; 9] = [
+    "accept",
+    "accept-encoding",
+    "content-type",
+    "if-none-match",
+    "user-agent",
+    "connection",
+    "upgrade",
+    "sec-websocket-key",
+    "sec-websocket-version",
+];
+
+pub(super) struct Relay {
+    client: kube::Client,
+    key: String,
+    /// Exchanged for the key, once: any user can read a browser's command line.
+    ticket: String,
+    is_redeemed: AtomicBool,
+}
+
+/// Both ends of a WebSocket.
+pub(super) struct Tunnel(OnUpgrade, OnUpgrade);
+
+impl Tunnel {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let (browser, server) = tokio::try_join!(self.0, self.1)?;
+        tokio::io::copy_bidirectional(&mut TokioIo::new(browser), &mut TokioIo::new(server))
+            .await?;
+        Ok(())
+    }
+}
+
+impl Relay {
+    pub(super) fn new(client: kube::Client) -> Self {
+        let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 24]>());
+        Self {
+            client,
+            key: secret(),
+            ticket: secret(),
+            is_redeemed: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn key(&self) -> &str {
+        &self.key
+    }
+
+    pub(super) fn ticket(&self) -> &str {
+        &self.ticket
+    }
+
+    pub(super) async fn answer(
+        &self,
+        request: Request<Incoming>,
+    ) -> (Response<Body>, Option<Tunnel>) {
+        let (path, token) = (request.uri().path(), token(request.headers()));
+        let refused = || {
+            let message = "open the link that `caravel ui` printed";
+            (failure(StatusCode::UNAUTHORIZED, message), None)
+        };
+        if path == "/ui/ticket" {
+            if !is_same(&token, &self.ticket) || self.is_redeemed.swap(true, Ordering::SeqCst) {
+                return refused();
+            }
+            let key = serde_json::json!({"key": self.key}).to_string();
+            return (Response::new(key.into_bytes().into()), None);
+        }
+        if !(is_same(&token, &self.key) || request.method() == Method::GET && is_file(path)) {
+            return refused();
+        }
+        self.relay(request).await.unwrap_or_else(|error| {
+            let message = format!("no server answered: {error}");
+            (failure(StatusCode::SERVICE_UNAVAILABLE, &message), None)
+        })
+    }
+
+    async fn relay(
+        &self,
+        mut request: Request<Incoming>,
+    ) -> anyhow::Result<(Response<Body>, Option<Tunnel>)> {
+        let browser = hyper::upgrade::on(&mut request);
+        let (head, body) = request.into_parts();
+        let target = head.uri.path_and_query().map_or("/", |it| it.as_str());
+        let mut relayed = Request::builder().method(&head.method).uri(target);
+        for name in RELAYED {
+            if let Some(value) = head.headers.get(name) {
+                relayed = relayed.header(name, value);
+            }
+        }
+        let others: Vec<&str> = protocols(&head.headers)
+            .filter(|it| !it.starts_with(BEARER_PROTOCOL))
+            .collect();
+        if !others.is_empty() {
+            relayed = relayed.header(header::SEC_WEBSOCKET_PROTOCOL, others.join(", "));
+        }
+        let body = Limited::new(body, MAX_BODY).collect().await;
+        let body = body.map_err(anyhow::Error::from_boxed)?.to_bytes();
+        let mut response = self.client.send(relayed.body(body.into())?).await?;
+        let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        let tunnel = is_upgraded.then(|| Tunnel(browser, hyper::upgrade::on(&mut response)));
+        Ok((response, tunnel))
+    }
+}
+
+fn is_file(path: &str) -> bool {
+    let name = path.strip_prefix("/ui/");
+    path == "/ui"
+        || name.is_some_and(|name| name.is_empty() || FILES.iter().any(|it| it.name == name))
+}
+
+fn protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let lists = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
+    lists
+        .filter_map(|it| it.to_str().ok())
+        .flat_map(|it| it.split(','))
+        .map(str::trim)
+}
+
+/// The bearer token of a request or a WebSocket handshake; empty if there is none.
+fn token(headers: &HeaderMap) -> Vec<u8> {
+    let bearer = headers
+        .get(header::AUTHORIZATION)
+        .and_then(|it| it.as_bytes().strip_prefix(b"Bearer "));
+    let encoded = protocols(headers).find_map(|it| it.strip_prefix(BEARER_PROTOCOL));
+    (bearer.map(<[u8]>::to_vec))
+        .or_else(|| URL_SAFE_NO_PAD.decode(encoded?).ok())
+        .unwrap_or_default()
+}
+
+/// Takes the same time wherever they differ.
+fn is_same(given: &[u8], secret: &str) -> bool {
+    let differences = given
+        .iter()
+        .zip(secret.bytes())
+        .fold(0, |all, (a, b)| all | (a ^ b));
+    given.len() == secret.len() && std::hint::black_box(differences) == 0
+}
+
+fn failure(code: StatusCode, message: &str) -> Response<Body> {
+    let status = serde_json::json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "code": code.as_u16(), "message": message});
+    let mut response = Response::new(Body::from(status.to_string().into_bytes()));
+    *response.status_mut() = code;
+    let json = header::HeaderValue::from_static("application/json");
+    response.headers_mut().insert(header::CONTENT_TYPE, json);
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_files_need_no_key() {
+        for (path, expected) in [
+            ("/ui", true),
+            ("/ui/", true),
+            ("/ui/app.js", true),
+            ("/ui/../api/v1/secrets", false),
+            ("/ui/app.js/..", false),
+            ("/uix", false),
+            ("/api", false),
+        ] {
+            assert_eq!(is_file(path), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn the_key_is_a_bearer_token_or_a_protocol() {
+        for (name, value, expected) in [
+            ("authorization", "Bearer key", true),
+            ("authorization", "Bearer ke", false),
+            ("authorization", "Bearer ", false),
+            (
+                "sec-websocket-protocol",
+                "v5.channel.k8s.io, base64url.bearer.authorization.k8s.io.a2V5",
+                true,
+            ),
+            (
+                "sec-websocket-protocol",
+                "base64url.bearer.authorization.k8s.io.!",
+                false,
+            ),
+            ("cookie", "key", false),
+        ] {
+            let headers = HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())]);
+            assert_eq!(is_same(&token(&headers), "key"), expected, "{value}");
+        }
+    }
+}

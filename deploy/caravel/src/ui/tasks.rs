@@ -1,0 +1,56 @@
+//! The connections of `caravel ui`, each a task that ends with its connection or with the command.
+
+use super::relay::{Relay, Tunnel};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+/// Browsers open at most 255 WebSockets.
+const MAX_CONNECTIONS: usize = 400;
+
+pub(super) async fn serve(listener: TcpListener, relay: Arc<Relay>) {
+    let mut connections = JoinSet::new();
+    loop {
+        while connections.try_join_next().is_some() {}
+        if connections.len() >= MAX_CONNECTIONS {
+            connections.join_next().await;
+        }
+        match listener.accept().await {
+            Ok((stream, _)) => drop(connections.spawn(connection(stream, relay.clone()))),
+            Err(error) => {
+                tracing::warn!(%error, "accept a connection");
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        }
+    }
+}
+
+async fn connection(stream: TcpStream, relay: Arc<Relay>) {
+    // Keystrokes in a terminal.
+    stream.set_nodelay(true).ok();
+    let tunnel: Mutex<Option<Tunnel>> = Mutex::default();
+    let service = service_fn(|request| async {
+        let (response, upgraded) = relay.answer(request).await;
+        if let Ok(mut tunnel) = tunnel.lock() {
+            *tunnel = upgraded;
+        }
+        Ok::<_, Infallible>(response)
+    });
+    let mut builder = http1::Builder::new();
+    let served = builder
+        .timer(TokioTimer::new())
+        .serve_connection(TokioIo::new(stream), service);
+    if let Err(error) = served.with_upgrades().await {
+        tracing::debug!(%error, "a browser's connection failed");
+    }
+    if let Ok(Some(tunnel)) = tunnel.into_inner()
+        && let Err(error) = tunnel.run().await
+    {
+        tracing::debug!(%error, "a WebSocket failed");
+    }
+}

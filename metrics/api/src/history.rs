@@ -1,0 +1,40 @@
+//! `?report=history` on a node's or a pod's metrics: its last hour, for whoever may get its current usage.
+
+use caravel_api::{ApiError, Row};
+use caravel_apiserver::{Answer, Asked, Item};
+use caravel_store::Snapshot;
+use caravel_usage::Usages;
+use serde::Serialize;
+
+#[derive(Serialize)]
+struct UsageHistory {
+    /// (seconds since 1970, cores, bytes of memory)
+    samples: Vec<(u32, f32, f32)>,
+}
+
+/// `row` is that of nodes or of pods.
+pub(crate) fn answer(
+    usages: &Usages,
+    snapshot: &Snapshot,
+    row: &Row,
+    asked: &Asked<'_>,
+) -> Result<Answer, ApiError> {
+    let entry = snapshot
+        .entry(&row.key(asked.namespace, asked.name))
+        .ok_or_else(|| ApiError::not_found_in("", asked.resource, asked.name))?;
+    let samples = match (row.is_namespaced(), entry.meta.node.as_deref()) {
+        (false, _) => usages.history(asked.name, None),
+        (true, Some(node)) => usages.history(node, Some((asked.namespace, asked.name))),
+        (true, None) => Vec::new(),
+    };
+    // Earlier samples are of another object with this name.
+    let created = entry.meta.created.map_or(0, |it| it.as_second());
+    let own = samples.iter().filter(|it| i64::from(it.at) >= created);
+    let history = UsageHistory {
+        samples: own.map(|it| (it.at, it.cores, it.bytes)).collect(),
+    };
+    Ok(Answer::one(
+        "UsageHistory",
+        Item::new(&history, Vec::new())?,
+    ))
+}

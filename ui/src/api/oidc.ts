@@ -1,0 +1,73 @@
+// OIDC sign-in: authorization code with PKCE. The server relays the token request, so this page talks to no other host.
+
+import { request } from "./client";
+import { base64url, credentials, setCredentials } from "./credentials";
+
+export interface Provider {
+  issuer: string;
+  clientID: string;
+  authorizationEndpoint: string;
+  scopes: string[];
+}
+
+interface Pending {
+  issuer: string;
+  state: string;
+  codeVerifier: string;
+  hash: string;
+}
+
+const KEY = "caravel.oidc";
+const redirectURI = location.origin + location.pathname;
+const random = () => base64url(crypto.getRandomValues(new Uint8Array(32)));
+
+export async function beginSignIn(provider: Provider): Promise<void> {
+  const pending: Pending = { issuer: provider.issuer, state: random(), codeVerifier: random(), hash: location.hash };
+  const challenge = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(pending.codeVerifier));
+  const target = new URL(provider.authorizationEndpoint);
+  if (target.protocol !== "https:") throw new Error("The provider's authorization endpoint does not use HTTPS.");
+  const query = {
+    response_type: "code",
+    client_id: provider.clientID,
+    redirect_uri: redirectURI,
+    scope: provider.scopes.join(" "),
+    state: pending.state,
+    code_challenge: base64url(new Uint8Array(challenge)),
+    code_challenge_method: "S256",
+  };
+  for (const [name, value] of Object.entries(query)) target.searchParams.set(name, value);
+  sessionStorage.setItem(KEY, JSON.stringify(pending));
+  location.assign(target);
+}
+
+/** Does nothing unless the provider has just redirected here. */
+export async function finishSignIn(): Promise<void> {
+  const query = new URLSearchParams(location.search);
+  if (!query.has("state")) return;
+  const pending = JSON.parse(sessionStorage.getItem(KEY) ?? "null") as Pending | null;
+  sessionStorage.removeItem(KEY);
+  history.replaceState(null, "", location.pathname + (pending?.hash ?? ""));
+  if (pending?.state !== query.get("state")) throw new Error("This sign-in was not started here. Try again.");
+  const code = query.get("code");
+  if (!code) throw new Error(`The provider refused: ${query.get("error_description") ?? query.get("error")}`);
+  await exchange(pending.issuer, { code, codeVerifier: pending.codeVerifier, redirectURI });
+}
+
+/** Whether there is a new token. */
+export async function refreshToken(): Promise<boolean> {
+  const before = credentials.value;
+  const refresh = before?.refresh;
+  if (!refresh) return false;
+  await navigator.locks.request(KEY, async () => {
+    // Another tab may have been first.
+    if (credentials.value === before) await exchange(refresh.issuer, { refreshToken: refresh.refreshToken });
+  });
+  return true;
+}
+
+async function exchange(issuer: string, grant: Record<string, string>): Promise<void> {
+  const options = { method: "POST", body: { issuer, ...grant }, token: "" };
+  const answer = await request<{ idToken: string; refreshToken?: string }>("/ui/oidc/token", options);
+  const refreshToken = answer.refreshToken ?? grant.refreshToken;
+  setCredentials({ token: answer.idToken, refresh: refreshToken ? { issuer, refreshToken } : undefined });
+}

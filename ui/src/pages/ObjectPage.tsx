@@ -1,0 +1,66 @@
+// One object: its actions, and its tabs.
+
+import type { Pod } from "kubernetes-types/core/v1";
+import { Actions } from "../actions/Actions";
+import { useLive } from "../api/live";
+import { type Catalog, type KubeObject, pathOf, type Resource, titleOf } from "../api/resources";
+import { printable } from "../format";
+import { Logs } from "../logs/Logs";
+import { listLink, objectLink, type Route } from "../route";
+import { Terminal } from "../terminal/Terminal";
+import { Badge } from "../widgets/Badge";
+import { Problem } from "../widgets/Problem";
+import { podsOf } from "../workload";
+import { Editor } from "../yaml/Editor";
+import { Summary } from "./Summary";
+
+export function ObjectPage({ at, resource, catalog }: { at: Route; resource: Resource; catalog: Catalog }) {
+  const namespace = resource.namespaced ? at.namespace : "";
+  const live = useLive({ path: pathOf(resource, namespace), name: at.name, table: "full" });
+  const row = live.rows[0];
+  const object: KubeObject | undefined = row?.object;
+  const isPod = resource.id === "pods";
+  const pods = object && podsOf(resource, object);
+  const hasLogs = isPod || (pods && resource.id !== "nodes");
+  const tabs = ["Summary", "YAML", ...(hasLogs ? ["Logs"] : []), ...(isPod ? ["Terminal"] : [])];
+  const tab = tabs.find((it) => it.toLowerCase() === at.tab) ?? "Summary";
+  return (
+    <div class={tab === "Summary" ? "page" : "page fill"}>
+      <header class="title">
+        <div class="heading">
+          <a href={listLink(resource.id, namespace)}>
+            {titleOf(resource)}
+            {namespace && ` in ${printable(namespace)}`}
+          </a>
+          <h1>
+            {printable(at.name)} {object?.metadata?.deletionTimestamp && <Badge text="Terminating" />}
+          </h1>
+        </div>
+        {object && <Actions resource={resource} object={object} />}
+      </header>
+      <Problem error={live.error?.isTemporary && object ? undefined : live.error} />
+      {!object && !live.error && (
+        <p class="empty">{live.loading ? "Loading…" : `This ${resource.kind} was deleted.`}</p>
+      )}
+      {row && object && (
+        <>
+          <nav class="tabs" aria-label="Views">
+            {tabs.map((it) => (
+              <a
+                key={it}
+                href={objectLink(resource.id, object, it.toLowerCase())}
+                aria-current={it === tab ? "page" : undefined}
+              >
+                {it}
+              </a>
+            ))}
+          </nav>
+          {tab === "Summary" && <Summary resource={resource} row={row} columns={live.columns} catalog={catalog} />}
+          {tab === "YAML" && <Editor resource={resource} object={object} />}
+          {tab === "Logs" && <Logs source={pods ?? { path: pathOf(resource, namespace), name: at.name }} />}
+          {tab === "Terminal" && <Terminal pod={object as Pod} />}
+        </>
+      )}
+    </div>
+  );
+}

@@ -1,0 +1,56 @@
+// A workload's revisions, with a way back to each.
+
+import { Confirm } from "../actions/Confirm";
+import { request } from "../api/client";
+import { type KubeObject, pathTo, type Resource } from "../api/resources";
+import { printable } from "../format";
+import { progressOf, revisionOf } from "../rollout";
+import { Age } from "../widgets/Age";
+import { Badge } from "../widgets/Badge";
+import { Plain } from "../widgets/Plain";
+import { Problem } from "../widgets/Problem";
+import { Section } from "../widgets/Section";
+
+interface Props {
+  resource: Resource;
+  object: KubeObject;
+  revisions: KubeObject[];
+  error?: Error;
+}
+
+export function Rollout({ resource, object, revisions, error }: Props) {
+  const sorted = revisions.map((it) => revisionOf(object, it)).sort((a, b) => b.number - a.number);
+  const isPaused = (object.spec as { paused?: boolean }).paused;
+  return (
+    <Section title="Rollout" note={<Badge {...progressOf(object)} />}>
+      <Problem error={error} />
+      <Plain columns={["Revision", "Images", "Pods", "Age", "Change cause", "Action"]}>
+        {sorted.map((it, index) => (
+          <tr key={it.number}>
+            <td>{it.number}</td>
+            <td>{printable(it.images)}</td>
+            <td>{it.replicas ?? "–"}</td>
+            <td>
+              <Age since={it.created} />
+            </td>
+            <td>{printable(it.cause) || "–"}</td>
+            <td>
+              {index === 0 && <span class="muted">current</span>}
+              {index > 0 && !isPaused && (
+                <Confirm
+                  verb="Roll back"
+                  title={`Roll back to revision ${it.number}`}
+                  action={() => request(pathTo(resource, object), { method: "PATCH", ...it.rollback })}
+                >
+                  <p>
+                    The pods are replaced with those of revision {it.number}: {printable(it.images)}.
+                  </p>
+                </Confirm>
+              )}
+            </td>
+          </tr>
+        ))}
+      </Plain>
+    </Section>
+  );
+}
