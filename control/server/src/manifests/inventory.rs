@@ -1,0 +1,154 @@
+//! The stored record of each manifest file: its objects, and which server's copy is in force (ADR 30).
+
+use super::parse::Reference;
+use anyhow::{Context as _, Result};
+use caravel_api::{Encoded, Key, KeyRange};
+use caravel_store::{Change, CommitError, Expect, Snapshot, Store, Txn};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// No kind is stored here, so no API request reads it.
+const PREFIX: &str = "/registry/caravel/manifests/";
+/// Servers that start together write the same records.
+const ATTEMPTS: usize = 8;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Inventory {
+    /// Relative to the manifests directory.
+    pub path: String,
+    /// Of the content in force.
+    pub checksum: String,
+    /// The checksum of each server's copy, by server name.
+    pub servers: BTreeMap<String, String>,
+    pub objects: BTreeSet<Reference>,
+    /// No longer in the file, and not deleted yet.
+    pub removed: BTreeSet<Reference>,
+}
+
+impl Inventory {
+    /// Puts a server's copy in force if it differs from that server's previous one. A restart or a retry therefore never undoes
+    /// another server's newer copy.
+    pub(super) fn offer(&mut self, server: &str, checksum: &str, objects: &BTreeSet<Reference>) {
+        let previous = self.servers.insert(server.into(), checksum.into());
+        if previous.as_deref() == Some(checksum) {
+            return;
+        }
+        checksum.clone_into(&mut self.checksum);
+        self.removed.append(&mut self.objects);
+        self.removed.retain(|object| !objects.contains(object));
+        self.objects.clone_from(objects);
+    }
+}
+
+pub(super) fn checksum(bytes: &[u8]) -> String {
+    hex::encode(Sha256::digest(bytes))
+}
+
+fn key(path: &str) -> Key {
+    Key::from(format!("{PREFIX}{}", checksum(path.as_bytes())))
+}
+
+pub(super) fn all(snapshot: &Snapshot) -> Result<Vec<Inventory>> {
+    let entries = snapshot.list(&KeyRange::prefix(PREFIX));
+    entries.map(|entry| decode(&entry.json)).collect()
+}
+
+fn decode(json: &[u8]) -> Result<Inventory> {
+    serde_json::from_slice(json).context("decode the inventory of a manifest")
+}
+
+/// Whether this content of the file is still in force.
+pub(super) async fn is_in_force(store: &Store, path: &str, checksum: &str) -> Result<bool> {
+    #[derive(Deserialize)]
+    struct Head {
+        checksum: String,
+    }
+    let Some(entry) = store.fresh_snapshot().await?.entry(&key(path)) else {
+        return Ok(false);
+    };
+    Ok(serde_json::from_slice::<Head>(&entry.json)?.checksum == checksum)
+}
+
+/// Edits a file's inventory atomically. One that names no server is deleted.
+pub(super) async fn update(
+    store: &Store,
+    path: &str,
+    edit: impl Fn(&mut Inventory),
+) -> Result<Inventory> {
+    for _ in 0..ATTEMPTS {
+        let key = key(path);
+        let entry = store.fresh_snapshot().await?.entry(&key);
+        let expect = entry.as_ref().map(|entry| entry.revision);
+        let expect = expect.map_or(Expect::Absent, Expect::At);
+        let before = entry.map(|entry| decode(&entry.json)).transpose()?;
+        let mut after = before.clone().unwrap_or_default();
+        path.clone_into(&mut after.path);
+        edit(&mut after);
+        if before.as_ref() == Some(&after).filter(|it| !it.servers.is_empty()) {
+            return Ok(after);
+        }
+        let change = if after.servers.is_empty() {
+            Change::Delete { key, expect }
+        } else {
+            let mut record = serde_json::to_value(&after)?;
+            record["metadata"] = json!({"name": checksum(path.as_bytes())});
+            let object = Encoded::new(record.to_string())?;
+            Change::Put {
+                key,
+                expect,
+                object,
+            }
+        };
+        match store.commit(Txn::new().with(change)).await {
+            Ok(_) => return Ok(after),
+            Err(CommitError::Conflict(..)) => {}
+            Err(error) => return Err(error).context("store the file's inventory"),
+        }
+    }
+    anyhow::bail!("other servers keep changing the file's inventory")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn objects(names: &str) -> BTreeSet<Reference> {
+        let object = |name: char| Reference {
+            api_version: "v1".into(),
+            kind: "ConfigMap".into(),
+            namespace: "default".into(),
+            name: name.into(),
+        };
+        names.chars().map(object).collect()
+    }
+
+    #[test]
+    fn the_copy_that_changed_last_is_in_force() {
+        let mut inventory = Inventory::default();
+        for (server, content, in_force, removed) in [
+            ("one", "ab", "ab", ""),
+            ("two", "ab", "ab", ""),
+            ("one", "bc", "bc", "a"),
+            ("two", "ab", "bc", "a"),
+            ("one", "bc", "bc", "a"),
+            ("two", "a", "a", "bc"),
+            ("one", "bc", "a", "bc"),
+        ] {
+            inventory.offer(server, content, &objects(content));
+            assert_eq!(inventory.checksum, in_force);
+            assert_eq!(inventory.objects, objects(in_force));
+            assert_eq!(inventory.removed, objects(removed));
+        }
+    }
+
+    #[test]
+    fn a_stored_inventory_opens() {
+        let stored = include_bytes!("../../../../tests/upgrade/manifests/inventory.json");
+        let inventory = decode(stored).unwrap();
+        assert_eq!(inventory.servers["server-1"], inventory.checksum);
+        assert_eq!(inventory.objects, objects("a"));
+        assert_eq!(inventory.removed, objects("b"));
+    }
+}

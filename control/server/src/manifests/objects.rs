@@ -1,0 +1,175 @@
+//! Applies and deletes single objects through the whole request stack, so that admission, auditing and extension servers take part.
+
+use super::parse::{Object, Reference};
+use caravel_api::ApiError;
+use caravel_apiserver::{ApiServer, full_body};
+use caravel_auth::UserInfo;
+use http::{Method, Request, header};
+use http_body_util::{BodyExt as _, Limited};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+/// Names the file that applied an object last. An object without it is never deleted.
+const ANNOTATION: &str = "caravel.io/manifest";
+const MANAGER: &str = "caravel-manifests";
+const USER: &str = "system:caravel:manifests";
+const MAX_RESPONSE: usize = 16 << 20;
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
+
+/// Where the API serves an object.
+pub(super) struct Location {
+    url: String,
+    pub namespaced: bool,
+}
+
+/// `None` if its kind is not served in that version.
+async fn locate(api: &Arc<ApiServer>, object: &Reference) -> Result<Option<Location>, ApiError> {
+    let escape = |text: &str| utf8_percent_encode(text, ESCAPED).to_string();
+    let base = match object.api_version.split_once('/') {
+        Some((group, version)) => format!("/apis/{}/{}", escape(group), escape(version)),
+        None => format!("/api/{}", escape(&object.api_version)),
+    };
+    let catalog = api.store().snapshot().catalog();
+    let resource = match catalog.by_api_version(&object.api_version, &object.kind) {
+        Some(row) => Some((row.plural.to_string(), row.is_namespaced())),
+        None => discover(api, &base, &object.kind).await?,
+    };
+    Ok(resource.map(|(plural, namespaced)| {
+        let scope = match namespaced {
+            true => format!("/namespaces/{}", escape(&object.namespace)),
+            false => String::new(),
+        };
+        let url = format!("{base}{scope}/{}/{}", escape(&plural), escape(&object.name));
+        Location { url, namespaced }
+    }))
+}
+
+/// As [`locate`], in any version: the recorded one may no longer be served.
+pub(super) async fn locate_existing(
+    api: &Arc<ApiServer>,
+    object: &Reference,
+) -> Result<Option<Location>, ApiError> {
+    let mut object = object.clone();
+    let catalog = api.store().snapshot().catalog();
+    let same = |group: &str, kind: &str| group == object.group() && kind == object.kind;
+    let row = catalog.rows().find(|row| same(&row.group, &row.kind));
+    if let Some(row) = row {
+        object.api_version = row.api_version();
+    }
+    locate(api, &object).await
+}
+
+/// The plural and the scope of an extension server's kind.
+async fn discover(
+    api: &Arc<ApiServer>,
+    base: &str,
+    kind: &str,
+) -> Result<Option<(String, bool)>, ApiError> {
+    let list = unless_absent(send(api, Method::GET, base, None).await)?;
+    let mut resources = list["resources"].as_array().into_iter().flatten();
+    Ok(resources.find_map(|resource| {
+        let name = resource["name"].as_str()?;
+        let fits = resource["kind"] == kind && !name.contains('/');
+        fits.then(|| (name.to_owned(), resource["namespaced"] == true))
+    }))
+}
+
+/// Server-side apply, which takes over fields from other managers.
+pub(super) async fn apply(
+    api: &Arc<ApiServer>,
+    file: &str,
+    object: Object,
+) -> Result<(), ApiError> {
+    let (reference, mut value) = (object.reference, object.value);
+    let location = locate(api, &reference).await?;
+    let location = location.ok_or_else(|| not_served(&reference))?;
+    if let Some(metadata) = value["metadata"].as_object_mut() {
+        metadata.remove("namespace");
+        if location.namespaced {
+            metadata.insert("namespace".into(), reference.namespace.into());
+        }
+        let annotations = metadata.entry("annotations").or_insert(Value::Null);
+        if annotations.is_null() || annotations.is_object() {
+            annotations[ANNOTATION] = file.into();
+        }
+    }
+    let url = location.url;
+    let url = format!("{url}?fieldManager={MANAGER}&force=true&fieldValidation=Strict");
+    send(api, Method::PATCH, &url, Some(value)).await.map(drop)
+}
+
+fn not_served(object: &Reference) -> ApiError {
+    let Reference {
+        api_version, kind, ..
+    } = object;
+    let message = match object.group() {
+        "helm.cattle.io" => format!(
+            "{kind} needs k3s's Helm controller, which Caravel does not include: install the chart with Helm, or save the \
+             output of `helm template --include-crds` here"
+        ),
+        _ => format!(
+            "no matches for kind {kind:?} in version {api_version:?}; ensure CRDs are installed first"
+        ),
+    };
+    ApiError::new(404, "NotFound", message)
+}
+
+/// Deletes the object if a manifest applied it; whether it did.
+pub(super) async fn delete(api: &Arc<ApiServer>, at: &Location) -> Result<bool, ApiError> {
+    let live = unless_absent(send(api, Method::GET, &at.url, None).await)?;
+    let metadata = &live["metadata"];
+    if metadata["annotations"][ANNOTATION].is_null() {
+        return Ok(false);
+    }
+    let options = json!({
+        "apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background",
+        "preconditions": {"uid": metadata["uid"]},
+    });
+    unless_absent(send(api, Method::DELETE, &at.url, Some(options)).await).map(|_| true)
+}
+
+fn unless_absent(response: Result<Value, ApiError>) -> Result<Value, ApiError> {
+    match response {
+        Err(error) if error.code == 404 => Ok(Value::Null),
+        other => other,
+    }
+}
+
+async fn send(
+    api: &Arc<ApiServer>,
+    method: Method,
+    url: &str,
+    body: Option<Value>,
+) -> Result<Value, ApiError> {
+    let content_type = match method {
+        Method::PATCH => "application/apply-patch+yaml",
+        _ => "application/json",
+    };
+    let user = UserInfo {
+        name: USER.into(),
+        ..UserInfo::apiserver()
+    };
+    let body = body.map(|body| body.to_string()).unwrap_or_default();
+    let request = Request::builder()
+        .method(method)
+        .uri(url)
+        .header(header::ACCEPT, "application/json")
+        .header(header::CONTENT_TYPE, content_type)
+        .header(header::USER_AGENT, MANAGER)
+        .extension(user)
+        .body(full_body(body))
+        .map_err(ApiError::internal)?;
+    let response = api.handle(request).await;
+    let status = response.status();
+    let body: caravel_apiserver::Body =
+        Limited::new(response.into_body(), MAX_RESPONSE).boxed_unsync();
+    let body = body.collect().await.map_err(ApiError::internal)?;
+    let body = serde_json::from_slice::<Value>(&body.to_bytes());
+    if status.is_success() {
+        return body.map_err(ApiError::internal);
+    }
+    let body = body.unwrap_or_default();
+    let message = body["message"].as_str().unwrap_or(status.as_str());
+    Err(ApiError::new(status.as_u16(), "", message))
+}

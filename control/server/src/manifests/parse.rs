@@ -1,0 +1,256 @@
+//! From a file's bytes to its objects, in the order in which they are applied. Pure.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+const MAX_OBJECTS: usize = 2000;
+const MAX_NAME: usize = 253;
+/// `kubectl get --output yaml` prints these, and an apply would fail on them.
+const SERVER_SET: [&str; 4] = [
+    "resourceVersion",
+    "uid",
+    "managedFields",
+    "creationTimestamp",
+];
+
+/// Names an object. The namespace is `default` if the file has none, even for a cluster-scoped kind.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Reference {
+    pub api_version: String,
+    pub kind: String,
+    pub namespace: String,
+    pub name: String,
+}
+
+impl Reference {
+    pub(super) fn group(&self) -> &str {
+        let parts = self.api_version.split_once('/');
+        parts.map_or("", |(group, _)| group)
+    }
+
+    /// Whether both name one object, in whichever version.
+    pub(super) fn is(&self, other: &Reference, namespaced: bool) -> bool {
+        (&self.name, &self.kind, self.group()) == (&other.name, &other.kind, other.group())
+            && (!namespaced || self.namespace == other.namespace)
+    }
+
+    /// What other objects need comes first; what could refuse them comes last.
+    fn rank(&self) -> u8 {
+        match (self.group(), self.kind.as_str()) {
+            ("apiextensions.k8s.io", _) | ("", "Namespace") => 0,
+            ("", "ServiceAccount") | ("scheduling.k8s.io" | "node.k8s.io", _) => 1,
+            ("admissionregistration.k8s.io", _) => 3,
+            _ => 2,
+        }
+    }
+}
+
+pub(super) struct Object {
+    pub reference: Reference,
+    /// Where its document starts, from 1.
+    pub line: usize,
+    pub value: Value,
+}
+
+/// All objects, or the first error with its line.
+pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Object>, String> {
+    let text = caravel_yaml::decode(bytes).map_err(|error| error.to_string())?;
+    let documents = match json_documents(&text) {
+        Some(documents) => documents,
+        None => yaml_documents(&text)?,
+    };
+    let mut objects = Vec::new();
+    for (line, value) in documents {
+        flatten(value, line, &mut objects).map_err(|why| format!("line {line}: {why}"))?;
+    }
+    objects.sort_by_key(|object| object.reference.rank());
+    Ok(objects)
+}
+
+/// JSON is almost a subset of YAML: the exceptions are surrogate pairs and several objects in a row.
+fn json_documents(text: &str) -> Option<Vec<(usize, Value)>> {
+    if !text.trim_start().starts_with('{') {
+        return None;
+    }
+    let mut stream = serde_json::Deserializer::from_str(text).into_iter::<Value>();
+    let (mut documents, mut line, mut counted) = (Vec::new(), 1, 0);
+    while documents.len() <= MAX_OBJECTS {
+        let start = text.len() - text[stream.byte_offset()..].trim_start().len();
+        let Some(value) = stream.next() else {
+            return Some(documents);
+        };
+        line += text[counted..start].matches('\n').count();
+        counted = start;
+        documents.push((line, value.ok()?));
+    }
+    None
+}
+
+fn yaml_documents(text: &str) -> Result<Vec<(usize, Value)>, String> {
+    let documents = caravel_yaml::documents_to_json(text.as_bytes(), &|_| false);
+    let documents = documents.map_err(|error| error.to_string())?;
+    if documents.len() > MAX_OBJECTS {
+        return Err(too_many());
+    }
+    let starts = starts(text);
+    let ends = starts.iter().skip(1).map(|(_, at)| *at).chain([text.len()]);
+    for (&(line, start), end) in starts.iter().zip(ends) {
+        // After a forgotten `---`, the second object would silently replace the first.
+        if !caravel_yaml::duplicate_keys(&text.as_bytes()[start..end]).is_empty() {
+            let numbered = "\n".repeat(line - 1) + &text[start..end];
+            return Err(caravel_yaml::duplicate_keys(numbered.as_bytes()).join("; "));
+        }
+    }
+    let lines = starts.iter().map(|(line, _)| *line);
+    let documents = lines.chain(std::iter::repeat(1)).zip(documents);
+    documents
+        .map(|(line, json)| match serde_json::from_slice(&json) {
+            Ok(value) => Ok((line, value)),
+            Err(error) => Err(format!("line {line}: {error}")),
+        })
+        .collect()
+}
+
+/// The line and the byte offset of the first content of each document.
+fn starts(text: &str) -> Vec<(usize, usize)> {
+    let (mut starts, mut offset, mut inside) = (Vec::new(), 0, false);
+    for (index, line) in text.split_inclusive('\n').enumerate() {
+        let marker = line.strip_prefix("---").or(line.strip_prefix("..."));
+        let after = marker.filter(|rest| rest.chars().next().is_none_or(char::is_whitespace));
+        inside &= after.is_none();
+        let content = after.unwrap_or(line).trim();
+        if !inside && !content.is_empty() && !content.starts_with(['#', '%']) {
+            starts.push((index + 1, offset));
+            inside = true;
+        }
+        offset += line.len();
+    }
+    starts
+}
+
+fn too_many() -> String {
+    format!("more than {MAX_OBJECTS} objects: split the file")
+}
+
+fn flatten(mut value: Value, line: usize, objects: &mut Vec<Object>) -> Result<(), String> {
+    if value.is_null() {
+        return Ok(());
+    }
+    if !value.is_object() {
+        return Err("expected an object with apiVersion, kind and metadata".into());
+    }
+    let (api_version, kind) = (field(&value, "apiVersion")?, field(&value, "kind")?);
+    if let Some(item_kind) = kind.strip_suffix("List")
+        && let Some(Value::Array(items)) = value.get_mut("items")
+    {
+        for (index, mut item) in items.drain(..).enumerate() {
+            if let Some(item) = item.as_object_mut().filter(|_| !item_kind.is_empty()) {
+                item.entry("apiVersion")
+                    .or_insert(api_version.as_str().into());
+                item.entry("kind").or_insert(item_kind.into());
+            }
+            flatten(item, line, objects).map_err(|why| format!("items[{index}]: {why}"))?;
+        }
+        return Ok(());
+    }
+    let name = field(&value, "metadata.name")?;
+    let namespace = &value["metadata"]["namespace"];
+    let namespace = match namespace.is_null() || namespace == "" {
+        true => "default".to_owned(),
+        false => field(&value, "metadata.namespace")?,
+    };
+    if let Some(metadata) = value["metadata"].as_object_mut() {
+        metadata.retain(|key, _| !SERVER_SET.contains(&key.as_str()));
+    }
+    if objects.len() == MAX_OBJECTS {
+        return Err(too_many());
+    }
+    let reference = Reference {
+        api_version,
+        kind,
+        namespace,
+        name,
+    };
+    objects.push(Object {
+        reference,
+        line,
+        value,
+    });
+    Ok(())
+}
+
+fn field(object: &Value, path: &str) -> Result<String, String> {
+    match path.split('.').fold(object, |value, key| &value[key]) {
+        Value::Null => Err(format!("{path} is missing")),
+        Value::String(text) if (1..=MAX_NAME).contains(&text.len()) => Ok(text.clone()),
+        _ => Err(format!(
+            "{path} must be a string of 1 to {MAX_NAME} characters"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const YAML: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n";
+    const JSON: &str =
+        r#"{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "\ud83d\ude00"}}"#;
+
+    fn words(bytes: &[u8]) -> String {
+        let word = |it: &Object| format!("{}@{}", it.reference.kind, it.line);
+        let words = parse(bytes).map(|all| all.iter().map(word).collect::<Vec<_>>().join(" "));
+        words.unwrap_or_else(|why| why)
+    }
+
+    #[test]
+    fn files_as_people_save_them() {
+        let namespace = YAML.replace("ConfigMap", "Namespace");
+        let list = "{apiVersion: v1, kind: PodList, items: [{metadata: {name: a}}]}";
+        for (text, expected) in [
+            (
+                format!("\u{feff}{}", YAML.replace('\n', "\r\n")),
+                "ConfigMap@1",
+            ),
+            (
+                format!("# a\n---\n{YAML}--- # b\n---\n{namespace}...\n"),
+                "Namespace@8 ConfigMap@3",
+            ),
+            (format!("%YAML 1.1\n---\n{YAML}"), "ConfigMap@3"),
+            (format!("{JSON}\n\n\t{JSON}\n"), "Secret@1 Secret@3"),
+            (list.to_owned(), "Pod@1"),
+            ("{apiVersion: v1, kind: List, items: []}".to_owned(), ""),
+            ("# nothing\n".to_owned(), ""),
+        ] {
+            assert_eq!(words(text.as_bytes()), expected, "{text}");
+        }
+        let utf16 = format!("\u{feff}{YAML}");
+        let utf16: Vec<u8> = utf16.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(words(&utf16), "ConfigMap@1");
+    }
+
+    #[test]
+    fn an_error_names_its_line() {
+        for (second, expected) in [
+            ("a: b: c\n".to_owned(), "line 5"),
+            ("text\n".to_owned(), "line 5: expected an object"),
+            (
+                YAML.replace("name:", "generateName:"),
+                "line 5: metadata.name is missing",
+            ),
+            (
+                YAML.replace("name: a", "name: 1"),
+                "line 5: metadata.name must be a string",
+            ),
+            (YAML.repeat(2), "line 8: key \"apiVersion\" already set"),
+            (
+                format!("{YAML}---\n").repeat(MAX_OBJECTS),
+                "more than 2000 objects",
+            ),
+        ] {
+            let why = words(format!("{YAML}---\n{second}").as_bytes());
+            assert!(why.contains(expected), "{expected}: {why}");
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Finds the manifest files below a directory, and reads one. Both block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Metadata};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+const MAX_FILES: usize = 1000;
+const MAX_ENTRIES: usize = 10_000;
+const MAX_DEPTH: usize = 8;
+const MAX_MIB: u64 = 16;
+
+/// Changes when a file's content may have: device, inode, size and ctime. Immutable systems pin mtime.
+pub(super) type Stamp = (u64, u64, u64, i64, i64);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Found {
+    File(PathBuf, Stamp),
+    /// There is a `.skip` file beside it.
+    Skipped,
+    /// A file or directory that cannot be used, and why.
+    Unreadable(String),
+}
+
+/// What the directory holds, by relative path. The directory itself is `.`.
+pub(super) type Listing = BTreeMap<String, Found>;
+
+/// `None` if the directory does not exist.
+pub(super) fn scan(root: &Path) -> Option<Listing> {
+    let mut walk = Walk::default();
+    match fs::metadata(root) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+        Err(error) => walk.refuse("", error),
+        Ok(meta) => walk.directory(root, "", &meta),
+    }
+    Some(walk.listing)
+}
+
+#[derive(Default)]
+struct Walk {
+    listing: Listing,
+    /// Symbolic links may reach a directory twice, or form a loop.
+    visited: BTreeSet<(u64, u64)>,
+    entries: usize,
+}
+
+impl Walk {
+    fn refuse(&mut self, name: &str, why: impl ToString) {
+        let name = if name.is_empty() { "." } else { name };
+        let found = Found::Unreadable(why.to_string());
+        self.listing.insert(name.to_owned(), found);
+    }
+
+    fn directory(&mut self, dir: &Path, relative: &str, meta: &Metadata) {
+        if !self.visited.insert((meta.dev(), meta.ino())) {
+            return;
+        }
+        if relative.split('/').count() > MAX_DEPTH {
+            return self.refuse(relative, format!("more than {MAX_DEPTH} directories deep"));
+        }
+        let room = MAX_ENTRIES - self.entries;
+        let names = fs::read_dir(dir).and_then(|entries| {
+            let names = entries.take(room + 1).map(|entry| Ok(entry?.file_name()));
+            names.collect::<io::Result<BTreeSet<_>>>()
+        });
+        let names = match names {
+            Ok(names) if names.len() <= room => names,
+            Ok(_) => return self.refuse(relative, format!("more than {MAX_ENTRIES} entries")),
+            Err(error) => return self.refuse(relative, error),
+        };
+        self.entries += names.len();
+        for name in &names {
+            let (path, text) = (dir.join(name), name.to_string_lossy());
+            if text.starts_with('.') {
+                continue;
+            }
+            let relative = Path::new(relative).join(name);
+            let relative = relative.to_string_lossy();
+            let mut skip = name.clone();
+            skip.push(".skip");
+            let found = match fs::metadata(&path) {
+                Ok(meta) if meta.is_dir() => {
+                    self.directory(&path, &relative, &meta);
+                    continue;
+                }
+                _ if !is_manifest(&path) => continue,
+                _ if names.contains(&skip) => Found::Skipped,
+                Ok(meta) if meta.is_file() => Found::File(path, stamp(&meta)),
+                Ok(_) => Found::Unreadable("not a regular file".into()),
+                Err(error) => Found::Unreadable(error.to_string()),
+            };
+            if self.listing.len() >= MAX_FILES {
+                let why = format!("more than {MAX_FILES} files; the rest are ignored");
+                return self.refuse("", why);
+            }
+            self.listing.insert(relative.into_owned(), found);
+        }
+    }
+}
+
+fn is_manifest(path: &Path) -> bool {
+    let extension = path.extension().unwrap_or_default();
+    let known = ["yaml", "yml", "json"];
+    known.iter().any(|it| extension.eq_ignore_ascii_case(it))
+}
+
+fn stamp(meta: &Metadata) -> Stamp {
+    let (seconds, nanoseconds) = (meta.ctime(), meta.ctime_nsec());
+    (meta.dev(), meta.ino(), meta.len(), seconds, nanoseconds)
+}
+
+/// The content; `None` if the file is no longer the one that was found.
+pub(super) fn read(path: &Path, found: Stamp) -> io::Result<Option<Vec<u8>>> {
+    let mut options = fs::OpenOptions::new();
+    // A FIFO may have taken its place.
+    options.read(true).custom_flags(nix::libc::O_NONBLOCK);
+    let file = options.open(path)?;
+    if file.metadata()?.len() > MAX_MIB << 20 {
+        return Err(io::Error::other(format!("larger than {MAX_MIB} MiB")));
+    }
+    let mut bytes = Vec::new();
+    (&file).take(MAX_MIB << 20).read_to_end(&mut bytes)?;
+    Ok((stamp(&file.metadata()?) == found).then_some(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    #[test]
+    fn a_directory_as_people_leave_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        assert_eq!(scan(&at("absent")), None);
+        let files = "a.yaml B.YML sub/c.json off.yaml off.yaml.skip a.yaml~ .a.yaml.swp #a.yaml# ._a.yaml README.md .git/d.yaml";
+        for name in files.split(' ') {
+            fs::create_dir_all(at(name).parent().unwrap()).unwrap();
+            fs::write(at(name), "x").unwrap();
+        }
+        symlink("a.yaml", at("link.yaml")).unwrap();
+        symlink("nowhere", at("dangling.yaml")).unwrap();
+        symlink("user@host", at(".#a.yaml")).unwrap();
+        symlink("..", at("sub/loop")).unwrap();
+        nix::unistd::mkfifo(&at("pipe.yaml"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let listing = scan(dir.path()).unwrap();
+        let words = listing.iter().map(|(name, found)| match found {
+            Found::File(..) => name.clone(),
+            Found::Skipped => format!("-{name}"),
+            Found::Unreadable(_) => format!("!{name}"),
+        });
+        assert_eq!(
+            words.collect::<Vec<_>>().join(" "),
+            "B.YML a.yaml !dangling.yaml link.yaml -off.yaml !pipe.yaml sub/c.json"
+        );
+        let Found::File(path, stamp) = &listing["a.yaml"] else {
+            panic!("{listing:?}")
+        };
+        assert_eq!(read(path, *stamp).unwrap().unwrap(), b"x");
+        fs::write(path, "changed").unwrap();
+        assert_eq!(read(path, *stamp).unwrap(), None);
+        let file = fs::File::create(path).unwrap();
+        file.set_len((MAX_MIB << 20) + 1).unwrap();
+        assert!(read(path, *stamp).is_err());
+    }
+
+    #[test]
+    fn too_many_files_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        for number in 0..MAX_FILES + 5 {
+            fs::write(dir.path().join(format!("{number}.yaml")), "").unwrap();
+        }
+        let listing = scan(dir.path()).unwrap();
+        assert_eq!(listing.len(), MAX_FILES + 1);
+        assert!(matches!(&listing["."], Found::Unreadable(why) if why.contains("1000 files")));
+    }
+}
