@@ -1,9 +1,16 @@
 //! Backups on this server's own disk, made by the clock: one every so often, the newest few kept. And coming back from one.
 
+pub mod s3;
+mod upload;
+
+pub use s3::S3Config;
+
 use crate::config::ServerConfig;
+use crate::event::Recorder;
 use crate::place::{self, Enrollment};
 use crate::{rotation, saved};
 use anyhow::{Context, Result, ensure};
+use caravel_apiserver::ApiServer;
 use caravel_store::backup::{self, Backup, BackupError, BackupHead};
 use caravel_store::keys::{self, KeyRing};
 use caravel_store::{Store, StoreConfig};
@@ -11,7 +18,9 @@ use std::fs;
 use std::io::{Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// How file names end.
 const SUFFIX: &str = ".snapshot";
@@ -103,8 +112,40 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
     Ok((head, saved.await.context("save a backup")??))
 }
 
+/// Saves the scheduled backups, and uploads them if there is a bucket. Never returns.
+pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
+    if config.snapshot_hours == 0 {
+        return std::future::pending().await;
+    }
+    let (store, dir) = (api.store().clone(), config.snapshots());
+    let every = Duration::from_secs(config.snapshot_hours * 3600);
+    let keep = config.snapshot_retention.max(1);
+    let (newest, saved) = watch::channel(None);
+    let Some(bucket) = config.snapshot_s3 else {
+        return keep_saving(store, dir, every, keep, newest).await;
+    };
+    let (earlier, cluster) = (dir.clone(), store.identity().cluster);
+    let earlier = tokio::task::spawn_blocking(move || upload::newest(&earlier, cluster));
+    newest.send_replace(earlier.await.unwrap_or_default());
+    let events = Recorder {
+        api,
+        server: config.name,
+        kind: "Snapshot",
+    };
+    tokio::join!(
+        keep_saving(store, dir, every, keep, newest),
+        Box::pin(upload::follow(&bucket, &events, saved)),
+    );
+}
+
 /// Makes one every `every`, for ever; the first after a tenth of that, so that a server that restarts often has some.
-pub(crate) async fn keep_saving(store: Store, dir: PathBuf, every: Duration, keep: usize) {
+async fn keep_saving(
+    store: Store,
+    dir: PathBuf,
+    every: Duration,
+    keep: usize,
+    newest: watch::Sender<Option<upload::Saved>>,
+) {
     tokio::time::sleep(every / 10).await;
     loop {
         match save(&store, &dir, keep).await {
@@ -113,6 +154,7 @@ pub(crate) async fn keep_saving(store: Store, dir: PathBuf, every: Duration, kee
                 if let Err(error) = saved::note(&store, &head).await {
                     tracing::warn!("a backup was saved and not written down: {error:#}");
                 }
+                newest.send_replace(Some((head, path)));
             }
             Err(error) => tracing::error!("no backup was saved: {error:#}"),
         }
@@ -269,22 +311,6 @@ pub fn restore(
     Ok((head, aside))
 }
 
-#[derive(Clone, Debug)]
-pub struct S3Config {}
-
-/// Saves the scheduled backups. Never returns.
-pub(crate) async fn follow(
-    api: std::sync::Arc<caravel_apiserver::ApiServer>,
-    config: crate::ServerConfig,
-) {
-    if config.snapshot_hours == 0 {
-        return std::future::pending().await;
-    }
-    let every = std::time::Duration::from_secs(config.snapshot_hours * 3600);
-    let keep = config.snapshot_retention.max(1);
-    keep_saving(api.store().clone(), config.snapshots(), every, keep).await;
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -328,12 +354,14 @@ mod tests {
                 seen.extend(found.into_iter().map(|one| one.path));
             }
         };
+        let (newest, saved) = watch::channel(None);
         let enough = tokio::time::timeout(Duration::from_secs(60), watching);
         tokio::select! {
-            () = keep_saving(store.clone(), of("backups"), every, 2) => {}
+            () = keep_saving(store.clone(), of("backups"), every, 2, newest) => {}
             enough = enough => enough.expect("five backups"),
         }
         assert!(oldest.is_sorted(), "{oldest:?}");
+        assert!(saved.borrow().is_some(), "the uploader is told");
         store.shutdown().await;
     }
 

@@ -175,7 +175,8 @@ pub fn merge(
 }
 
 /// The position of a command that reads the file, and the daemon whose keys it takes. `snapshot restore` takes a server's: it
-/// must write where that server reads. A daemon's name anywhere else (`lab up`, `--role server`) is only a word.
+/// must write where that server reads. The other `snapshot` commands take their own keys, and only with `--s3`, since only root
+/// can read the file. A daemon's name anywhere else (`lab up`, `--role server`) is only a word.
 fn configured<'a>(words: &[&str], cli: &'a Command) -> Option<(usize, &'a Command)> {
     let takes_value = |word: &str| {
         let mut flags = cli
@@ -187,10 +188,14 @@ fn configured<'a>(words: &[&str], cli: &'a Command) -> Option<(usize, &'a Comman
         (1..words.len()).filter(|at| !words[*at].starts_with('-') && !takes_value(words[at - 1]));
     let first = commands.next()?;
     let (at, daemon) = match words[first] {
-        "snapshot" => (
-            commands.next().filter(|at| words[*at] == "restore")?,
-            "server",
-        ),
+        "snapshot" => match commands.next()? {
+            at if words[at] == "restore" => (at, "server"),
+            at if words.contains(&"--s3") => {
+                let snapshot = cli.find_subcommand("snapshot")?;
+                return Some((at, snapshot.find_subcommand(words[at])?));
+            }
+            _ => return None,
+        },
         name if DAEMONS.contains(&name) => (first, name),
         _ => return None,
     };

@@ -5,36 +5,68 @@ use crate::progress::{self, Progress, mib};
 use crate::{member, server};
 use anyhow::Context as _;
 use caravel_rpc::cluster::v1::{SaveSnapshotRequest, SnapshotInfo};
-use caravel_server::backups::{self, Restore, Stage};
+use caravel_server::backups::s3::{Name, Remote, Stored};
+use caravel_server::backups::{self, Restore, S3Config, Stage};
 use caravel_store::backup::BackupHead;
 use serde_json::json;
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     match command {
-        SnapshotCommand::Save { admin, file } => {
+        SnapshotCommand::Save {
+            admin,
+            file,
+            location,
+        } => {
+            let bucket = location.into_config()?;
             let (_, mut client) = member::connect(&admin).await?;
             let answer = client.save_snapshot(SaveSnapshotRequest {}).await;
             let pieces = answer
                 .map_err(|status| member::refused(&status))?
                 .into_inner();
-            let path = save(pieces, file).await?;
+            let (head, path) = save(pieces, file).await?;
             println!("{}", path.display());
+            if let Some(bucket) = bucket {
+                let name = Name::new(&head, None);
+                let upload = async { Remote::open(&bucket)?.upload(&name, &path).await };
+                let uploaded = Box::pin(upload).await;
+                uploaded.with_context(|| format!("the snapshot is only in {}", path.display()))?;
+                println!("{}", bucket.url(&name.to_string()));
+            }
         }
-        SnapshotCommand::List { dir, output } => {
+        SnapshotCommand::List {
+            dir,
+            output,
+            location,
+        } => {
+            if let Some(bucket) = location.into_config()? {
+                let stored = Box::pin(Remote::open(&bucket)?.list()).await?;
+                match output {
+                    Output::Table => print!("{}", s3_table(&stored)),
+                    Output::Json => println!("{:#}", s3_document(&bucket, &stored)),
+                }
+                return Ok(());
+            }
             let found = backups::list(&dir)?;
             match output {
                 Output::Table => print!("{}", table(&found)),
                 Output::Json => println!("{:#}", document(&found)),
             }
         }
-        SnapshotCommand::Verify { file, keys } => {
+        SnapshotCommand::Verify {
+            file,
+            keys,
+            location,
+        } => {
+            let file = fetch(file, location.into_config()?).await?;
             let read = tokio::task::spawn_blocking(move || {
                 let mut progress = Progress::begin();
-                backups::read(&file, &keys, &mut |stage| said(&mut progress, stage))
+                backups::read((*file).as_ref(), &keys, &mut |stage| {
+                    said(&mut progress, stage)
+                })
             });
             println!("whole: {}", words(&read.await??.head));
         }
@@ -42,12 +74,15 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
             file,
             keys,
             replace,
+            s3,
             server,
         } => {
+            let bucket = server.s3.clone().if_selected(s3)?;
             let config = server::config(*server)?;
+            let file = fetch(file, bucket).await?;
             let restored = tokio::task::spawn_blocking(move || {
                 let asked = Restore {
-                    file: &file,
+                    file: (*file).as_ref(),
                     keys: keys.as_deref(),
                     replace,
                 };
@@ -67,11 +102,25 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The local file, or a download that is deleted when it is dropped.
+async fn fetch(
+    file: PathBuf,
+    bucket: Option<S3Config>,
+) -> anyhow::Result<Box<dyn AsRef<Path> + Send>> {
+    let name = file.to_string_lossy();
+    let Some(bucket) = bucket else {
+        anyhow::ensure!(!name.starts_with("s3://"), "{name} is in S3: add --s3");
+        return Ok(Box::new(file));
+    };
+    let remote = Remote::open(&bucket)?;
+    Ok(Box::new(Box::pin(remote.download(&name)).await?))
+}
+
 /// Writes what arrives into a file that is there only when it is whole.
 async fn save(
     mut pieces: tonic::Streaming<caravel_rpc::cluster::v1::SaveSnapshotResponse>,
     file: Option<PathBuf>,
-) -> anyhow::Result<PathBuf> {
+) -> anyhow::Result<(BackupHead, PathBuf)> {
     let next = pieces.message().await;
     let first = next
         .map_err(|status| member::refused(&status))?
@@ -111,7 +160,7 @@ async fn save(
     fs::rename(&part, &path).with_context(|| format!("write {}", path.display()))?;
     drop(progress);
     eprintln!("{} in {:.1} MiB", words(&head(&info)), mib(bytes as u64));
-    Ok(path)
+    Ok((head(&info), path))
 }
 
 fn head(info: &SnapshotInfo) -> BackupHead {
@@ -177,6 +226,27 @@ fn document(found: &[backups::Found]) -> serde_json::Value {
             "path": one.path,
             "bytes": one.bytes,
             "snapshot": one.head,
+        })
+    });
+    json!({ "snapshots": all.collect::<Vec<_>>() })
+}
+
+fn s3_table(stored: &[Stored]) -> String {
+    let mut text = format!("{:<22} {:<12} {:<10} NAME\n", "TAKEN", "REVISION", "MIB");
+    for Stored { name, bytes } in stored {
+        let (taken, revision, size) = (when(name.created), name.revision, mib(*bytes));
+        text += &format!("{taken:<22} {revision:<12} {size:<10.1} {name}\n");
+    }
+    text
+}
+
+fn s3_document(bucket: &S3Config, stored: &[Stored]) -> serde_json::Value {
+    let all = stored.iter().map(|Stored { name, bytes }| {
+        json!({
+            "path": bucket.url(&name.to_string()),
+            "bytes": bytes,
+            "server": name.server,
+            "snapshot": {"cluster": name.cluster, "revision": name.revision, "created": name.created},
         })
     });
     json!({ "snapshots": all.collect::<Vec<_>>() })

@@ -1,6 +1,7 @@
 //! Flags of the commands about servers: who joins, who is one, and backups of what they agree on.
 
 use super::{AdminArgs, Output, ServerArgs};
+use crate::snapshot_s3::Location;
 use clap::{Subcommand, ValueEnum};
 use std::path::PathBuf;
 
@@ -87,10 +88,12 @@ pub enum SnapshotCommand {
     Save {
         #[command(flatten)]
         admin: AdminArgs,
-        /// File to write. Default: caravel-SECONDS-REVISION.snapshot in the current directory.
+        /// File to write. Default: caravel-SECONDS-REVISION.snapshot in the current directory. With --s3 it is also uploaded.
         file: Option<PathBuf>,
+        #[command(flatten)]
+        location: Box<Location>,
     },
-    /// List the automatic snapshots of this server.
+    /// List the automatic snapshots of this server, or all snapshots in S3.
     List {
         /// Directory of the snapshots.
         #[arg(
@@ -102,20 +105,24 @@ pub enum SnapshotCommand {
         /// Output format.
         #[arg(long, value_enum, default_value_t = Output::Table)]
         output: Output,
+        #[command(flatten)]
+        location: Box<Location>,
     },
     /// Verify a snapshot: decrypt it, read every object and compare the checksum.
     Verify {
-        /// Snapshot file.
+        /// Snapshot file; with --s3, its name in the bucket.
         file: PathBuf,
         /// Directory of the snapshot's encryption keys.
         #[arg(long, default_value = "/etc/caravel/keys")]
         keys: PathBuf,
+        #[command(flatten)]
+        location: Box<Location>,
     },
     /// Restore a snapshot as a new cluster with this server as its only member. Stop the server first. Other servers must then
     /// rejoin.
     #[command(mut_args(|arg| { let rare = arg.get_help_heading().is_some(); arg.hide_short_help(rare) }))]
     Restore {
-        /// Snapshot file.
+        /// Snapshot file; with --s3, its name in the bucket.
         file: PathBuf,
         /// Directory of the snapshot's encryption keys, copied from a server of its cluster. Default: keys in --etc-dir.
         #[arg(long)]
@@ -123,6 +130,9 @@ pub enum SnapshotCommand {
         /// Move an existing datastore aside instead of failing.
         #[arg(long)]
         replace: bool,
+        /// Download the snapshot from the S3 bucket that the --s3-* flags or the configuration file name.
+        #[arg(long)]
+        s3: bool,
         #[command(
             flatten,
             next_help_heading = "Server flags (rarely needed: they are read from the configuration file)"

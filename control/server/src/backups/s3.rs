@@ -1,0 +1,113 @@
+//! Backups in an S3-compatible store: upload, list, download and retention. See docs/backups.md.
+//!
+//! An upload is one PUT with its length, which the store completes or discards as a whole.
+
+mod client;
+mod config;
+mod credentials;
+mod name;
+
+pub use config::{Lookup, S3Config};
+pub use name::Name;
+
+use anyhow::{Context as _, Result, ensure};
+use client::Client;
+use std::path::Path;
+use tempfile::NamedTempFile;
+
+/// A backup in the bucket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stored {
+    pub name: Name,
+    pub bytes: u64,
+}
+
+/// The configured folder of the bucket.
+pub struct Remote {
+    client: Client,
+    config: S3Config,
+}
+
+impl Remote {
+    /// Reads the credentials and the CA, and sends nothing yet.
+    ///
+    /// # Errors
+    /// Either is missing or invalid.
+    pub fn open(config: &S3Config) -> Result<Self> {
+        Ok(Self {
+            client: Client::new(config)?,
+            config: config.clone(),
+        })
+    }
+
+    /// The backups of all clusters, oldest first. Other objects are left out.
+    ///
+    /// # Errors
+    /// The store is unreachable or refuses.
+    pub async fn list(&self) -> Result<Vec<Stored>> {
+        let prefix = self.config.key("");
+        let objects = self.client.list(&prefix).await;
+        let objects = objects.with_context(|| self.doing("list", ""))?;
+        let stored = objects.into_iter().filter_map(|(key, bytes)| {
+            let name = Name::parse(key.strip_prefix(&prefix)?)?;
+            Some(Stored { name, bytes })
+        });
+        let mut stored: Vec<Stored> = stored.collect();
+        stored.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(stored)
+    }
+
+    /// Uploads a file, and checks that the store has all of it.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list); the file is unreadable.
+    pub async fn upload(&self, name: &Name, file: &Path) -> Result<()> {
+        let name = name.to_string();
+        let key = self.config.key(&name);
+        let upload = async {
+            let sent = self.client.put(&key, file).await?;
+            let stored = self.client.size(&key).await?;
+            if stored != sent {
+                // It must not pass for a backup.
+                let _ = self.client.delete(&key).await;
+            }
+            ensure!(stored == sent, "the store kept {stored} of {sent} bytes");
+            Ok(())
+        };
+        upload.await.with_context(|| self.doing("upload", &name))
+    }
+
+    /// Downloads an object, given by its name or its `s3://` URL, to a temporary file.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list); there is no such object, or no space.
+    pub async fn download(&self, name: &str) -> Result<NamedTempFile> {
+        let folder = self.config.url("");
+        let name = name.strip_prefix(&folder).unwrap_or(name);
+        ensure!(
+            config::is_safe_path(name),
+            "{name:?} is not the name of a snapshot in {folder}: see `caravel snapshot list --s3`"
+        );
+        let file = NamedTempFile::with_suffix(format!("-{}", name.replace('/', "-")));
+        let file = file.context("create a temporary file; TMPDIR chooses where")?;
+        let done = self.client.get(&self.config.key(name), file.path()).await;
+        done.with_context(|| self.doing("download", name))?;
+        Ok(file)
+    }
+
+    /// Deletes the scheduled backups of `newest`'s cluster and server beyond the retention.
+    pub(super) async fn expire(&self, newest: &Name) -> Result<()> {
+        let names = self.list().await?.into_iter().map(|stored| stored.name);
+        for name in name::expired(names.collect(), newest, self.config.retention) {
+            let name = name.to_string();
+            let deleted = self.client.delete(&self.config.key(&name)).await;
+            deleted.with_context(|| self.doing("delete", &name))?;
+        }
+        Ok(())
+    }
+
+    fn doing(&self, verb: &str, name: &str) -> String {
+        let endpoint = self.config.endpoint.origin().ascii_serialization();
+        format!("cannot {verb} {} at {endpoint}", self.config.url(name))
+    }
+}

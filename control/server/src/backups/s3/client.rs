@@ -1,0 +1,232 @@
+//! The five S3 requests that backups need, with streamed bodies, time-outs and retries.
+//!
+//! URLs are presigned, so no error may show one.
+
+use super::config::S3Config;
+use super::credentials::Credentials;
+use anyhow::{Context as _, Result, anyhow, ensure};
+use futures::TryStreamExt as _;
+use reqwest::{Certificate, RequestBuilder, Response, header, redirect};
+use rusty_s3::Method;
+use std::path::Path;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt as _;
+use tokio_util::io::ReaderStream;
+use url::Url;
+
+const ATTEMPTS: u32 = 3;
+const PAUSE: Duration = Duration::from_millis(500);
+const CONNECT: Duration = Duration::from_secs(15);
+/// How long a signature is valid; S3 allows as much clock skew.
+const VALID_SECONDS: u64 = 900;
+const CHUNK: usize = 256 << 10;
+const MAX_XML: usize = 4 << 20;
+const MAX_PAGES: usize = 100;
+const MAX_OBJECTS: usize = 100_000;
+
+/// A failure that the next attempt may not have.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Transient(String);
+
+pub(super) struct Client {
+    http: reqwest::Client,
+    bucket: Url,
+    region: String,
+    credentials: Credentials,
+    timeout: Duration,
+}
+
+impl Client {
+    pub(super) fn new(config: &S3Config) -> Result<Self> {
+        let credentials = Credentials::load(config.credentials_file.as_deref())?;
+        let mut builder = reqwest::Client::builder()
+            .user_agent("caravel")
+            .redirect(redirect::Policy::none())
+            .connect_timeout(CONNECT)
+            .timeout(config.timeout)
+            .tls_danger_accept_invalid_certs(config.skip_verify);
+        if let Some(file) = &config.ca_file {
+            let context = || format!("read --s3-endpoint-ca {}", file.display());
+            let pem = caravel_yaml::read_file(file).with_context(context)?;
+            let roots = Certificate::from_pem_bundle(pem.as_bytes()).with_context(context)?;
+            ensure!(!roots.is_empty(), "{}: no PEM certificate", context());
+            builder = builder.tls_certs_only(roots);
+        } else if config.endpoint.scheme() == "http" {
+            // Plain HTTP must work on a machine without system certificates.
+            builder = builder.tls_certs_only([]);
+        }
+        Ok(Self {
+            http: builder
+                .build()
+                .context("set up TLS for S3; see --s3-endpoint-ca")?,
+            bucket: config.bucket_url()?,
+            region: config.region.clone(),
+            credentials,
+            timeout: config.timeout,
+        })
+    }
+
+    /// Returns the number of bytes sent.
+    pub(super) async fn put(&self, key: &str, path: &Path) -> Result<u64> {
+        retry(|| async {
+            let file = tokio::fs::File::open(path).await;
+            let file = file.with_context(|| format!("open {}", path.display()))?;
+            let bytes = file.metadata().await?.len();
+            let frames = ReaderStream::with_capacity(file, CHUNK).map_ok(http_body::Frame::data);
+            let body = reqwest::Body::wrap(http_body_util::StreamBody::new(frames));
+            let request = self.http.put(self.sign(Method::Put, key, &[])?);
+            let request = request.header(header::CONTENT_LENGTH, bytes).body(body);
+            self.send(request).await?;
+            Ok(bytes)
+        })
+        .await
+    }
+
+    pub(super) async fn get(&self, key: &str, path: &Path) -> Result<()> {
+        retry(|| async {
+            let request = self.http.get(self.sign(Method::Get, key, &[])?);
+            let mut response = self.send(request).await?;
+            let context = || format!("write {}", path.display());
+            let mut file = tokio::fs::File::create(path).await.with_context(context)?;
+            while let Some(chunk) = response.chunk().await.map_err(|it| self.failed(it))? {
+                file.write_all(&chunk).await.with_context(context)?;
+            }
+            file.flush().await.with_context(context)
+        })
+        .await
+    }
+
+    pub(super) async fn size(&self, key: &str) -> Result<u64> {
+        let url = self.sign(Method::Head, key, &[])?;
+        let response = retry(|| self.send(self.http.head(url.clone()))).await?;
+        let length = response.headers().get(header::CONTENT_LENGTH);
+        let length = length.and_then(|value| value.to_str().ok()?.parse().ok());
+        length.context("the store did not report the object's size")
+    }
+
+    pub(super) async fn delete(&self, key: &str) -> Result<()> {
+        let url = self.sign(Method::Delete, key, &[])?;
+        let response = retry(|| self.send(self.http.delete(url.clone()))).await;
+        response.map(drop)
+    }
+
+    /// The keys and sizes of the objects directly below `prefix`.
+    pub(super) async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>> {
+        let (mut objects, mut token) = (Vec::new(), None::<String>);
+        for _ in 0..MAX_PAGES {
+            // Sorted, as the signature requires.
+            let query = token.iter().map(|it| ("continuation-token", it.as_str()));
+            let rest = [("delimiter", "/"), ("list-type", "2"), ("prefix", prefix)];
+            let query: Vec<_> = query.chain(rest).collect();
+            let url = self.sign(Method::Get, "", &query)?;
+            let xml = retry(|| async {
+                self.text(self.send(self.http.get(url.clone())).await?)
+                    .await
+            });
+            token = page(&xml.await?, &mut objects).context("the response is not an S3 listing")?;
+            if token.is_none() {
+                return Ok(objects);
+            }
+            if objects.len() >= MAX_OBJECTS {
+                break;
+            }
+        }
+        anyhow::bail!("the folder has too many objects: give backups their own --s3-folder")
+    }
+
+    fn sign(&self, method: Method, key: &str, query: &[(&str, &str)]) -> Result<Url> {
+        let Credentials { id, secret, token } = &self.credentials;
+        Ok(rusty_s3::signing::sign(
+            &caravel_api::time::now(),
+            method,
+            self.bucket.join(key)?,
+            id,
+            secret,
+            token.as_deref(),
+            &self.region,
+            VALID_SECONDS + self.timeout.as_secs(),
+            query.iter().copied(),
+            std::iter::empty(),
+        ))
+    }
+
+    async fn send(&self, request: RequestBuilder) -> Result<Response> {
+        let response = request.send().await.map_err(|it| self.failed(it))?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let xml = self.text(response).await.unwrap_or_default();
+        let mut why = status.to_string();
+        if let Ok(document) = roxmltree::Document::parse(&xml) {
+            let fields = ["Code", "Message"].map(|name| child(document.root_element(), name));
+            for field in fields.into_iter().flatten() {
+                let field = self
+                    .credentials
+                    .redact(field)
+                    .replace(char::is_control, " ");
+                why += &format!(": {field:.300}");
+            }
+        }
+        if status.is_redirection() {
+            why += "; check --s3-region and --s3-endpoint";
+        }
+        match status.is_server_error() || status.as_u16() == 429 {
+            true => Err(Transient(why).into()),
+            false => Err(anyhow!(why)),
+        }
+    }
+
+    async fn text(&self, mut response: Response) -> Result<String> {
+        let mut bytes = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(|it| self.failed(it))? {
+            bytes.extend_from_slice(&chunk);
+            ensure!(bytes.len() <= MAX_XML, "the response is too large");
+        }
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    fn failed(&self, error: reqwest::Error) -> anyhow::Error {
+        if error.is_timeout() && !error.is_connect() {
+            return anyhow!("timed out after {:?} (--s3-timeout)", self.timeout);
+        }
+        let what = match error.is_connect() {
+            true => "cannot connect",
+            false => "the connection broke",
+        };
+        let error = anyhow::Error::new(error.without_url());
+        Transient(format!("{what}: {}", error.root_cause())).into()
+    }
+}
+
+async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
+    for attempt in 1..ATTEMPTS {
+        match request().await {
+            Err(error) if error.is::<Transient>() => {}
+            result => return result,
+        }
+        tokio::time::sleep(PAUSE * attempt).await;
+    }
+    request().await
+}
+
+/// Adds the objects of one page, and returns the token of the next.
+fn page(xml: &str, objects: &mut Vec<(String, u64)>) -> Option<Option<String>> {
+    let document = roxmltree::Document::parse(xml).ok()?;
+    let root = Some(document.root_element()).filter(|it| it.has_tag_name("ListBucketResult"))?;
+    for object in root.children().filter(|it| it.has_tag_name("Contents")) {
+        let size = child(object, "Size")?.parse().ok()?;
+        // S3's own limit for a key.
+        let key = child(object, "Key").filter(|key| key.len() <= 1024)?;
+        objects.push((key.to_owned(), size));
+    }
+    match child(root, "IsTruncated") {
+        Some("true") => Some(Some(child(root, "NextContinuationToken")?.to_owned())),
+        _ => Some(None),
+    }
+}
+
+fn child<'a>(node: roxmltree::Node<'a, '_>, name: &str) -> Option<&'a str> {
+    node.children().find(|it| it.has_tag_name(name))?.text()
+}

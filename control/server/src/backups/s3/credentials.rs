@@ -1,0 +1,101 @@
+//! S3 credentials, from a file in AWS's format or from AWS's environment variables. No metadata service is ever asked.
+//!
+//! An error never quotes the file.
+
+use anyhow::{Context as _, Result};
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::path::Path;
+
+const MAX_FILE: u64 = 1 << 20;
+
+/// Not `Debug`, so that it cannot reach a log.
+pub(super) struct Credentials {
+    pub id: String,
+    pub secret: String,
+    pub token: Option<String>,
+}
+
+impl Credentials {
+    pub(super) fn load(file: Option<&Path>) -> Result<Self> {
+        let Some(file) = file else {
+            return Self::from(|name| std::env::var(name).ok()).context(
+                "no S3 credentials: set --s3-credentials-file, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+            );
+        };
+        let mut bytes = Vec::new();
+        let read =
+            std::fs::File::open(file).and_then(|it| it.take(MAX_FILE).read_to_end(&mut bytes));
+        let file = file.display();
+        read.with_context(|| format!("read the S3 credentials in {file}"))?;
+        let text = caravel_yaml::decode(&bytes).with_context(|| format!("read {file}"))?;
+        let profile = std::env::var("AWS_PROFILE").unwrap_or_else(|_| "default".into());
+        Self::parse(&text, &profile).with_context(|| {
+            format!("{file} needs the lines `aws_access_key_id = ...` and `aws_secret_access_key = ...` under [{profile}]")
+        })
+    }
+
+    /// Lines before the first profile count too, so that a file of environment variables works.
+    fn parse(text: &str, profile: &str) -> Option<Self> {
+        let (mut values, mut wanted) = (BTreeMap::new(), true);
+        for line in text.lines().map(str::trim) {
+            if let Some((section, _)) = line.strip_prefix('[').and_then(|it| it.split_once(']')) {
+                wanted = section.trim() == profile;
+            } else if let Some((key, value)) = line.split_once('=').filter(|_| wanted) {
+                let key = key.trim_start_matches("export ").trim();
+                values.insert(key.to_ascii_uppercase(), value);
+            }
+        }
+        Self::from(|name| values.get(name).map(|value| (*value).to_owned()))
+    }
+
+    fn from(lookup: impl Fn(&str) -> Option<String>) -> Option<Self> {
+        let get = |name: &str| {
+            let value = lookup(name)?.trim().trim_matches(['"', '\'']).to_owned();
+            (!value.is_empty()).then_some(value)
+        };
+        Some(Self {
+            id: get("AWS_ACCESS_KEY_ID")?,
+            secret: get("AWS_SECRET_ACCESS_KEY")?,
+            token: get("AWS_SESSION_TOKEN"),
+        })
+    }
+
+    /// For text from the store, which may repeat the request.
+    pub(super) fn redact(&self, text: &str) -> String {
+        let secrets = [&self.secret, &self.id].into_iter().chain(&self.token);
+        secrets.fold(text.to_owned(), |text, secret| {
+            let encoded: String = url::form_urlencoded::byte_serialize(secret.as_bytes()).collect();
+            text.replace(secret, "<redacted>")
+                .replace(&encoded, "<redacted>")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_as_people_write_them() {
+        let keys = "aws_access_key_id = ID\r\naws_secret_access_key=a/b=\r\n";
+        for (text, found) in [
+            (keys.to_owned(), true),
+            (
+                format!("[default]\n{keys}# aws_access_key_id = x\n[other]\naws_access_key_id = x"),
+                true,
+            ),
+            (
+                "export AWS_ACCESS_KEY_ID=\"ID\"\nAWS_SECRET_ACCESS_KEY='a/b='".to_owned(),
+                true,
+            ),
+            (format!("[other]\n{keys}"), false),
+            ("ID:a/b=".to_owned(), false),
+        ] {
+            let redacted =
+                Credentials::parse(&text, "default").map(|it| it.redact("ID a/b= a%2Fb%3D"));
+            let expected = found.then_some("<redacted> <redacted> <redacted>");
+            assert_eq!(redacted.as_deref(), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Keeps this server's newest scheduled backup in S3. A failure is retried until it succeeds or there is a newer backup.
+
+use super::s3::{Name, Remote, S3Config};
+use super::{file_name, list};
+use crate::event::Recorder;
+use anyhow::Result;
+use caravel_store::backup::BackupHead;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::sync::watch;
+
+const MIN_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
+
+pub(super) type Saved = (BackupHead, PathBuf);
+
+/// The newest backup of this cluster that an earlier run saved: its upload may have been interrupted.
+pub(super) fn newest(dir: &Path, cluster: u128) -> Option<Saved> {
+    let found = list(dir).ok()?.into_iter().rev();
+    let mut saved = found.filter_map(|found| Some((found.head?, found.path)));
+    saved.find(|(head, path)| {
+        u128::from_str_radix(&head.cluster, 16) == Ok(cluster) && path.ends_with(file_name(head))
+    })
+}
+
+/// Returns when `saved` is closed.
+pub(super) async fn follow(
+    config: &S3Config,
+    events: &Recorder,
+    mut saved: watch::Receiver<Option<Saved>>,
+) {
+    let mut backoff = MIN_BACKOFF;
+    loop {
+        let newest = saved.borrow_and_update().clone();
+        if let Err(error) = sync(config, events, newest).await {
+            let message = format!("{error:#}");
+            let reason = "SnapshotUploadFailed";
+            events.warning(&events.server, reason, &message).await;
+            tokio::time::sleep(backoff).await;
+            backoff = MAX_BACKOFF.min(backoff * 2);
+            continue;
+        }
+        backoff = MIN_BACKOFF;
+        if saved.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Lists the bucket even without a backup, so that a wrong setting shows at start.
+async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Result<()> {
+    // Opened each time, since credentials are rotated.
+    let remote = Remote::open(config)?;
+    let stored = remote.list().await?;
+    let Some((head, path)) = newest else {
+        return Ok(());
+    };
+    let name = Name::new(&head, Some(&events.server));
+    let bytes = tokio::fs::metadata(&path).await.ok().map(|it| it.len());
+    if !stored
+        .iter()
+        .any(|it| it.name == name && Some(it.bytes) == bytes)
+    {
+        remote.upload(&name, &path).await?;
+        let message = format!("Uploaded {}", config.url(&name.to_string()));
+        events
+            .normal(&events.server, "SnapshotUploaded", &message)
+            .await;
+    }
+    remote.expire(&name).await
+}
