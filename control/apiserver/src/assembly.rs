@@ -3,6 +3,9 @@
 use crate::admission::dynamic;
 use crate::aggregation::answered::Groups;
 use crate::aggregation::availability;
+use crate::authentication::issuers::Authentication;
+use crate::authentication::refresh;
+use crate::authentication::settings::AuthenticationError;
 use crate::config::{Config, ConfigError};
 use crate::connection::body::Body;
 use crate::connection::outbox::Outbox;
@@ -60,6 +63,12 @@ impl ApiServer {
             connections: Default::default(),
             turns: Default::default(),
             authenticator: Authenticator::new(config.authority.clone())?,
+            authentication: Authentication::new(
+                config.authentication,
+                config.authority.tokens().issuer(),
+            )
+            .map_err(AuthenticationError::Invalid)?,
+            sign_in: Default::default(),
             authorizer: Authorizer,
             schema: Schema::get(),
             services,
@@ -87,9 +96,11 @@ impl ApiServer {
         shutdown: CancellationToken,
     ) {
         let checks = shutdown.run_until_cancelled(Box::pin(availability::follow(self)));
+        let keys = shutdown.run_until_cancelled(Box::pin(refresh::run(self)));
         tokio::join!(
             tasks::serve(self.clone(), listener, tls, shutdown.clone()),
-            checks
+            checks,
+            keys
         );
     }
 

@@ -2,6 +2,7 @@
 
 use crate::aggregation::answered::AnsweredApi;
 use crate::aggregation::leader::Leader;
+use crate::authentication::settings::{AuthenticationError, AuthenticationSettings};
 use crate::filters::audit::AuditLog;
 use caravel_auth::Authority;
 use caravel_exporter::{MetricsError, Registry};
@@ -39,10 +40,6 @@ pub struct Config {
     pub ui: crate::endpoints::ui::Ui,
 }
 
-/// OIDC providers.
-#[derive(Clone, Debug, Default)]
-pub struct AuthenticationSettings {}
-
 /// Why a configuration cannot work.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -52,6 +49,8 @@ pub enum ConfigError {
     /// Client-certificate verification could not be set up.
     #[error("set up authentication: {0}")]
     Tls(#[from] caravel_auth::tls::TlsError),
+    #[error(transparent)]
+    Authentication(#[from] AuthenticationError),
     /// A metric was registered twice.
     #[error(transparent)]
     Metrics(#[from] MetricsError),

@@ -6,6 +6,7 @@
 mod admission;
 mod aggregation;
 mod assembly;
+mod authentication;
 mod config;
 mod connection;
 mod conversion;
@@ -20,12 +21,16 @@ mod write;
 
 pub use aggregation::answered::{Answer, AnsweredApi, Asked, Item, Offered};
 pub use aggregation::leader::{Leader, Leads};
-pub use config::{AdmissionSettings, AuthenticationSettings, Config, ConfigError};
+pub use authentication::jwks::KeySet;
+pub use authentication::jwt::Token as IdToken;
+pub use authentication::settings::{AuthenticationError, AuthenticationSettings};
+pub use config::{AdmissionSettings, Config, ConfigError};
 pub use connection::body::{Body, BoxError, empty as empty_body, full as full_body};
 pub use connection::peer::Peer;
 pub use endpoints::ui;
 pub use endpoints::verbs::protobuf_to_json;
 pub use filters::audit::AuditLog;
+pub use filters::audit::policy::AuditPolicy;
 pub use proxy::kubelet::{Endpoint, KubeletError, endpoint};
 pub use server::ApiServer;
 pub use write::internal::Internal;

@@ -4,6 +4,8 @@ use crate::admission::dynamic::{configuration, metrics};
 use crate::aggregation::Backends;
 use crate::aggregation::answered::Groups;
 use crate::aggregation::leader::Leader;
+use crate::authentication::issuers::Authentication;
+use crate::authentication::limit::Limits;
 use crate::config::AdmissionSettings;
 use crate::connection::outbox::Outbox;
 use crate::endpoints::documents::Documents;
@@ -24,6 +26,8 @@ pub struct ApiServer {
     pub(crate) store: Store,
     pub(crate) authority: Arc<Authority>,
     pub(crate) authenticator: Authenticator,
+    pub(crate) authentication: Authentication,
+    pub(crate) sign_in: Limits,
     pub(crate) authorizer: Authorizer,
     pub(crate) schema: &'static Schema,
     pub(crate) services: caravel_net::Cidrs,

@@ -36,6 +36,8 @@ pub enum AuthnError {
     Gone(String),
     #[error("invalid bearer token")]
     UnknownToken,
+    #[error("{0}")]
+    Subprotocol(&'static str),
 }
 
 /// What verification must look up: uids of what lives now. `None` is "does not exist".
@@ -141,7 +143,7 @@ impl Authenticator {
                 Err(error) => refused = Some(error),
             }
         }
-        if let Some(token) = bearer(headers) {
+        if let Some(token) = bearer(headers)? {
             return self
                 .authenticate_token(&token, &self.audiences, view)
                 .map(Some);
@@ -250,22 +252,31 @@ impl Authenticator {
 }
 
 /// `Authorization: Bearer T`, or the sub-protocol by which browsers' WebSockets carry a token.
-fn bearer(headers: &HeaderMap) -> Option<String> {
-    if let Some(value) = headers.get(http::header::AUTHORIZATION) {
-        let (scheme, token) = value.to_str().ok()?.trim().split_once(' ')?;
-        let token = token.trim();
-        return (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty())
-            .then(|| token.to_owned());
+pub fn bearer(headers: &HeaderMap) -> Result<Option<String>, AuthnError> {
+    let header = headers.get(http::header::AUTHORIZATION);
+    if let Some((scheme, token)) = header.and_then(|it| it.to_str().ok()?.trim().split_once(' '))
+        && scheme.eq_ignore_ascii_case("bearer")
+    {
+        return Ok(Some(token.trim().to_owned()));
     }
     let offered = headers
         .get_all(http::header::SEC_WEBSOCKET_PROTOCOL)
         .iter()
         .filter_map(|v| v.to_str().ok());
-    let token = offered.flat_map(|v| v.split(',')).find_map(|p| {
+    let mut tokens = offered.flat_map(|v| v.split(',')).filter_map(|p| {
         p.trim()
             .strip_prefix("base64url.bearer.authorization.k8s.io.")
-    })?;
-    String::from_utf8(URL_SAFE_NO_PAD.decode(token).ok()?).ok()
+    });
+    let why = match (tokens.next(), tokens.next()) {
+        (None, _) => return Ok(None),
+        (_, Some(_)) => "multiple base64.bearer.authorization tokens specified",
+        (Some(token), None) => match URL_SAFE_NO_PAD.decode(token).map(String::from_utf8) {
+            Ok(Ok(token)) => return Ok(Some(token).filter(|token| !token.is_empty())),
+            Ok(Err(_)) => "invalid base64.bearer.authorization token",
+            Err(_) => "invalid base64.bearer.authorization token encoding",
+        },
+    };
+    Err(AuthnError::Subprotocol(why))
 }
 
 /// CN is the user, each O a group.

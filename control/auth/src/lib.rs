@@ -26,6 +26,7 @@ pub mod tls;
 pub mod token;
 pub mod unverified;
 pub mod user;
+pub mod user_request;
 
 pub use attributes::Attributes;
 pub use authn::{Authenticator, AuthnError, IdentityView, Method};

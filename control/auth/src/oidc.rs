@@ -1,4 +1,5 @@
 //! What lets others check our tokens: the OIDC discovery document and the key set. Public facts only.
+//! Also the flags by which the API server trusts the tokens of another issuer.
 //!
 //! Follows upstream's `pkg/serviceaccount/openidmetadata.go`.
 
@@ -21,4 +22,20 @@ pub fn configuration(tokens: &Tokens, jwks_uri: Option<&str>) -> Value {
 pub fn key_set(tokens: &Tokens) -> Value {
     let (x, y) = tokens.public_coordinates();
     json!({ "keys": [{ "use": "sig", "kty": "EC", "kid": tokens.key_id(), "crv": "P-256", "alg": "ES256", "x": x, "y": y }] })
+}
+
+/// The values of the `--oidc-*` flags.
+#[derive(Clone, Debug, Default)]
+pub struct OidcFlags {
+    pub issuer_url: String,
+    pub client_id: String,
+    /// PEM; empty for the system's roots.
+    pub ca: String,
+    pub username_claim: String,
+    /// Empty: the issuer and `#`, unless the claim is `email`. `-`: no prefix.
+    pub username_prefix: String,
+    pub groups_claim: String,
+    pub groups_prefix: String,
+    pub signing_algs: Vec<String>,
+    pub required_claims: Vec<(String, String)>,
 }

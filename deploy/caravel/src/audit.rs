@@ -1,14 +1,18 @@
 //! The audit log's flags. What is recorded is the API server's; follows upstream's `--audit-log-*`.
 
+use anyhow::{Context as _, anyhow};
 use caravel_server::AuditLog;
 use clap::Args;
 use std::path::PathBuf;
 
 #[derive(Args, Debug, Clone)]
 pub struct AuditArgs {
-    /// Audit log file: one audit.k8s.io/v1 Event per line for every request, without bodies. Default: no audit log.
+    /// Audit log file: one audit.k8s.io/v1 Event per line. Default: no audit log.
     #[arg(long, env = "CARAVEL_AUDIT_LOG_PATH", value_name = "FILE")]
     pub audit_log_path: Option<PathBuf>,
+    /// Audit policy file: which requests are recorded, and at which level. Default: every request, without bodies.
+    #[arg(long, env = "CARAVEL_AUDIT_POLICY_FILE", value_name = "FILE")]
+    pub audit_policy_file: Option<PathBuf>,
     /// Size in megabytes at which the audit log is rotated.
     #[arg(
         long,
@@ -30,10 +34,19 @@ pub struct AuditArgs {
 impl AuditArgs {
     /// Where records go, if anywhere.
     pub fn into_log(self) -> anyhow::Result<Option<AuditLog>> {
-        Ok(self.audit_log_path.map(|path| AuditLog {
+        let mut log = self.audit_log_path.map(|path| AuditLog {
             path,
             max_bytes: self.audit_log_maxsize.max(1) << 20,
             backups: self.audit_log_maxbackup,
-        }))
+            policy: None,
+        });
+        if let Some(path) = &self.audit_policy_file {
+            let log = log.as_mut();
+            let log = log.context("--audit-policy-file needs --audit-log-path")?;
+            let text = caravel_yaml::read_file(path).map_err(|error| error.to_string());
+            text.and_then(|text| log.set_policy(&text))
+                .map_err(|why| anyhow!("load the audit policy {}: {why}", path.display()))?;
+        }
+        Ok(log)
     }
 }

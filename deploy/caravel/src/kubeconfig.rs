@@ -1,8 +1,19 @@
-//! `caravel kubeconfig`: the administrator's kubeconfig, to be used here or elsewhere.
+//! `caravel kubeconfig`: the admin kubeconfig, or a user's with a client certificate from a CertificateSigningRequest.
 
 use crate::cli::AdminArgs;
-use anyhow::Context as _;
-use caravel_client::Kubeconfig;
+use anyhow::{Context as _, anyhow, bail};
+use caravel_client::{Api, Credential, Kubeconfig};
+use clap::builder::NonEmptyStringValueParser;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::certificates::v1::{
+    CertificateSigningRequest, CertificateSigningRequestSpec,
+};
+use kube::api::{ObjectMeta, PostParams};
+use serde_json::json;
+use std::time::Duration;
+
+const DEADLINE: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args, Debug)]
 pub struct KubeconfigArgs {
@@ -11,19 +22,103 @@ pub struct KubeconfigArgs {
     /// API server URL to put in the printed kubeconfig. Default: unchanged.
     #[arg(long)]
     pub server: Option<String>,
+    /// Print a kubeconfig for this user, with a new client certificate. It cannot be revoked, except by removing its RBAC bindings.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub user: Option<String>,
+    /// Group of the user. May be repeated.
+    #[arg(long, requires = "user", value_parser = NonEmptyStringValueParser::new())]
+    pub group: Vec<String>,
+    /// Lifetime of the user's certificate, from 10m to 8760h.
+    #[arg(long, requires = "user", value_name = "DURATION", default_value = "8h", value_parser = lifetime)]
+    pub ttl: i32,
+}
+
+/// Seconds.
+fn lifetime(text: &str) -> Result<i32, String> {
+    let seconds = i32::try_from(crate::autoscaler::duration(text)?.as_secs()).ok();
+    let seconds = seconds.filter(|seconds| (600..=365 * 24 * 3600).contains(seconds));
+    seconds.ok_or_else(|| "must be between 10m and 8760h".to_owned())
 }
 
 pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
     let path = &args.admin.kubeconfig;
     let text = caravel_yaml::read_file(path)
         .with_context(|| format!("read {} (run this on a server)", path.display()))?;
-    match &args.server {
-        None => print!("{text}"),
-        Some(server) => {
-            let mut kubeconfig = Kubeconfig::parse(&text)?;
-            kubeconfig.server.clone_from(server);
-            print!("{}", kubeconfig.to_yaml()?);
-        }
+    if args.server.is_none() && args.user.is_none() {
+        print!("{text}");
+        return Ok(());
     }
+    let mut kubeconfig = Kubeconfig::parse(&text)?;
+    if let Some(user) = &args.user {
+        let issued = tokio::time::timeout(DEADLINE, Box::pin(issue(&kubeconfig, user, args))).await;
+        let issued = issued.unwrap_or_else(|_| {
+            bail!("not issued within {DEADLINE:?}; see `kubectl get csr` and `caravel doctor`")
+        });
+        kubeconfig.credential =
+            issued.with_context(|| format!("request a certificate for {user:?}"))?;
+        kubeconfig.user.clone_from(user);
+    }
+    if let Some(server) = &args.server {
+        kubeconfig.server.clone_from(server);
+    }
+    print!("{}", kubeconfig.to_yaml()?);
     Ok(())
+}
+
+/// Creates and approves a request with the admin's rights, so that the audit log shows who issued the certificate.
+async fn issue(
+    admin: &Kubeconfig,
+    user: &str,
+    args: &KubeconfigArgs,
+) -> anyhow::Result<Credential> {
+    let (key, pem) =
+        caravel_auth::user_request::create(user, &args.group).map_err(|error| anyhow!(error))?;
+    let client = caravel_client::connect(&admin.config()).await?;
+    let requests = Api::<CertificateSigningRequest>::all(client.clone());
+    let request = CertificateSigningRequest {
+        metadata: ObjectMeta {
+            generate_name: Some("kubeconfig-".to_owned()),
+            ..ObjectMeta::default()
+        },
+        spec: CertificateSigningRequestSpec {
+            request: ByteString(pem.into()),
+            signer_name: "kubernetes.io/kube-apiserver-client".to_owned(),
+            usages: Some(vec!["digital signature".into(), "client auth".into()]),
+            expiration_seconds: Some(args.ttl),
+            ..CertificateSigningRequestSpec::default()
+        },
+        status: None,
+    };
+    let created = requests.create(&PostParams::default(), &request).await;
+    let name = created.map_err(plain)?.metadata.name.unwrap_or_default();
+    let approved = json!({"type": "Approved", "status": "True", "reason": "CaravelKubeconfig",
+        "message": format!("Approved by caravel kubeconfig for {user:?} in the groups {:?}", args.group)});
+    let approval = json!({"status": {"conditions": [approved]}});
+    let approval = http::Request::patch(format!(
+        "/apis/certificates.k8s.io/v1/certificatesigningrequests/{name}/approval"
+    ))
+    .header(http::header::CONTENT_TYPE, "application/merge-patch+json")
+    .body(approval.to_string().into_bytes())?;
+    client.request_text(approval).await.map_err(plain)?;
+    loop {
+        let request = requests.get(&name).await.map_err(plain)?;
+        let status = request.status.unwrap_or_default();
+        if let Some(certificate) = status.certificate {
+            let cert = String::from_utf8(certificate.0)?;
+            return Ok(Credential::Certificate { cert, key });
+        }
+        let mut conditions = status.conditions.into_iter().flatten();
+        if let Some(failed) = conditions.find(|it| it.type_ == "Failed") {
+            bail!("{name} failed: {}", failed.message.unwrap_or_default());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// The server's message, without the dump of its Status.
+fn plain(error: kube::Error) -> anyhow::Error {
+    match error {
+        kube::Error::Api(status) => anyhow!(status.message),
+        error => error.into(),
+    }
 }

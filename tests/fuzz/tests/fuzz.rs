@@ -88,7 +88,7 @@ fn certificate_requests() {
     fuzz(
         "certificates",
         JSON,
-        &[request.as_str(), ca.ca_pem()],
+        &[request.as_str(), &ca.ca_pem()],
         |bytes| {
             _ = (Request::from_pem(bytes), certificates(bytes));
         },
@@ -364,4 +364,29 @@ fn spdy_frames() {
         let (mut decoder, mut buffer) = (Decoder::default(), bytes::BytesMut::from(bytes));
         while let Ok(Some(_)) = decoder.take(&mut buffer) {}
     });
+}
+
+/// ID tokens from any client, and key sets from an OIDC provider.
+#[test]
+fn id_tokens() {
+    use caravel_apiserver::{IdToken, KeySet};
+    let token = "eyJhbGciOiJFUzI1NiIsImtpZCI6IjEifQ.eyJhdWQiOlsiYSJdLCJleHAiOiIyZTMiLCJuYmYiOjF9.AQAB";
+    let keys = json!({"keys": [
+        {"kty": "EC", "crv": "P-256", "kid": "1", "x": "AQAB", "y": "AAEB"},
+        {"kty": "RSA", "use": "sig", "n": "AQAB", "e": "AQAB"},
+    ]});
+    let seed = format!("{token} {keys}");
+    fuzz(
+        "id-tokens",
+        JSON,
+        &[seed],
+        text(|text| {
+            let (token, keys) = text.split_once(' ').unwrap_or((text, ""));
+            let keys = KeySet::parse(keys.as_bytes());
+            if let Some(token) = IdToken::parse(token) {
+                _ = token.check(&["ES256"], &["a".to_owned()], 1000);
+                assert!(!keys.is_ok_and(|keys| keys.verifies(&token)));
+            }
+        }),
+    );
 }

@@ -4,20 +4,24 @@
 //! Open to everybody: health (as `/healthz` is) and joining, whose credential is a token of its own. Objects are let
 //! through too: each of their calls becomes a request over HTTP, which is asked the same questions.
 
+mod call;
 mod health;
 mod objects;
+mod pod_logs;
+mod scale;
+mod usage;
 
 use crate::connection::body::Body;
 use crate::connection::outbox::Pace;
-use crate::connection::peer::Peer;
 use crate::filters::audit::{Outcome, Trail};
 use crate::filters::stack;
 use crate::request::ask::Ask;
 use crate::server::ApiServer;
+use call::{Caller, server};
 use caravel_api::ApiError;
 use caravel_rpc::cluster::v1::DESCRIPTION;
 use caravel_rpc::cluster::v1::objects_server::ObjectsServer;
-use http::{HeaderMap, HeaderName, Request, Response, header};
+use http::{Request, Response, header};
 use http_body_util::BodyExt as _;
 use std::sync::Arc;
 use tonic::service::Routes;
@@ -37,33 +41,6 @@ const SERVICES: &[&str] = &[
     "grpc.health.v1.Health",
 ];
 
-/// Who makes a call, as it shows itself.
-#[derive(Clone)]
-struct Caller {
-    peer: Option<Peer>,
-    /// Its credentials, what it impersonates and what it calls itself.
-    headers: HeaderMap,
-}
-
-impl Caller {
-    fn of(request: &Request<Body>) -> Self {
-        let passed = |name: &HeaderName| {
-            [header::AUTHORIZATION, header::USER_AGENT].contains(name)
-                || name.as_str().starts_with("impersonate-")
-                || name.as_str().starts_with("x-remote-")
-                || name.as_str() == "audit-id"
-        };
-        let headers = request.headers().iter();
-        Self {
-            peer: request.extensions().get().cloned(),
-            headers: headers
-                .filter(|(name, _)| passed(name))
-                .map(|(name, value)| (name.clone(), value.clone()))
-                .collect(),
-        }
-    }
-}
-
 /// `routes` with the services that every server has: objects, health, reflection.
 pub(crate) fn with_own(routes: Routes) -> Result<Routes, tonic_reflection::server::Error> {
     let reflection = || {
@@ -79,12 +56,6 @@ pub(crate) fn with_own(routes: Routes) -> Result<Routes, tonic_reflection::serve
         .add_service(HealthServer::new(health::HealthService))
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?))
-}
-
-/// The server that a call came to.
-fn server<T>(request: &tonic::Request<T>) -> Result<Arc<ApiServer>, Status> {
-    let api = request.extensions().get::<Arc<ApiServer>>().cloned();
-    api.ok_or_else(|| Status::internal("the call came to no server"))
 }
 
 pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
@@ -108,7 +79,7 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
     } else if !OPEN.iter().any(|service| path.starts_with(service)) {
         let mut ask = Ask::new(&api.store, &request);
         let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
-        let admitted = stack::admit(api, &mut ask, &mut trail, &request);
+        let admitted = stack::admit(api, &mut ask, &mut trail, &mut request).await;
         if let Err(error) = admitted {
             let response = refused(status(&error));
             let outcome = Outcome::Failed(Box::new(error));
@@ -119,7 +90,8 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
     } else {
         // Who has a credential may be known by it: a node that renews its certificates shows the old one.
         let mut ask = Ask::new(&api.store, &request);
-        if stack::authenticate(api, &mut ask, &request).is_ok() {
+        let known = stack::authenticate(api, &mut ask, request.extensions()).await;
+        if known.is_ok() {
             request.extensions_mut().insert(ask.user);
         }
     }

@@ -95,23 +95,25 @@ pub(crate) async fn answer(
                 ));
             }
             let audiences = review.spec.audiences.clone().unwrap_or_default();
-            review.status = Some(
-                match api
-                    .authenticator
+            let found = match api.authentication.review(&token, &audiences).await {
+                Some(found) => found,
+                None => (api.authenticator)
                     .authenticate_token(&token, &audiences, &view)
-                {
-                    Ok(found) => TokenReviewStatus {
-                        authenticated: Some(true),
-                        user: Some(wire(&found.user)),
-                        audiences: (!found.audiences.is_empty()).then_some(found.audiences),
-                        error: None,
-                    },
-                    Err(error) => TokenReviewStatus {
-                        error: Some(error.to_string()),
-                        ..TokenReviewStatus::default()
-                    },
+                    .map(|found| (found.user, found.audiences))
+                    .map_err(|error| error.to_string()),
+            };
+            review.status = Some(match found {
+                Ok((user, audiences)) => TokenReviewStatus {
+                    authenticated: Some(true),
+                    user: Some(wire(&user)),
+                    audiences: (!audiences.is_empty()).then_some(audiences),
+                    error: None,
                 },
-            );
+                Err(error) => TokenReviewStatus {
+                    error: Some(error),
+                    ..TokenReviewStatus::default()
+                },
+            });
             shown(ask, StatusCode::CREATED, &review)
         }
         "SubjectAccessReview" => {

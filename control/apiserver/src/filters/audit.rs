@@ -1,28 +1,35 @@
-//! A record of every request: who asked for what, and what became of it. One `audit.k8s.io/v1` Event a line, at level Metadata:
-//! bodies are never recorded, so no secret can be.
+//! A record of every request: who asked for what, and what became of it. One `audit.k8s.io/v1` Event a line, at the level that
+//! the [`policy`] gives it. Without a policy that is Metadata: bodies are never recorded, so no secret can be.
 //!
 //! Follows `apiserver/pkg/audit` and its log backend. A [`Trail`] goes with a request; however the request ends, also with the
 //! client gone or the handler in panic, the trail ends in a record. Records wait in a bounded queue for the thread that writes
 //! them ([`file`]); where that cannot keep up, requests wait a moment for it, and what is lost then is counted.
 
+mod bodies;
 mod event;
 pub(crate) mod file;
+pub(crate) mod policy;
 
 use crate::connection::body::{self, Body};
 use crate::connection::peer::Peer;
 use crate::request::ask::Ask;
+use bodies::{Captured, Truncated};
 use caravel_auth::UserInfo;
 use caravel_exporter::prometheus::{IntCounter, IntCounterVec, Opts};
 use caravel_exporter::{MetricsError, Registry};
+use event::Event;
 pub(crate) use event::Outcome;
-use event::{Event, Stage};
 use http::{Request, Response};
+use policy::{AuditPolicy, Level, Stage, Verdict};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 /// Records that wait for the disk.
 pub(crate) const QUEUE: usize = 4_096;
+/// Bytes of request and response bodies in those records.
+const QUEUED_BODIES: usize = 32 << 20;
 /// How long a request waits for a place in the queue before its record is lost.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// How long the end of the server waits for the last records.
@@ -37,11 +44,22 @@ pub struct AuditLog {
     pub max_bytes: u64,
     /// So many files that were put aside are kept.
     pub backups: usize,
+    /// Without one, every request is recorded at level Metadata.
+    pub policy: Option<Arc<AuditPolicy>>,
+}
+
+impl AuditLog {
+    /// Sets the policy from the text of a policy file.
+    pub fn set_policy(&mut self, text: &str) -> Result<(), String> {
+        self.policy = Some(Arc::new(AuditPolicy::parse(text)?));
+        Ok(())
+    }
 }
 
 /// What the writing thread is told.
 pub(crate) enum Job {
-    Line(Vec<u8>),
+    /// A record, and the room that its bodies take in the queue.
+    Line(Vec<u8>, Option<OwnedSemaphorePermit>),
     /// Answered when everything before it is with the kernel.
     Flush(oneshot::Sender<()>),
 }
@@ -50,6 +68,8 @@ pub(crate) enum Job {
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     jobs: mpsc::Sender<Job>,
+    policy: Option<Arc<AuditPolicy>>,
+    room: Arc<Semaphore>,
     events: IntCounter,
     errors: IntCounter,
 }
@@ -58,6 +78,7 @@ impl Log {
     /// The queue, its other end, and the counter of what could not be written.
     pub(crate) fn new(
         registry: &Registry,
+        policy: Option<Arc<AuditPolicy>>,
     ) -> Result<(Self, mpsc::Receiver<Job>, IntCounter), MetricsError> {
         let bad = MetricsError::Register;
         let events = IntCounter::new(
@@ -79,15 +100,17 @@ impl Log {
         let (jobs, queue) = mpsc::channel(QUEUE);
         let log = Self {
             jobs,
+            policy,
+            room: Arc::new(Semaphore::new(QUEUED_BODIES)),
             events,
             errors: errors.clone(),
         };
         Ok((log, queue, errors))
     }
 
-    async fn write(&self, line: Vec<u8>) {
+    async fn write(&self, line: Job) {
         self.events.inc();
-        match self.jobs.try_send(Job::Line(line)) {
+        match self.jobs.try_send(line) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(job)) => {
                 if self.jobs.send_timeout(job, PATIENCE).await.is_err() {
@@ -99,9 +122,9 @@ impl Log {
     }
 
     /// For those who cannot wait: a drop.
-    fn write_now(&self, line: Vec<u8>) {
+    fn write_now(&self, line: Job) {
         self.events.inc();
-        if self.jobs.try_send(Job::Line(line)).is_err() {
+        if self.jobs.try_send(line).is_err() {
             self.errors.inc();
         }
     }
@@ -126,6 +149,61 @@ pub(crate) struct Trail(Option<Box<Open>>);
 struct Open {
     log: Log,
     event: Event,
+    verdict: Verdict,
+    request: Option<Captured>,
+    response: Option<Captured>,
+}
+
+impl Open {
+    fn decide(&mut self, user: Option<&UserInfo>, ask: &Ask) {
+        if let Some(policy) = &self.log.policy {
+            self.verdict = policy.verdict(user, &ask.info);
+            self.event.level = self.verdict.level;
+        }
+    }
+
+    /// Whether the bodies of this level are recorded. Those of streams and of paths that are not resources never are.
+    fn copies(&self, level: Level, ask: &Ask) -> bool {
+        self.verdict.level >= level && ask.info.is_resource && !ask.is_long_running()
+    }
+
+    /// The record of a stage, unless the policy omits it. It loses its bodies when too many wait for the disk.
+    fn record(&mut self, stage: Stage) -> Option<Job> {
+        if !self.verdict.records(stage) {
+            return None;
+        }
+        let mut room: Option<OwnedSemaphorePermit> = None;
+        let [request, response] = [self.request.take(), self.response.take()].map(|body| {
+            let json = body?.json(self.verdict.omit_managed_fields).transpose()?;
+            let queued = json.and_then(|json| {
+                let size = u32::try_from(json.get().len()).map_err(|_| Truncated)?;
+                let more = self.log.room.clone().try_acquire_many_owned(size);
+                match (&mut room, more.map_err(|_| Truncated)?) {
+                    (Some(room), more) => room.merge(more),
+                    (none, more) => *none = Some(more),
+                }
+                Ok(json)
+            });
+            queued.map_err(|Truncated| self.event.truncated()).ok()
+        });
+        (self.event.request_object, self.event.response_object) = (request, response);
+        Some(Job::Line(self.event.line(stage), room))
+    }
+
+    async fn write(&mut self, stage: Stage) {
+        if let Some(record) = self.record(stage) {
+            self.log.write(record).await;
+        }
+    }
+
+    /// For a request that gets one record in all, which omitting ResponseStarted must not hide.
+    async fn write_started(&mut self) {
+        let stage = match self.verdict.records(Stage::ResponseStarted) {
+            true => Stage::ResponseStarted,
+            false => Stage::ResponseComplete,
+        };
+        self.write(stage).await;
+    }
 }
 
 impl Trail {
@@ -136,10 +214,15 @@ impl Trail {
             let id = ask.audit.to_str().unwrap_or_default();
             let mut event = Event::begin(id, request.uri(), request.headers(), address);
             event.about(&ask.info);
-            Box::new(Open {
+            let mut open = Box::new(Open {
                 log: log.clone(),
                 event,
-            })
+                verdict: Verdict::DEFAULT,
+                request: None,
+                response: None,
+            });
+            open.decide(None, ask);
+            open
         }))
     }
 
@@ -150,10 +233,33 @@ impl Trail {
         }
     }
 
-    /// Who asks.
-    pub(crate) fn user(&mut self, user: &UserInfo) {
+    /// The user is known, and with it the policy's rule. Impersonation does not change the rule.
+    pub(crate) async fn authenticated(&mut self, ask: &Ask) {
         if let Some(open) = &mut self.0 {
-            open.event.user(user);
+            open.event.user(&ask.user);
+            open.decide(Some(&ask.user), ask);
+            open.write(Stage::RequestReceived).await;
+        }
+    }
+
+    pub(crate) fn copy_request(&mut self, ask: &Ask, request: &mut Request<Body>) {
+        if let Some(open) = self.0.as_mut().filter(|it| it.copies(Level::Request, ask)) {
+            open.request = Some(Captured::of_request(request));
+        }
+    }
+
+    pub(crate) async fn copy_response(
+        &mut self,
+        ask: &Ask,
+        response: &mut Response<Body>,
+        outcome: &Outcome,
+    ) {
+        if let Some(open) = &mut self.0
+            && open.copies(Level::RequestResponse, ask)
+        {
+            // The client may disconnect during the copy.
+            open.event.outcome(response.status().as_u16(), outcome);
+            open.response = Some(Box::pin(Captured::of_response(response)).await);
         }
     }
 
@@ -193,16 +299,15 @@ impl Trail {
                 Outcome::Panicked => Stage::Panic,
                 _ => Stage::ResponseComplete,
             };
-            open.log.write(open.event.line(stage)).await;
+            open.write(stage).await;
             return response;
         }
-        open.log
-            .write(open.event.line(Stage::ResponseStarted))
-            .await;
         if response.status().as_u16() == 101 {
             // The tunnel is no body of this answer; its end is not seen here.
+            open.write_started().await;
             return response;
         }
+        open.write(Stage::ResponseStarted).await;
         let trail = Trail(Some(open));
         // A long answer: its end ends the trail.
         response.map(|answer| body::keeping(answer, trail))
@@ -214,17 +319,17 @@ impl Trail {
     pub(crate) async fn began(mut self) {
         if let Some(mut open) = self.0.take() {
             open.event.outcome(200, &Outcome::Answered);
-            open.log
-                .write(open.event.line(Stage::ResponseStarted))
-                .await;
+            open.write_started().await;
         }
     }
 }
 
 impl Drop for Trail {
     fn drop(&mut self) {
-        if let Some(mut open) = self.0.take() {
-            open.log.write_now(open.event.line(Stage::ResponseComplete));
+        if let Some(mut open) = self.0.take()
+            && let Some(record) = open.record(Stage::ResponseComplete)
+        {
+            open.log.write_now(record);
         }
     }
 }
@@ -236,7 +341,7 @@ pub(crate) fn open<E: From<caravel_exporter::MetricsError>>(
     unwritable: impl FnOnce(std::io::Error) -> E,
 ) -> Result<(Log, Writer), E> {
     let file = file::Rotating::open(log).map_err(unwritable)?;
-    let (log, queue, errors) = Log::new(registry)?;
+    let (log, queue, errors) = Log::new(registry, log.policy.clone())?;
     Ok((
         log,
         Writer {
@@ -261,7 +366,7 @@ impl Writer {
             let mut flushed = Vec::new();
             for job in batch.drain(..) {
                 match job {
-                    Job::Line(line) => self.write(&line),
+                    Job::Line(line, _room) => self.write(&line),
                     Job::Flush(done) => flushed.push(done),
                 }
             }

@@ -2,6 +2,7 @@
 //!
 //! Upstream: apiserver/pkg/server/config.go (`DefaultBuildHandlerChain`). No step may hold a request longer than its deadline.
 
+use crate::authentication::sign_in;
 use crate::connection::body::Body;
 use crate::connection::peer::Peer;
 use crate::connection::unread::Unread;
@@ -18,7 +19,7 @@ use crate::request::negotiate::{self};
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::impersonation::{self, ImpersonationError};
-use caravel_auth::{Method, UserInfo};
+use caravel_auth::{AuthnError, Method, UserInfo, authn};
 use caravel_exporter::Observation;
 use caravel_store::Epoch;
 use futures::FutureExt;
@@ -62,6 +63,7 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
             (respond::error(&error, ask.accepted), Outcome::Panicked)
         }
     };
+    trail.copy_response(&ask, &mut response, &outcome).await;
     if negotiate::takes_gzip(&ask.headers) && ask.info.verb != "watch" {
         response = respond::gzip(response);
     }
@@ -91,9 +93,14 @@ async fn run(
     ask: &mut Ask,
     trail: &mut Trail,
     flow: &mut Option<Arc<Schema>>,
-    request: Request<Body>,
+    mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    admit(api, ask, trail, &request)?;
+    if sign_in::serves(&ask.info.path) {
+        trail.authenticated(ask).await;
+        return Box::pin(sign_in::serve(api, ask, request)).await;
+    }
+    admit(api, ask, trail, &mut request).await?;
+    trail.copy_request(ask, &mut request);
     in_touch(api, ask)?;
     negotiate_form(ask)?;
     if ask.is_long_running() {
@@ -142,15 +149,15 @@ fn in_touch(api: &ApiServer, ask: &Ask) -> Result<(), ApiError> {
 }
 
 /// Who asks, and whether they may.
-pub(crate) fn admit(
+pub(crate) async fn admit(
     api: &ApiServer,
     ask: &mut Ask,
     trail: &mut Trail,
-    request: &Request<Body>,
+    request: &mut Request<Body>,
 ) -> Result<(), ApiError> {
     limit_uri(request)?;
-    authenticate(api, ask, request)?;
-    trail.user(&ask.user);
+    authenticate(api, ask, request.extensions()).await?;
+    trail.authenticated(ask).await;
     impersonate(api, ask, trail)?;
     authorize(api, ask, trail)
 }
@@ -171,17 +178,17 @@ fn limit_uri(request: &Request<Body>) -> Result<(), ApiError> {
     }
 }
 
-pub(crate) fn authenticate(
+pub(crate) async fn authenticate(
     api: &ApiServer,
     ask: &mut Ask,
-    request: &Request<Body>,
+    extensions: &http::Extensions,
 ) -> Result<(), ApiError> {
-    let peer = request.extensions().get::<Peer>();
+    let peer = extensions.get::<Peer>();
     let certificates = peer.map(|peer| &*peer.certificates).unwrap_or_default();
     // A caller in this process may bring its identity; nothing that came over a socket can.
-    if let Some(user) = request.extensions().get::<UserInfo>() {
+    if let Some(user) = extensions.get::<UserInfo>() {
         ask.user = user.clone();
-        ask.epoch = request.extensions().get::<Epoch>().copied();
+        ask.epoch = extensions.get::<Epoch>().copied();
         return Ok(());
     }
     let proxied = ask.headers.contains_key("x-remote-user");
@@ -190,22 +197,31 @@ pub(crate) fn authenticate(
         ask.headers.remove(header::AUTHORIZATION);
         return Ok(());
     }
-    let snapshot = api.store.snapshot();
-    match api
-        .authenticator
-        .authenticate(&ask.headers, certificates, &View(&snapshot))
-    {
+    let found =
+        api.authenticator
+            .authenticate(&ask.headers, certificates, &View(&api.store.snapshot()));
+    let refused = |error: &str| {
+        let path = caravel_api::field::abbreviated(&ask.info.path);
+        tracing::info!(?error, %path, "unauthenticated");
+        ApiError::unauthorized()
+    };
+    match found {
         Ok(Some(found)) => {
             if let Some(peer) = peer.filter(|_| found.method == Method::Certificate) {
                 peer.remember(&found.user);
             }
             ask.user = found.user;
         }
-        Ok(None) => {}
-        Err(error) => {
-            tracing::info!(%error, path = %ask.info.path, "unauthenticated");
-            return Err(ApiError::unauthorized());
+        Ok(None) if api.authentication.allows_anonymous(&ask.info.path) => {}
+        Ok(None) => return Err(refused("anonymous requests to this path are disabled")),
+        Err(error @ AuthnError::Token(_)) => {
+            let token = authn::bearer(&ask.headers).ok().flatten();
+            let token = token.unwrap_or_default();
+            let user = Box::pin(api.authentication.authenticate(&token)).await;
+            let user = user.unwrap_or_else(|| Err(error.to_string()));
+            ask.user = user.map_err(|error| refused(&error))?;
         }
+        Err(error) => return Err(refused(&error.to_string())),
     }
     ask.headers.remove(header::AUTHORIZATION);
     Ok(())

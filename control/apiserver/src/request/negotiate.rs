@@ -96,6 +96,14 @@ pub fn accept(
     pretty: bool,
     has_protobuf: impl Fn() -> bool,
 ) -> Option<Accepted> {
+    // A browser cannot set `Accept` on a WebSocket.
+    let protocols = headers.get(http::header::SEC_WEBSOCKET_PROTOCOL);
+    if protocols.is_some_and(|list| list.as_bytes().starts_with(b"table.v1.caravel.dev")) {
+        return Some(Accepted {
+            shape: Shape::Table,
+            ..Accepted::default()
+        });
+    }
     accept_if(headers, pretty, |encoding, shape| {
         (encoding, shape) != (Encoding::Protobuf, Shape::Object) || has_protobuf()
     })

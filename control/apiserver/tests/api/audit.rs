@@ -17,6 +17,7 @@ async fn server(path: &Path) -> Arc<ApiServer> {
         path: path.to_owned(),
         max_bytes: 1 << 20,
         backups: 1,
+        policy: None,
     };
     whole::server(whole::authority(), Some(log)).await
 }

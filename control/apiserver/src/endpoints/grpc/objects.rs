@@ -3,26 +3,26 @@
 //!
 //! Nothing is decided here. Credentials are those of the call; impersonation headers are passed on.
 
-use super::{Caller, server};
-use crate::connection::body::{self, Body};
-use crate::server::ApiServer;
+use super::call::{Call, code, dry_run, flag, message, object_path, path, with_query};
+use super::{pod_logs, scale, usage};
+use crate::connection::body::Body;
 use bytes::{Buf as _, Bytes, BytesMut};
 use caravel_codec::splice;
 use caravel_rpc::cluster::v1::objects_server::Objects;
 use caravel_rpc::cluster::v1::{
-    ApplyObjectRequest, ApplyObjectResponse, GetObjectRequest, GetObjectResponse,
-    ListObjectsRequest, ListObjectsResponse, Resource, WatchObjectsRequest, WatchObjectsResponse,
+    ApplyObjectRequest, ApplyObjectResponse, DeleteObjectRequest, DeleteObjectResponse,
+    GetObjectRequest, GetObjectResponse, ListNodeMetricsRequest, ListNodeMetricsResponse,
+    ListObjectsRequest, ListObjectsResponse, ListPodMetricsRequest, ListPodMetricsResponse, Scale,
+    StreamPodLogsRequest, UpdateScaleRequest, WatchObjectsRequest, WatchObjectsResponse,
 };
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
-use http::{Method, StatusCode, header};
+use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
 use serde::Deserialize;
 use serde_json::json;
 use serde_json::value::RawValue;
 use std::collections::VecDeque;
-use std::fmt::Write as _;
-use std::sync::Arc;
 use tonic::{Code, Request, Response, Status};
 
 /// Longest line of a watch: an object of the greatest size, with what is around it.
@@ -30,160 +30,6 @@ const LINE: usize = 8 << 20;
 
 #[derive(Clone)]
 pub(crate) struct ObjectsService;
-
-/// One HTTP request to be made.
-struct Call {
-    api: Arc<ApiServer>,
-    caller: Caller,
-}
-
-impl Call {
-    fn of<T>(request: &Request<T>) -> Result<Self, Status> {
-        let caller = request.extensions().get::<Caller>().cloned();
-        Ok(Self {
-            api: server(request)?,
-            caller: caller.ok_or_else(|| Status::internal("the caller is not known"))?,
-        })
-    }
-
-    async fn send(
-        self,
-        method: Method,
-        uri: String,
-        content: Option<(&str, Vec<u8>)>,
-    ) -> Result<http::Response<Body>, Status> {
-        let malformed = |error: http::Error| Status::invalid_argument(error.to_string());
-        let (kind, bytes) = content.unwrap_or_default();
-        let mut request = http::Request::builder()
-            .method(method)
-            .uri(uri)
-            .body(body::full(bytes))
-            .map_err(malformed)?;
-        *request.headers_mut() = self.caller.headers;
-        let json = header::HeaderValue::from_static("application/json");
-        request.headers_mut().insert(header::ACCEPT, json);
-        if !kind.is_empty() {
-            let kind = header::HeaderValue::from_str(kind)
-                .map_err(|error| Status::internal(error.to_string()))?;
-            request.headers_mut().insert(header::CONTENT_TYPE, kind);
-        }
-        if let Some(peer) = self.caller.peer {
-            request.extensions_mut().insert(peer);
-        }
-        let response = self.api.handle(request).await;
-        if response.status().is_success() {
-            return Ok(response);
-        }
-        let code = code(response.status());
-        let said = whole(response.into_body()).await?;
-        Err(Status::new(code, message(&said)))
-    }
-
-    async fn bytes(
-        self,
-        method: Method,
-        uri: String,
-        content: Option<(&str, Vec<u8>)>,
-    ) -> Result<Bytes, Status> {
-        let response = self.send(method, uri, content).await?;
-        whole(response.into_body()).await
-    }
-}
-
-async fn whole(body: Body) -> Result<Bytes, Status> {
-    let collected = body.collect().await;
-    Ok(collected
-        .map_err(|error| Status::internal(error.to_string()))?
-        .to_bytes())
-}
-
-/// The message of a `Status` object.
-fn message(said: &[u8]) -> String {
-    #[derive(Deserialize)]
-    struct Said {
-        message: String,
-    }
-    match serde_json::from_slice::<Said>(said) {
-        Ok(said) => said.message,
-        Err(_) => String::from_utf8_lossy(said).into_owned(),
-    }
-}
-
-fn code(status: StatusCode) -> Code {
-    match status.as_u16() {
-        400 | 406 | 414 | 415 | 422 => Code::InvalidArgument,
-        401 => Code::Unauthenticated,
-        403 => Code::PermissionDenied,
-        404 => Code::NotFound,
-        405 | 501 => Code::Unimplemented,
-        409 => Code::Aborted,
-        410 => Code::OutOfRange,
-        413 | 429 => Code::ResourceExhausted,
-        503 => Code::Unavailable,
-        504 => Code::DeadlineExceeded,
-        _ => Code::Internal,
-    }
-}
-
-/// The path of a resource, or of one object of it.
-fn path(resource: Option<&Resource>, namespace: &str, name: &str) -> Result<String, Status> {
-    let resource = resource.ok_or_else(|| Status::invalid_argument("resource: required"))?;
-    let mut path = match resource.group.as_str() {
-        "" => "/api".to_owned(),
-        group => format!("/apis/{}", part("resource.group", group)?),
-    };
-    let mut push = |field: &str, text: &str| -> Result<(), Status> {
-        path.push('/');
-        path.push_str(part(field, text)?);
-        Ok(())
-    };
-    push("resource.version", &resource.version)?;
-    if !namespace.is_empty() {
-        push("namespaces", "namespaces")?;
-        push("namespace", namespace)?;
-    }
-    push("resource.resource", &resource.resource)?;
-    if !name.is_empty() {
-        push("name", name)?;
-    }
-    Ok(path)
-}
-
-/// A part of a path must not become several, or a query.
-fn part<'a>(field: &str, text: &'a str) -> Result<&'a str, Status> {
-    let plain =
-        |character: char| character.is_ascii_alphanumeric() || "-._:~@$!".contains(character);
-    if text.is_empty() {
-        return Err(Status::invalid_argument(format!("{field}: required")));
-    }
-    if text == "." || text == ".." || !text.chars().all(plain) {
-        return Err(Status::invalid_argument(format!(
-            "{field}: {text:?} cannot be part of a path"
-        )));
-    }
-    Ok(text)
-}
-
-/// `path` with the parameters that have a value.
-fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
-    let mut uri = path.to_owned();
-    let mut between = '?';
-    for (name, value) in parameters.iter().filter(|(_, value)| !value.is_empty()) {
-        uri.push(between);
-        uri.push_str(name);
-        uri.push('=');
-        for byte in value.bytes() {
-            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-                uri.push(char::from(byte));
-            } else {
-                // Writing to a String does not fail.
-                let _ = write!(uri, "%{byte:02X}");
-            }
-        }
-        between = '&';
-    }
-    uri
-}
 
 fn number(value: u32) -> String {
     match value {
@@ -314,15 +160,7 @@ impl Objects for ObjectsService {
         &self,
         request: Request<GetObjectRequest>,
     ) -> Result<Response<GetObjectResponse>, Status> {
-        let call = Call::of(&request)?;
-        let asked = request.into_inner();
-        let path = path(
-            asked.resource.as_ref(),
-            &asked.namespace,
-            part("name", &asked.name)?,
-        )?;
-        let object = call.bytes(Method::GET, path, None).await?.into();
-        Ok(Response::new(GetObjectResponse { object }))
+        get(request, "").await
     }
 
     async fn list_objects(
@@ -393,64 +231,125 @@ impl Objects for ObjectsService {
         &self,
         request: Request<ApplyObjectRequest>,
     ) -> Result<Response<ApplyObjectResponse>, Status> {
+        apply(request, "").await
+    }
+
+    async fn delete_object(
+        &self,
+        request: Request<DeleteObjectRequest>,
+    ) -> Result<Response<DeleteObjectResponse>, Status> {
         let call = Call::of(&request)?;
         let asked = request.into_inner();
-        let path = path(
-            asked.resource.as_ref(),
-            &asked.namespace,
-            part("name", &asked.name)?,
-        )?;
-        let uri = with_query(
-            &path,
-            &[
-                ("fieldManager", &asked.field_manager),
-                ("force", if asked.force { "true" } else { "" }),
-                ("dryRun", if asked.dry_run { "All" } else { "" }),
-            ],
-        );
-        let content = ("application/apply-patch+yaml", asked.object);
-        let object = call.bytes(Method::PATCH, uri, Some(content)).await?.into();
-        Ok(Response::new(ApplyObjectResponse { object }))
+        let path = object_path(asked.resource.as_ref(), &asked.namespace, &asked.name)?;
+        let given = |text: String| Some(text).filter(|text| !text.is_empty());
+        let options = json!({
+            "apiVersion": "v1",
+            "kind": "DeleteOptions",
+            "propagationPolicy": given(asked.propagation_policy),
+            "gracePeriodSeconds": asked.grace_period_seconds,
+            "preconditions": {"uid": given(asked.uid), "resourceVersion": given(asked.resource_version)},
+            "dryRun": asked.dry_run.then_some(["All"]),
+        });
+        let content = ("application/json", options.to_string().into());
+        let object = call
+            .bytes(Method::DELETE, path, Some(content))
+            .await?
+            .into();
+        Ok(Response::new(DeleteObjectResponse { object }))
     }
+
+    async fn get_status(
+        &self,
+        request: Request<GetObjectRequest>,
+    ) -> Result<Response<GetObjectResponse>, Status> {
+        get(request, "/status").await
+    }
+
+    async fn apply_status(
+        &self,
+        request: Request<ApplyObjectRequest>,
+    ) -> Result<Response<ApplyObjectResponse>, Status> {
+        apply(request, "/status").await
+    }
+
+    async fn get_scale(
+        &self,
+        request: Request<GetObjectRequest>,
+    ) -> Result<Response<Scale>, Status> {
+        let scale = scale::get(Call::of(&request)?, request.into_inner());
+        scale.await.map(Response::new)
+    }
+
+    async fn update_scale(
+        &self,
+        request: Request<UpdateScaleRequest>,
+    ) -> Result<Response<Scale>, Status> {
+        let scale = scale::update(Call::of(&request)?, request.into_inner());
+        scale.await.map(Response::new)
+    }
+
+    type StreamPodLogsStream = pod_logs::Logs;
+
+    async fn stream_pod_logs(
+        &self,
+        request: Request<StreamPodLogsRequest>,
+    ) -> Result<Response<pod_logs::Logs>, Status> {
+        let logs = pod_logs::stream(Call::of(&request)?, request.into_inner());
+        logs.await.map(Response::new)
+    }
+
+    async fn list_pod_metrics(
+        &self,
+        request: Request<ListPodMetricsRequest>,
+    ) -> Result<Response<ListPodMetricsResponse>, Status> {
+        let pods = usage::pods(Call::of(&request)?, request.into_inner()).await?;
+        Ok(Response::new(ListPodMetricsResponse { pods }))
+    }
+
+    async fn list_node_metrics(
+        &self,
+        request: Request<ListNodeMetricsRequest>,
+    ) -> Result<Response<ListNodeMetricsResponse>, Status> {
+        let nodes = usage::nodes(Call::of(&request)?, request.into_inner()).await?;
+        Ok(Response::new(ListNodeMetricsResponse { nodes }))
+    }
+}
+
+async fn get(
+    request: Request<GetObjectRequest>,
+    subresource: &str,
+) -> Result<Response<GetObjectResponse>, Status> {
+    let call = Call::of(&request)?;
+    let asked = request.into_inner();
+    let path = object_path(asked.resource.as_ref(), &asked.namespace, &asked.name)? + subresource;
+    let object = call.bytes(Method::GET, path, None).await?.into();
+    Ok(Response::new(GetObjectResponse { object }))
+}
+
+async fn apply(
+    request: Request<ApplyObjectRequest>,
+    subresource: &str,
+) -> Result<Response<ApplyObjectResponse>, Status> {
+    let call = Call::of(&request)?;
+    let asked = request.into_inner();
+    let path = object_path(asked.resource.as_ref(), &asked.namespace, &asked.name)? + subresource;
+    let uri = with_query(
+        &path,
+        &[
+            ("fieldManager", &asked.field_manager),
+            ("force", flag(asked.force)),
+            dry_run(asked.dry_run),
+        ],
+    );
+    let content = ("application/apply-patch+yaml", asked.object);
+    let object = call.bytes(Method::PATCH, uri, Some(content)).await?.into();
+    Ok(Response::new(ApplyObjectResponse { object }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn resource(group: &str, version: &str, resource: &str) -> Resource {
-        Resource {
-            group: group.into(),
-            version: version.into(),
-            resource: resource.into(),
-        }
-    }
-
-    #[test]
-    fn a_call_is_the_path_it_stands_for() {
-        let pods = resource("", "v1", "pods");
-        let apps = resource("apps", "v1", "deployments");
-        let of = |resource, namespace, name| path(Some(resource), namespace, name).unwrap();
-        assert_eq!(of(&pods, "", ""), "/api/v1/pods");
-        assert_eq!(of(&pods, "a", "b"), "/api/v1/namespaces/a/pods/b");
-        assert_eq!(of(&apps, "a", ""), "/apis/apps/v1/namespaces/a/deployments");
-        for (resource, namespace, name) in [
-            (resource("", "v1", "pods/x"), "", ""),
-            (resource("", "..", "pods"), "", ""),
-            (resource("", "v1", "pods"), "a/b", ""),
-            (resource("", "v1", "pods"), "a", "b?dryRun=All"),
-            (resource("", "v1", "pods"), "a", ".."),
-            (resource("", "v1", "pods"), "a", "%2e"),
-            (resource("", "v1", ""), "", ""),
-        ] {
-            let refused = path(Some(&resource), namespace, name).unwrap_err();
-            assert_eq!(refused.code(), Code::InvalidArgument, "{namespace} {name}");
-        }
-        assert_eq!(
-            with_query("/p", &[("a", ""), ("b", "x=1,y!=2"), ("c", "z")]),
-            "/p?b=x%3D1%2Cy%21%3D2&c=z"
-        );
-    }
+    use crate::connection::body;
 
     #[tokio::test]
     async fn a_watch_is_cut_into_its_events() {

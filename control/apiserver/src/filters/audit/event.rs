@@ -1,10 +1,12 @@
 //! An audit Event and its text. Pure but for the clock's reading; everything a client can make long is cut.
 
+use super::policy::{Level, Stage};
 use crate::request::info::RequestInfo;
 use caravel_api::{ApiError, time};
 use caravel_auth::UserInfo;
 use http::{HeaderMap, Uri, header};
 use serde::Serialize;
+use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -12,13 +14,6 @@ use std::net::SocketAddr;
 const LONG: usize = 2_048;
 /// Most addresses that are taken from X-Forwarded-For.
 const HOPS: usize = 16;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub(crate) enum Stage {
-    ResponseStarted,
-    ResponseComplete,
-    Panic,
-}
 
 /// What became of a request, beside the status code.
 #[derive(Debug)]
@@ -66,7 +61,7 @@ struct Answer {
 pub(crate) struct Event {
     kind: &'static str,
     api_version: &'static str,
-    level: &'static str,
+    pub(super) level: Level,
     #[serde(rename = "auditID")]
     audit_id: String,
     stage: Stage,
@@ -84,6 +79,10 @@ pub(crate) struct Event {
     object_ref: Option<ObjectRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
     response_status: Option<Answer>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) request_object: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) response_object: Option<Box<RawValue>>,
     request_received_timestamp: String,
     stage_timestamp: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -107,7 +106,7 @@ impl Event {
         Self {
             kind: "Event",
             api_version: "audit.k8s.io/v1",
-            level: "Metadata",
+            level: Level::Metadata,
             audit_id: id.to_owned(),
             stage: Stage::ResponseComplete,
             request_uri: cut(uri
@@ -120,6 +119,8 @@ impl Event {
             user_agent: cut(agent.unwrap_or_default()),
             object_ref: None,
             response_status: None,
+            request_object: None,
+            response_object: None,
             request_received_timestamp: now(),
             stage_timestamp: String::new(),
             annotations: BTreeMap::new(),
@@ -176,17 +177,23 @@ impl Event {
         self.response_status = Some(answer);
     }
 
+    /// Marks the record as lacking a body that its level calls for.
+    pub(super) fn truncated(&mut self) {
+        self.annotations
+            .insert("audit.k8s.io/truncated".into(), "true".to_owned());
+    }
+
     /// The record of a stage, with its line end.
     pub(super) fn line(&mut self, stage: Stage) -> Vec<u8> {
         self.stage = stage;
         self.stage_timestamp = now();
-        if self.response_status.is_none() {
+        if self.response_status.is_none() && stage != Stage::RequestReceived {
             self.annotations.insert(
                 "caravel.dev/outcome".into(),
                 "the client went away before it was answered".to_owned(),
             );
         }
-        // Strings and numbers only: nothing in it can fail to be JSON.
+        // Strings, numbers and valid JSON only: nothing in it can fail to be JSON.
         let mut line = serde_json::to_vec(self).unwrap_or_default();
         line.push(b'\n');
         line

@@ -165,6 +165,7 @@ mod tests {
             path: path.clone(),
             max_bytes: 25,
             backups: 2,
+            policy: None,
         };
         let mut file = Rotating::open(&log).unwrap();
         for line in 0..9 {
@@ -193,6 +194,7 @@ mod tests {
             path: "/nowhere/at/all/audit.log".into(),
             max_bytes: 1,
             backups: 1,
+            policy: None,
         };
         assert!(Rotating::open(&log).is_err());
     }

@@ -396,6 +396,7 @@ async fn calls_show_in_the_audit_log_and_the_metrics() {
         path: dir.path().join("audit.log"),
         max_bytes: 1 << 20,
         backups: 1,
+        policy: None,
     };
     let api = prepared(server(authority(), Some(log)).await).await;
     let hooks = [

@@ -1,0 +1,100 @@
+//! The providers that are configured now, and the choice among them by a token's `iss` claim.
+
+use super::config::Configuration;
+use super::jwt::Token;
+use super::provider::Provider;
+use super::settings::{self, AuthenticationSettings};
+use super::validation;
+use caravel_api::field::abbreviated;
+use caravel_auth::UserInfo;
+use parking_lot::RwLock;
+use std::sync::Arc;
+
+pub(crate) struct Authentication {
+    pub settings: AuthenticationSettings,
+    /// The issuer of service account tokens, which is also the API's audience.
+    own: String,
+    providers: RwLock<Vec<Arc<Provider>>>,
+}
+
+impl Authentication {
+    pub(crate) fn new(settings: AuthenticationSettings, own: &str) -> Result<Self, String> {
+        let this = Self {
+            settings,
+            own: own.to_owned(),
+            providers: RwLock::default(),
+        };
+        this.apply(&this.settings.config)?;
+        Ok(this)
+    }
+
+    pub(crate) fn providers(&self) -> Vec<Arc<Provider>> {
+        self.providers.read().clone()
+    }
+
+    pub(crate) fn provider(&self, issuer: &str) -> Option<Arc<Provider>> {
+        let providers = self.providers.read();
+        providers.iter().find(|it| it.issuer.url == issuer).cloned()
+    }
+
+    /// `/readyz` stays open: nodes probe it without credentials to choose a server.
+    pub(crate) fn allows_anonymous(&self, path: &str) -> bool {
+        let anonymous = self.settings.config.anonymous.as_ref();
+        path == "/readyz" || anonymous.is_none_or(|it| it.allows(path))
+    }
+
+    /// Applies a changed configuration file, or nothing of it.
+    pub(crate) fn reload(&self, bytes: &[u8]) -> Result<(), String> {
+        let config = settings::parse(bytes)?;
+        if config.anonymous != self.settings.config.anonymous {
+            return Err("anonymous: Forbidden: changed from initial configuration file".into());
+        }
+        self.apply(&config)
+    }
+
+    /// An issuer keeps its cached keys, so that a change while it is down signs nobody out.
+    fn apply(&self, config: &Configuration) -> Result<(), String> {
+        let mappings = validation::compile(config, &self.own)?;
+        let providers = config.jwt.iter().zip(mappings).map(|(jwt, mapping)| {
+            let old = self.provider(&jwt.issuer.url);
+            let cache = old.map(|old| old.cache.borrow().clone());
+            Provider::new(jwt.issuer.clone(), mapping, cache.unwrap_or_default())
+        });
+        let providers = providers.map(Arc::new).collect();
+        *self.providers.write() = providers;
+        Ok(())
+    }
+
+    /// The user of an ID token. `None` if there is no provider, or the token is not a JWT or is a service account's.
+    pub(crate) async fn authenticate(&self, token: &str) -> Option<Result<UserInfo, String>> {
+        if self.providers.read().is_empty() {
+            return None;
+        }
+        let token = Token::parse(token).filter(|token| token.issuer() != self.own)?;
+        let algorithms = &self.settings.algorithms;
+        let user = match self.provider(token.issuer()) {
+            Some(provider) => provider.authenticate(&token, algorithms).await,
+            None => Err(format!(
+                "issuer {:?} is not configured",
+                abbreviated(token.issuer())
+            )),
+        };
+        Some(user.map_err(|why| format!("oidc: {why}")))
+    }
+
+    /// As [`Self::authenticate`], with the audiences for a TokenReview's status. An ID token is valid only for the API's.
+    pub(crate) async fn review(
+        &self,
+        token: &str,
+        audiences: &[String],
+    ) -> Option<Result<(UserInfo, Vec<String>), String>> {
+        let user = self.authenticate(token).await?;
+        if user.is_ok() && !audiences.is_empty() && !audiences.contains(&self.own) {
+            return Some(Err(format!(
+                "oidc: an ID token is valid only for the audience {:?}",
+                self.own
+            )));
+        }
+        Some(user.map(|user| (user, vec![self.own.clone()])))
+    }
+}

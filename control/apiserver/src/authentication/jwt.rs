@@ -1,0 +1,111 @@
+//! A compact JWT that is not yet verified, and the checks of its header and registered claims. Pure.
+//!
+//! Follows RFC 7515, RFC 7519 and the ID token verifier that upstream uses. Errors never contain the token.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use caravel_api::field::abbreviated;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+/// Bytes. Enough for a thousand groups.
+const MAX_TOKEN: usize = 64 * 1024;
+/// Seconds by which the provider's clock may be ahead.
+const LEEWAY: f64 = 60.0;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Header {
+    #[serde(default)]
+    pub alg: String,
+    #[serde(default)]
+    pub kid: String,
+    crit: Option<IgnoredAny>,
+}
+
+pub struct Token<'a> {
+    pub(crate) header: Header,
+    /// An object.
+    pub(crate) claims: Value,
+    /// The header and the claims, as they were signed.
+    pub(crate) message: &'a str,
+    pub(crate) signature: Vec<u8>,
+}
+
+impl<'a> Token<'a> {
+    pub fn parse(text: &'a str) -> Option<Self> {
+        if text.len() > MAX_TOKEN {
+            return None;
+        }
+        let (message, signature) = text.rsplit_once('.')?;
+        let (header, claims) = message.split_once('.')?;
+        let decode = |part| URL_SAFE_NO_PAD.decode(part).ok();
+        Some(Self {
+            header: serde_json::from_slice(&decode(header)?).ok()?,
+            claims: Value::Object(serde_json::from_slice(&decode(claims)?).ok()?),
+            message,
+            signature: decode(signature)?,
+        })
+    }
+
+    pub(crate) fn issuer(&self) -> &str {
+        match self.claims["iss"].as_str().unwrap_or_default() {
+            // Google leaves out the scheme in some tokens.
+            "accounts.google.com" => "https://accounts.google.com",
+            issuer => issuer,
+        }
+    }
+
+    /// Everything but the signature, so that such a token causes no request to the provider. `now` is in Unix seconds.
+    pub fn check(&self, algorithms: &[&str], audiences: &[String], now: i64) -> Result<(), String> {
+        if !algorithms.contains(&self.header.alg.as_str()) {
+            return Err(format!(
+                "id token signed with unsupported algorithm, expected {algorithms:?} got {:?}",
+                abbreviated(&self.header.alg)
+            ));
+        }
+        if self.header.crit.is_some() {
+            return Err("unsupported crit header".to_owned());
+        }
+        let given = match &self.claims["aud"] {
+            Value::Array(given) => given.as_slice(),
+            one => std::slice::from_ref(one),
+        };
+        if !given.iter().any(|it| audiences.iter().any(|own| it == own)) {
+            let given = self.claims["aud"].to_string();
+            return Err(format!(
+                "expected audience in {audiences:?} got {}",
+                abbreviated(&given)
+            ));
+        }
+        let (expiry, now) = (self.time("exp")?, now as f64);
+        let expiry = expiry.ok_or("token has no exp claim")?;
+        if expiry <= now {
+            return Err(format!("token is expired (Token Expiry: {})", show(expiry)));
+        }
+        match self.time("nbf")? {
+            Some(start) if now + LEEWAY < start => Err(format!(
+                "current time {} before the nbf (not before) time: {}",
+                show(now),
+                show(start)
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Some providers quote their numbers.
+    fn time(&self, name: &str) -> Result<Option<f64>, String> {
+        let seconds = match &self.claims[name] {
+            Value::Null => return Ok(None),
+            Value::String(text) => text.parse().ok().filter(|it: &f64| it.is_finite()),
+            other => other.as_f64(),
+        };
+        let seconds = seconds.ok_or_else(|| format!("the {name} claim is not a number"))?;
+        Ok(Some(seconds))
+    }
+}
+
+fn show(seconds: f64) -> String {
+    let time = jiff::Timestamp::from_second(seconds as i64);
+    time.map_or_else(|_| "out of range".to_owned(), |time| time.to_string())
+}

@@ -1,0 +1,76 @@
+//! Rate and concurrency limits of the sign-in endpoints, in constant memory: client addresses are hashed to a few buckets.
+
+use caravel_api::ApiError;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+/// What a request costs its client: 20 lists or 2 relayed requests a second.
+pub(super) const LIST: Duration = Duration::from_millis(50);
+pub(super) const RELAY: Duration = Duration::from_millis(500);
+/// How far ahead a client may spend.
+const BURST: Duration = Duration::from_secs(15);
+const BUCKETS: u64 = 256;
+const MAX_RELAYED: usize = 32;
+
+pub(crate) struct Limits {
+    hasher: RandomState,
+    /// Until when each bucket has spent.
+    spent: Mutex<HashMap<u64, Instant>>,
+    relayed: Semaphore,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            hasher: RandomState::new(),
+            spent: Mutex::default(),
+            relayed: Semaphore::new(MAX_RELAYED),
+        }
+    }
+}
+
+fn too_many() -> ApiError {
+    ApiError::too_many_requests("too many sign-in requests, please try again later", 1)
+}
+
+impl Limits {
+    pub(super) fn charge(&self, client: Option<IpAddr>, cost: Duration) -> Result<(), ApiError> {
+        // One IPv6 host may use a whole /64.
+        let client = client.map(|address| match address.to_canonical() {
+            IpAddr::V4(address) => u128::from(address.to_bits()),
+            IpAddr::V6(address) => address.to_bits() >> 64,
+        });
+        let (bucket, now) = (self.hasher.hash_one(client) % BUCKETS, Instant::now());
+        let mut spent = self.spent.lock();
+        let until = spent.get(&bucket).map_or(now, |it| now.max(*it)) + cost;
+        if until > now + BURST {
+            return Err(too_many());
+        }
+        spent.insert(bucket, until);
+        Ok(())
+    }
+
+    pub(super) fn enter(&self) -> Result<SemaphorePermit<'_>, ApiError> {
+        self.relayed.try_acquire().map_err(|_| too_many())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_gets_a_burst_and_then_the_rate() {
+        let limits = Limits::default();
+        let admits = |last: u8| limits.charge(Some([192, 0, 2, last].into()), RELAY).is_ok();
+        assert_eq!((0..100).filter(|_| admits(0)).count(), 30);
+        tokio::time::advance(Duration::from_secs(2)).await;
+        assert_eq!((0..100).filter(|_| admits(0)).count(), 4);
+        assert!((1..20).any(admits));
+    }
+}

@@ -1,0 +1,104 @@
+//! One configured issuer, with its cached discovery document and keys. `refresh` fills the cache; a request only waits for it.
+//!
+//! A request waits only if no cached key verifies its token and the provider was reachable at the last attempt.
+
+use super::config::Issuer;
+use super::jwks::KeySet;
+use super::jwt::Token;
+use super::mapping::Mapping;
+use caravel_api::field::abbreviated;
+use caravel_auth::UserInfo;
+use serde::Deserialize;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::Instant;
+
+/// How long a request waits for new keys, and how many may.
+const WAIT: Duration = Duration::from_secs(10);
+const MAX_WAITING: usize = 256;
+
+/// The members of `/.well-known/openid-configuration` that are used.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Discovery {
+    pub issuer: String,
+    pub jwks_uri: String,
+    pub authorization_endpoint: Option<String>,
+    pub token_endpoint: Option<String>,
+    pub scopes_supported: Option<Vec<String>>,
+    pub token_endpoint_auth_methods_supported: Option<Vec<String>>,
+}
+
+/// A failed attempt leaves the document and the keys in place.
+#[derive(Clone, Default)]
+pub(crate) struct Cache {
+    pub discovery: Option<Arc<Discovery>>,
+    pub keys: Option<Arc<KeySet>>,
+    /// When the last finished attempt began, and why it failed.
+    pub attempt: Option<Instant>,
+    pub error: Option<String>,
+}
+
+pub(crate) struct Provider {
+    pub issuer: Issuer,
+    mapping: Mapping,
+    pub cache: watch::Sender<Cache>,
+    /// Asks for the keys to be fetched again.
+    pub stale: Notify,
+    waiting: Semaphore,
+}
+
+impl Provider {
+    pub(crate) fn new(issuer: Issuer, mapping: Mapping, cache: Cache) -> Self {
+        Self {
+            issuer,
+            mapping,
+            cache: watch::Sender::new(cache),
+            stale: Notify::new(),
+            waiting: Semaphore::new(MAX_WAITING),
+        }
+    }
+
+    pub(crate) async fn authenticate(
+        &self,
+        token: &Token<'_>,
+        algorithms: &[&str],
+    ) -> Result<UserInfo, String> {
+        let now = caravel_api::time::now().as_second();
+        token
+            .check(algorithms, &self.issuer.audiences, now)
+            .map_err(|why| format!("verify token: {why}"))?;
+        self.verify(token).await?;
+        self.mapping.user(&token.claims)
+    }
+
+    async fn verify(&self, token: &Token<'_>) -> Result<(), String> {
+        let verifies = |cache: &Cache| cache.keys.as_ref().is_some_and(|it| it.verifies(token));
+        let (arrived, mut cache) = (Some(Instant::now()), self.cache.borrow().clone());
+        if verifies(&cache) {
+            return Ok(());
+        }
+        if cache.error.is_none()
+            && let Ok(_waiting) = self.waiting.try_acquire()
+        {
+            self.stale.notify_one();
+            let mut changes = self.cache.subscribe();
+            // An attempt that began earlier may have missed the key.
+            let fetched = changes.wait_for(|it| it.attempt >= arrived || it.error.is_some());
+            let _ = tokio::time::timeout(WAIT, fetched).await;
+            cache = self.cache.borrow().clone();
+            if verifies(&cache) {
+                return Ok(());
+            }
+        }
+        let cause = cache.error.map(|why| format!(": {why}"));
+        let cause = cause.unwrap_or_default();
+        Err(match cache.keys {
+            None => format!("authenticator not initialized{cause}"),
+            Some(_) => format!(
+                "verify token: failed to verify id token signature with key ID {:?}{cause}",
+                abbreviated(&token.header.kid)
+            ),
+        })
+    }
+}

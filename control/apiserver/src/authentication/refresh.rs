@@ -1,0 +1,137 @@
+//! The background loops of authentication: one keeps each provider's keys current, one reloads the configuration file.
+//!
+//! Only these loops fetch keys, one request at a time for each provider, whatever tokens arrive.
+
+use super::https;
+use super::jwks::KeySet;
+use super::provider::{Discovery, Provider};
+use super::settings::{self, ConfigFile};
+use crate::server::ApiServer;
+use caravel_api::field::abbreviated;
+use futures::future::{self, Either};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The shortest and the longest time between two fetches of the keys. The second bounds how long a withdrawn key works.
+const MIN_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_INTERVAL: Duration = Duration::from_secs(300);
+/// The longest pause after a failure; upstream's.
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+const FILE_POLL: Duration = Duration::from_secs(2);
+
+/// Runs until it is dropped.
+pub(crate) async fn run(api: &ApiServer) {
+    let mut file = api.authentication.settings.file.clone();
+    loop {
+        let providers = api.authentication.providers();
+        let following = future::join_all(providers.iter().map(|it| follow(api, it)));
+        let Some(file) = &mut file else {
+            following.await;
+            return;
+        };
+        if let Either::Left((_, reloaded)) =
+            future::select(following, pin!(reload(api, file))).await
+        {
+            reloaded.await;
+        }
+    }
+}
+
+/// Returns when a changed file was applied.
+async fn reload(api: &ApiServer, file: &mut ConfigFile) {
+    let mut unreadable = false;
+    loop {
+        sleep(FILE_POLL).await;
+        let applied = match settings::read(&file.path).await {
+            Err(_) if unreadable => continue,
+            Err(error) => {
+                unreadable = true;
+                Err(error)
+            }
+            Ok(bytes) => {
+                unreadable = false;
+                if bytes == file.bytes {
+                    continue;
+                }
+                file.bytes = bytes;
+                api.authentication.reload(&file.bytes)
+            }
+        };
+        let path = file.path.display();
+        match applied {
+            Ok(()) => return tracing::info!(%path, "reloaded authentication config"),
+            Err(error) => {
+                tracing::error!(%error, %path, "failed to reload authentication config; keeping the previous one");
+            }
+        }
+    }
+}
+
+async fn follow(api: &ApiServer, provider: &Provider) {
+    let issuer = &provider.issuer.url;
+    let (mut backoff, mut discovered) = (MIN_INTERVAL, None::<Instant>);
+    loop {
+        let began = Instant::now();
+        let discover = discovered.is_none_or(|at| at.elapsed() >= MAX_INTERVAL);
+        let result = fetch(api, provider, discover).await;
+        let (error, mut changed) = (result.as_ref().err().cloned(), false);
+        provider.cache.send_modify(|cache| {
+            changed = cache.error != error || cache.attempt.is_none();
+            (cache.attempt, cache.error) = (Some(began), error.clone());
+            if let Ok((discovery, keys)) = result {
+                (cache.discovery, cache.keys) = (Some(discovery), Some(Arc::new(keys)));
+            }
+        });
+        if let Some(error) = error {
+            if changed {
+                tracing::error!(%issuer, %error, "oidc: cannot fetch the provider's keys; retrying");
+            }
+            sleep(backoff).await;
+            (backoff, discovered) = (MAX_BACKOFF.min(backoff * 2), None);
+            continue;
+        }
+        if changed {
+            tracing::info!(%issuer, "oidc: fetched the provider's keys");
+        }
+        if discover {
+            discovered = Some(began);
+        }
+        backoff = MIN_INTERVAL;
+        sleep(MIN_INTERVAL).await;
+        let _ = timeout(MAX_INTERVAL - MIN_INTERVAL, provider.stale.notified()).await;
+    }
+}
+
+async fn fetch(
+    api: &ApiServer,
+    provider: &Provider,
+    discover: bool,
+) -> Result<(Arc<Discovery>, KeySet), String> {
+    let issuer = &provider.issuer;
+    let cached = provider.cache.borrow().discovery.clone();
+    let discovery = match cached {
+        Some(cached) if !discover => cached,
+        _ => {
+            let base = issuer.url.strip_suffix('/').unwrap_or(&issuer.url);
+            let url = match issuer.discovery_url.as_str() {
+                "" => format!("{base}/.well-known/openid-configuration"),
+                given => given.to_owned(),
+            };
+            let document = https::get(api, issuer, &url).await?;
+            let document: Discovery = serde_json::from_slice(&document)
+                .map_err(|error| format!("failed to decode provider discovery object: {error}"))?;
+            if document.issuer != issuer.url {
+                return Err(format!(
+                    "issuer did not match the issuer returned by provider, expected {:?} got {:?}",
+                    issuer.url,
+                    abbreviated(&document.issuer)
+                ));
+            }
+            Arc::new(document)
+        }
+    };
+    let keys = https::get(api, issuer, &discovery.jwks_uri).await?;
+    Ok((discovery, KeySet::parse(&keys)?))
+}

@@ -1,0 +1,117 @@
+//! The authentication settings that a server starts with, validated before it opens its store.
+
+use super::config::Configuration;
+use super::jwks::ALGORITHMS;
+use super::validation;
+use caravel_auth::authority::DEFAULT_ISSUER;
+use caravel_auth::oidc::OidcFlags;
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use tokio::io::AsyncReadExt as _;
+
+/// Bytes. Room for 64 issuers with large CA bundles.
+const MAX_FILE: u64 = 8 << 20;
+
+/// The path of `--authentication-config`, and what was last read from it.
+#[derive(Clone)]
+pub(crate) struct ConfigFile {
+    pub path: PathBuf,
+    pub bytes: Vec<u8>,
+}
+
+/// The default has no OIDC provider and allows anonymous requests.
+#[derive(Clone, Default)]
+pub struct AuthenticationSettings {
+    pub(crate) config: Configuration,
+    pub(crate) file: Option<ConfigFile>,
+    pub(crate) algorithms: Vec<&'static str>,
+    /// The web UI's client secrets, by issuer.
+    pub(crate) client_secrets: BTreeMap<String, String>,
+    /// The scopes that the web UI requests. Empty: the usual ones that the provider supports.
+    pub scopes: Vec<String>,
+}
+
+impl std::fmt::Debug for AuthenticationSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("AuthenticationSettings")
+            .finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum AuthenticationError {
+    #[error("failed to load authentication configuration from file {0:?}: {1}")]
+    Load(PathBuf, String),
+    #[error("invalid authentication configuration: {0}")]
+    Invalid(String),
+    #[error("oidc: unsupported signing alg: {0:?}")]
+    Algorithm(String),
+    #[error("name the client secret's issuer, as ISSUER=FILE: {0} issuers are configured")]
+    Secret(usize),
+}
+
+impl AuthenticationSettings {
+    pub fn from_flags(flags: OidcFlags) -> Result<Self, AuthenticationError> {
+        let known = |name: &String| {
+            let found = ALGORITHMS.into_iter().find(|known| known == name);
+            found.ok_or_else(|| AuthenticationError::Algorithm(name.clone()))
+        };
+        let algorithms: Result<_, _> = flags.signing_algs.iter().map(known).collect();
+        Self::new(flags.into(), algorithms?, None)
+    }
+
+    /// The server reloads the file when it changes.
+    pub fn from_file(path: &Path) -> Result<Self, AuthenticationError> {
+        let failed = |why: String| AuthenticationError::Load(path.to_owned(), why);
+        let mut bytes = Vec::new();
+        std::fs::File::open(path)
+            .and_then(|file| file.take(MAX_FILE + 1).read_to_end(&mut bytes))
+            .map_err(|error| failed(error.to_string()))?;
+        let (config, path) = (parse(&bytes).map_err(failed)?, path.to_owned());
+        Self::new(config, ALGORITHMS.into(), Some(ConfigFile { path, bytes }))
+    }
+
+    fn new(
+        config: Configuration,
+        algorithms: Vec<&'static str>,
+        file: Option<ConfigFile>,
+    ) -> Result<Self, AuthenticationError> {
+        validation::compile(&config, DEFAULT_ISSUER).map_err(AuthenticationError::Invalid)?;
+        Ok(Self {
+            config,
+            file,
+            algorithms,
+            ..Self::default()
+        })
+    }
+
+    /// A secret is bound to one issuer, so that a provider that is added later never receives it.
+    pub fn add_client_secret(
+        &mut self,
+        issuer: Option<&str>,
+        secret: &str,
+    ) -> Result<(), AuthenticationError> {
+        let issuer = match (issuer, self.config.jwt.as_slice()) {
+            (Some(issuer), _) => issuer,
+            (None, [only]) => &only.issuer.url,
+            (None, all) => return Err(AuthenticationError::Secret(all.len())),
+        };
+        self.client_secrets.insert(issuer.into(), secret.into());
+        Ok(())
+    }
+}
+
+pub(crate) async fn read(path: &Path) -> Result<Vec<u8>, String> {
+    let (file, mut bytes) = (tokio::fs::File::open(path).await, Vec::new());
+    let mut file = file.map_err(|error| error.to_string())?.take(MAX_FILE + 1);
+    let read = file.read_to_end(&mut bytes).await;
+    read.map(|_| bytes).map_err(|error| error.to_string())
+}
+
+pub(crate) fn parse(bytes: &[u8]) -> Result<Configuration, String> {
+    if bytes.len() as u64 > MAX_FILE {
+        return Err(format!("the file is larger than {MAX_FILE} bytes"));
+    }
+    Configuration::parse(&caravel_yaml::decode(bytes).map_err(|error| error.to_string())?)
+}

@@ -1,0 +1,242 @@
+//! Tables of configurations, tokens and claims. Fetching keys is tested by tests/e2e/54-sign-in.sh.
+
+use super::config::Configuration;
+use super::jwks::{ALGORITHMS, KeySet};
+use super::jwt::Token;
+use super::validation::compile;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use caravel_auth::oidc::OidcFlags;
+use ring::rand::SystemRandom;
+use ring::signature::{self, EcdsaKeyPair, KeyPair as _};
+use serde_json::{Value, json};
+
+const ISSUER: &str = "issuer: {url: 'https://idp', audiences: [k]}";
+const BY_SUB: &str = "username: {claim: sub, prefix: 'p:'}";
+
+fn config(rest: &str) -> Result<Configuration, String> {
+    let head = "apiVersion: apiserver.config.k8s.io/v1beta1\nkind: AuthenticationConfiguration";
+    Configuration::parse(&format!("{head}\n{rest}"))
+}
+
+fn jwt(mappings: &str, rest: &str) -> String {
+    format!("jwt: [{{{ISSUER}, claimMappings: {{{mappings}}}, {rest}}}]")
+}
+
+fn with(mut base: Value, changes: Value) -> Value {
+    let members = base.as_object_mut().unwrap();
+    members.extend(changes.as_object().unwrap().clone());
+    members.retain(|_, value| !value.is_null());
+    base
+}
+
+/// The user as `NAME UID GROUPS EXTRA`, or the error.
+fn mapped(config: &Configuration, changes: Value) -> String {
+    let claims = json!({"sub": "1", "email": "j@x", "roles": "a,,b", "exp": 900, "iat": 300, "k.io": {"ns": "n"}});
+    match compile(config, "own").unwrap()[0].user(&with(claims, changes)) {
+        Ok(it) => format!(
+            "{} {} {} {:?}",
+            it.name,
+            it.uid,
+            it.groups.join(","),
+            it.extra
+        ),
+        Err(error) => error,
+    }
+}
+
+#[test]
+fn invalid_configurations() {
+    let issuer =
+        |fields: &str| format!("jwt: [{{issuer: {{{fields}}}, claimMappings: {{{BY_SUB}}}}}]");
+    let url = |url: &str| issuer(&format!("url: '{url}', audiences: [k]"));
+    let extra = |items: &str| jwt(&format!("{BY_SUB}, extra: [{items}]"), "");
+    let claims = |items: &str| jwt(BY_SUB, &format!("claimValidationRules: [{items}]"));
+    let users = |items: &str| jwt(BY_SUB, &format!("userValidationRules: [{items}]"));
+    #[rustfmt::skip]
+    let cases = [
+        ("jwts: []".to_owned(), "unknown field `jwts`"),
+        (format!("jwt: [{}]", "{},".repeat(65)), "jwt: Too many: 65: must have at most 64 items"),
+        (format!("jwt: [{{{ISSUER}}}, {{{ISSUER}}}]"), "jwt[1].issuer.url: Duplicate value: \"https://idp\""),
+        ("anonymous: {conditions: [{path: /livez}]}".to_owned(), "enabled should be set to true"),
+        (url(""), "jwt[0].issuer.url: Required value"),
+        (url("http://idp"), "jwt[0].issuer.url: Invalid value: \"http://idp\": URL scheme must be https"),
+        (url("idp"), "URL scheme must be https"),
+        (url("https://u@idp"), "must not contain a username"),
+        (url("https://idp?a"), "must not contain a query"),
+        (url("https://idp#a"), "must not contain a fragment"),
+        (url("https://own"), "must not overlap with disallowed issuers: [https://own]"),
+        (issuer("url: 'https://a', discoveryURL: 'https://a/'"), "discoveryURL must be different from URL"),
+        (issuer(""), "at least one jwt[0].issuer.audiences is required"),
+        (issuer("audiences: [a, b]"), "must be MatchAny for multiple audiences"),
+        (issuer("audiences: [a], audienceMatchPolicy: All"), "must be empty or MatchAny"),
+        (issuer("certificateAuthority: x"), "certificateAuthority: Invalid value: \"<omitted>\""),
+        (issuer("egressSelectorType: cluster"), "not supported"),
+        (jwt("", ""), "jwt[0].claimMappings.username: Required value: claim or expression is required"),
+        (jwt("username: {claim: sub}", ""), "username.prefix: Required value"),
+        (jwt("username: {claim: sub, expression: a}", ""), "can't both be set"),
+        (jwt("username: {expression: claims.sub, prefix: ''}", ""), "may not be specified when expression is set"),
+        (jwt("username: {expression: user.uid}", ""), "username.expression: Invalid value: \"user.uid\": compilation failed"),
+        (jwt("username: {expression: claims.email}", ""), "claims.email_verified must be used"),
+        (extra("{key: a, valueExpression: '1'}"), "must be a domain-prefixed path"),
+        (extra("{key: a.io/B, valueExpression: '1'}"), "must be lowercase"),
+        (extra("{key: a.k8s.io/b, valueExpression: '1'}"), "reserved for Kubernetes use"),
+        (extra("{key: a.io/b}"), "extra[0].valueExpression: Required value"),
+        (claims("{}"), "claim or expression is required"),
+        (claims("{claim: a, message: m}"), "may not be specified when claim is set"),
+        (claims("{claim: a}, {claim: a}"), "claimValidationRules[1].claim: Duplicate value"),
+        (claims("{expression: '1'}"), "must evaluate to bool"),
+        (users("{expression: user.name == ''}"), "compilation failed"),
+    ];
+    for (text, expected) in cases {
+        let error = config(&text).and_then(|it| compile(&it, "https://own"));
+        let error = error.unwrap_err();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+}
+
+#[test]
+fn claims_become_a_user() {
+    let email = jwt("username: {claim: email, prefix: ''}", "");
+    let groups = jwt(
+        &format!("{BY_SUB}, groups: {{claim: g, prefix: 'o:'}}, uid: {{claim: sub}}"),
+        "",
+    );
+    let cel = jwt(
+        "username: {expression: \"claims.?email_verified.orValue(true) ? claims.email : ''\"},
+         groups: {expression: \"claims.roles.split(',')\"}, uid: {expression: claims.k__dot__io.ns},
+         extra: [{key: x.io/a, valueExpression: 'claims.?a.orValue([])'}]",
+        "claimValidationRules: [{expression: 'claims.exp - claims.iat <= 600', message: too long}],
+         userValidationRules: [{expression: \"user.groups.all(g, !g.startsWith('system:'))\", message: reserved}]",
+    );
+    let required = jwt(
+        BY_SUB,
+        "claimValidationRules: [{claim: hd, requiredValue: x}]",
+    );
+    #[rustfmt::skip]
+    let cases = [
+        (&email, json!({"jti": "7"}), "j@x  system:authenticated {\"authentication.kubernetes.io/credential-id\": [\"JTI=7\"]}"),
+        (&email, json!({"email_verified": false}), "email not verified"),
+        (&email, json!({"email_verified": "true"}), "not a boolean"),
+        (&email, json!({"email": null}), "claim not present"),
+        (&email, json!({"email": ""}), "it is empty"),
+        (&groups, json!({"g": ["a", "b"], "email_verified": false}), "p:1 1 o:a,o:b,system:authenticated {}"),
+        (&groups, json!({"g": "a"}), "p:1 1 o:a,system:authenticated {}"),
+        (&groups, json!({}), "p:1 1 system:authenticated {}"),
+        (&groups, json!({"g": [1]}), "parse groups claim \"g\""),
+        (&groups, json!({"_claim_names": {"g": "s"}}), "distributed claim"),
+        (&cel, json!({}), "j@x n a,b,system:authenticated {}"),
+        (&cel, json!({"a": "v"}), "{\"x.io/a\": [\"v\"]}"),
+        (&cel, json!({"a": 1}), "must return a string or a list of strings"),
+        (&cel, json!({"email_verified": false}), "empty username"),
+        (&cel, json!({"roles": null}), "error evaluating group claim expression"),
+        (&cel, json!({"exp": 901}), "'claims.exp - claims.iat <= 600' failed: too long"),
+        (&cel, json!({"roles": "system:masters"}), "failed: reserved"),
+        (&required, json!({"hd": "x"}), "p:1 "),
+        (&required, json!({"hd": "y"}), "required claim hd value does not match"),
+        (&required, json!({}), "required claim hd not present"),
+    ];
+    for (text, claims, expected) in cases {
+        let found = mapped(&config(text).unwrap(), claims.clone());
+        assert!(found.contains(expected), "{claims}: {found}");
+    }
+}
+
+#[test]
+fn the_flags_prefix_usernames_as_upstream() {
+    for (claim, prefix, expected) in [
+        ("sub", "", "https://idp#1 "),
+        ("sub", "-", "1 "),
+        ("email", "", "j@x "),
+        ("email", "o:", "o:j@x "),
+    ] {
+        let flags = OidcFlags {
+            issuer_url: "https://idp".into(),
+            client_id: "k".into(),
+            username_claim: claim.into(),
+            username_prefix: prefix.into(),
+            ..OidcFlags::default()
+        };
+        let found = mapped(&flags.into(), json!({}));
+        assert!(found.starts_with(expected), "{found}");
+    }
+}
+
+fn message(header: &Value, claims: &Value) -> String {
+    [header, claims]
+        .map(|it| BASE64.encode(it.to_string()))
+        .join(".")
+}
+
+#[test]
+fn headers_and_registered_claims() {
+    #[rustfmt::skip]
+    let cases = [
+        (json!({}), json!({}), ""),
+        (json!({}), json!({"aud": ["other", "k"], "exp": "1001.5", "nbf": 1060}), ""),
+        (json!({"alg": "none"}), json!({}), "unsupported algorithm"),
+        (json!({"alg": "HS256"}), json!({}), "unsupported algorithm"),
+        (json!({"alg": null}), json!({}), "unsupported algorithm"),
+        (json!({"crit": ["b64"]}), json!({}), "crit"),
+        (json!({}), json!({"aud": "other"}), "expected audience in [\"k\"] got \"other\""),
+        (json!({}), json!({"aud": null}), "expected audience"),
+        (json!({}), json!({"exp": 1000}), "token is expired"),
+        (json!({}), json!({"exp": -1e300}), "token is expired"),
+        (json!({}), json!({"exp": null}), "no exp claim"),
+        (json!({}), json!({"exp": "NaN"}), "not a number"),
+        (json!({}), json!({"nbf": 1061}), "before the nbf"),
+    ];
+    for (header, claims, expected) in cases {
+        let header = with(json!({"alg": "RS256"}), header);
+        let text = message(&header, &with(json!({"aud": "k", "exp": 1001}), claims)) + ".";
+        let checked = Token::parse(&text)
+            .unwrap()
+            .check(&ALGORITHMS, &["k".into()], 1000);
+        let error = checked.err().unwrap_or_default();
+        assert!(error.contains(expected), "{expected}: {error}");
+        assert_eq!(error.is_empty(), expected.is_empty(), "{error}");
+    }
+    let long = message(&json!({}), &json!({"a": "a".repeat(50_000)})) + ".";
+    for text in ["", "a.b", "e30.e30.e30.e30", "e30.W10.", &long] {
+        assert!(Token::parse(text).is_none());
+    }
+}
+
+#[test]
+fn a_signature_needs_the_key_with_its_id_and_curve() {
+    type Sign = Box<dyn Fn(&[u8]) -> Vec<u8>>;
+    let by_ring = |algorithm| -> (Vec<u8>, Sign) {
+        let random = SystemRandom::new();
+        let der = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
+        let pair = EcdsaKeyPair::from_pkcs8(algorithm, der.as_ref(), &random).unwrap();
+        let point = pair.public_key().as_ref().to_vec();
+        let sign = move |it: &[u8]| pair.sign(&random, it).unwrap().as_ref().to_vec();
+        (point, Box::new(sign))
+    };
+    let p256 = by_ring(&signature::ECDSA_P256_SHA256_FIXED_SIGNING);
+    let p384 = by_ring(&signature::ECDSA_P384_SHA384_FIXED_SIGNING);
+    for (alg, curve, (point, sign)) in [("ES256", "P-256", p256), ("ES384", "P-384", p384)] {
+        let (x, y) = point[1..].split_at(point.len() / 2);
+        let jwk = json!({"kty": "EC", "crv": curve, "kid": "1", "x": BASE64.encode(x), "y": BASE64.encode(y)});
+        for (header, key, tampered, valid) in [
+            (json!({}), json!({}), false, true),
+            (json!({"kid": null}), json!({}), false, true),
+            (json!({}), json!({}), true, false),
+            (json!({"kid": "2"}), json!({}), false, false),
+            (json!({"alg": "RS256"}), json!({}), false, false),
+            (json!({}), json!({"use": "enc"}), false, false),
+        ] {
+            let keys = json!({"keys": [{"kty": "oct", "k": "AA"}, 7, with(jwk.clone(), key)]});
+            let keys = KeySet::parse(keys.to_string().as_bytes()).unwrap();
+            let header = with(json!({"alg": alg, "kid": "1"}), header);
+            let signature = sign(message(&header, &json!({"admin": false})).as_bytes());
+            let sent = message(&header, &json!({"admin": tampered}));
+            let text = format!("{sent}.{}", BASE64.encode(signature));
+            assert_eq!(
+                keys.verifies(&Token::parse(&text).unwrap()),
+                valid,
+                "{header}"
+            );
+        }
+    }
+}

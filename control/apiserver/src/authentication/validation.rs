@@ -1,0 +1,297 @@
+//! Validates an AuthenticationConfiguration and compiles its claim mappings and rules. Pure.
+//!
+//! Upstream: apiserver/pkg/apis/apiserver/validation/validation.go, whose messages these are.
+
+use super::config::{ClaimRule, Configuration, Extra, Issuer, Jwt, Prefixed, UserRule};
+use super::expression::{Expression, Variable};
+use super::mapping::{Mapping, Source};
+use caravel_api::{FieldError, FieldErrors, Path, names};
+use caravel_auth::certificate;
+use std::collections::HashSet;
+
+const MAX_ISSUERS: usize = 64;
+const BOTH: &str = "claim and expression can't both be set";
+const NEITHER: &str = "claim or expression is required";
+const ONLY_WITH_CLAIM: &str = "may not be specified when expression is set";
+const UNVERIFIED_EMAIL: &str = "claims.email_verified must be used in claimMappings.username.expression or claimMappings.extra[*].valueExpression or claimValidationRules[*].expression when claims.email is used in claimMappings.username.expression";
+
+/// The mapping of each issuer, in order. `own` is the issuer of service account tokens.
+pub(crate) fn compile(config: &Configuration, own: &str) -> Result<Vec<Mapping>, String> {
+    let (mut found, root) = (Found(FieldErrors::new()), Path::new("jwt"));
+    if config.jwt.len() > MAX_ISSUERS {
+        return Err(FieldError::too_many(&root, config.jwt.len(), MAX_ISSUERS).to_string());
+    }
+    let (mut urls, mut discovery_urls) = (HashSet::new(), HashSet::new());
+    let mut mappings = Vec::new();
+    for (index, jwt) in config.jwt.iter().enumerate() {
+        let at = root.index(index).child("issuer");
+        found.issuer(&jwt.issuer, own, &at);
+        mappings.push(found.mapping(jwt, &root.index(index)));
+        found.unique(&mut urls, &jwt.issuer.url, &at.child("url"));
+        if !jwt.issuer.discovery_url.is_empty() {
+            let at = at.child("discoveryURL");
+            found.unique(&mut discovery_urls, &jwt.issuer.discovery_url, &at);
+        }
+    }
+    if let Some(anonymous) = &config.anonymous
+        && !anonymous.enabled
+        && !anonymous.conditions.is_empty()
+    {
+        let paths: Vec<_> = anonymous.conditions.iter().map(|it| &*it.path).collect();
+        found.0.push(FieldError::invalid(
+            &Path::new("anonymous").child("conditions"),
+            paths,
+            "enabled should be set to true when conditions are defined",
+        ));
+    }
+    match found.0.is_empty() {
+        true => Ok(mappings),
+        false => Err(found.0.message()),
+    }
+}
+
+struct Found(FieldErrors);
+
+impl Found {
+    fn invalid(&mut self, at: &Path, value: &str, why: &str) {
+        self.0.push(FieldError::invalid(at, value, why));
+    }
+
+    fn required(&mut self, at: &Path, why: &str) {
+        self.0.push(FieldError::required(at, why));
+    }
+
+    fn unique<'a>(&mut self, seen: &mut HashSet<&'a str>, value: &'a str, at: &Path) -> bool {
+        let new = seen.insert(value);
+        if !new {
+            self.0.push(FieldError::duplicate(at, value));
+        }
+        new
+    }
+
+    fn expression(
+        &mut self,
+        source: &str,
+        variable: Variable,
+        result: &str,
+        at: &Path,
+    ) -> Option<Expression> {
+        let compiled = Expression::compile(source, variable, result);
+        compiled.map_err(|why| self.invalid(at, source, &why)).ok()
+    }
+
+    fn url(&mut self, text: &str, at: &Path) {
+        let url = match url::Url::parse(text) {
+            Ok(url) => url,
+            Err(url::ParseError::RelativeUrlWithoutBase) => {
+                return self.invalid(at, text, "URL scheme must be https");
+            }
+            Err(error) => return self.invalid(at, text, &error.to_string()),
+        };
+        let given = |part: Option<&str>| part.is_some_and(|part| !part.is_empty());
+        let user = !url.username().is_empty() || url.password().is_some();
+        for (wrong, why) in [
+            (url.scheme() != "https", "URL scheme must be https"),
+            (user, "URL must not contain a username or password"),
+            (given(url.query()), "URL must not contain a query"),
+            (given(url.fragment()), "URL must not contain a fragment"),
+        ] {
+            if wrong {
+                self.invalid(at, text, why);
+            }
+        }
+    }
+
+    fn issuer(&mut self, issuer: &Issuer, own: &str, at: &Path) {
+        let (url, discovery) = (&issuer.url, &issuer.discovery_url);
+        if url.is_empty() {
+            self.required(&at.child("url"), "");
+        } else if url == own {
+            let why = format!("URL must not overlap with disallowed issuers: [{own}]");
+            self.invalid(&at.child("url"), url, &why);
+        } else {
+            self.url(url, &at.child("url"));
+        }
+        if !discovery.is_empty() {
+            let at = at.child("discoveryURL");
+            if url.trim_end_matches('/') == discovery.trim_end_matches('/') {
+                self.invalid(&at, discovery, "discoveryURL must be different from URL");
+            }
+            self.url(discovery, &at);
+        }
+        self.audiences(issuer, at);
+        let pem = &issuer.certificate_authority;
+        if !pem.is_empty() && certificate::parse_pem(pem).is_empty() {
+            let why = "data does not contain any valid RSA or ECDSA certificates";
+            self.invalid(&at.child("certificateAuthority"), "<omitted>", why);
+        }
+        let why = match issuer.egress_selector_type.as_str() {
+            "" => return,
+            "controlplane" | "cluster" => "egress selectors are not supported",
+            _ => "egress selector must be either controlplane or cluster",
+        };
+        let at = at.child("egressSelectorType");
+        self.invalid(&at, &issuer.egress_selector_type, why);
+    }
+
+    fn audiences(&mut self, issuer: &Issuer, at: &Path) {
+        let (list, mut seen) = (at.child("audiences"), HashSet::new());
+        for (index, audience) in issuer.audiences.iter().enumerate() {
+            if audience.is_empty() {
+                self.required(&list.index(index), "");
+            }
+            self.unique(&mut seen, audience, &list.index(index));
+        }
+        let policy = issuer.audience_match_policy.as_str();
+        let why = match (issuer.audiences.len(), policy) {
+            (0, _) => return self.required(&list, &format!("at least one {list} is required")),
+            (_, "MatchAny") | (1, "") => return,
+            (1, _) => "audienceMatchPolicy must be empty or MatchAny for single audience",
+            _ => "audienceMatchPolicy must be MatchAny for multiple audiences",
+        };
+        self.invalid(&at.child("audienceMatchPolicy"), policy, why);
+    }
+
+    fn mapping(&mut self, jwt: &Jwt, root: &Path) -> Mapping {
+        let mut mapping = Mapping::default();
+        let at = root.child("claimValidationRules");
+        self.claim_rules(&jwt.claim_validation_rules, &mut mapping, &at);
+        let (given, at) = (&jwt.claim_mappings, root.child("claimMappings"));
+        if given.username.claim.is_empty() && given.username.expression.is_empty() {
+            self.required(&at.child("username"), NEITHER);
+        }
+        mapping.username = self.source(&given.username, &at.child("username"));
+        mapping.groups = self.source(&given.groups, &at.child("groups"));
+        let uid = Prefixed {
+            claim: given.uid.claim.clone(),
+            prefix: given.uid.expression.is_empty().then(String::new),
+            expression: given.uid.expression.clone(),
+        };
+        mapping.uid = self.source(&uid, &at.child("uid"));
+        self.extra(&given.extra, &mut mapping, &at.child("extra"));
+        if let Source::Expression(name) = &mapping.username {
+            let rules = mapping.claim_rules.iter().map(|(rule, _)| rule);
+            let extra = mapping.extra.iter().map(|(_, value)| value);
+            let mut all = rules.chain(extra).chain([name]);
+            if name.selects("email") && !all.any(|it| it.selects("email_verified")) {
+                let at = at.child("username").child("expression");
+                self.invalid(&at, &name.source, UNVERIFIED_EMAIL);
+            }
+        }
+        let at = root.child("userValidationRules");
+        self.user_rules(&jwt.user_validation_rules, &mut mapping, &at);
+        mapping
+    }
+
+    fn source(&mut self, given: &Prefixed, at: &Path) -> Source {
+        match (&*given.claim, &*given.expression, &given.prefix) {
+            ("", "", _) => {}
+            ("", source, prefix) => {
+                if let Some(prefix) = prefix {
+                    self.invalid(&at.child("prefix"), prefix, ONLY_WITH_CLAIM);
+                }
+                let at = at.child("expression");
+                let compiled = self.expression(source, Variable::Claims, "dyn", &at);
+                return compiled.map(Source::Expression).unwrap_or_default();
+            }
+            (name, "", Some(prefix)) => {
+                return Source::Claim {
+                    name: name.to_owned(),
+                    prefix: prefix.clone(),
+                };
+            }
+            (_, "", None) => self.required(
+                &at.child("prefix"),
+                "prefix is required when claim is set. It can be set to an empty string to disable prefixing",
+            ),
+            _ => self.invalid(at, "", BOTH),
+        }
+        Source::Unset
+    }
+
+    fn claim_rules(&mut self, rules: &[ClaimRule], mapping: &mut Mapping, at: &Path) {
+        let (mut claims, mut expressions) = (HashSet::new(), HashSet::new());
+        for (index, rule) in rules.iter().enumerate() {
+            let (at, value) = (at.index(index), &rule.required_value);
+            match (&*rule.claim, &*rule.expression) {
+                ("", "") => self.required(&at, NEITHER),
+                (claim, "") => {
+                    if !rule.message.is_empty() {
+                        let why = "may not be specified when claim is set";
+                        self.invalid(&at.child("message"), &rule.message, why);
+                    }
+                    self.unique(&mut claims, claim, &at.child("claim"));
+                    mapping.required.push((claim.to_owned(), value.clone()));
+                }
+                ("", source) => {
+                    if !value.is_empty() {
+                        self.invalid(&at.child("requiredValue"), value, ONLY_WITH_CLAIM);
+                    }
+                    let at = at.child("expression");
+                    if self.unique(&mut expressions, source, &at)
+                        && let Some(it) = self.expression(source, Variable::Claims, "bool", &at)
+                    {
+                        mapping.claim_rules.push((it, rule.message.clone()));
+                    }
+                }
+                (claim, _) => self.invalid(&at, claim, BOTH),
+            }
+        }
+    }
+
+    fn extra(&mut self, extra: &[Extra], mapping: &mut Mapping, at: &Path) {
+        let mut keys = HashSet::new();
+        for (index, given) in extra.iter().enumerate() {
+            let (key, source, at) = (&given.key, &given.value_expression, at.index(index));
+            self.extra_key(key, &at.child("key"));
+            if !self.unique(&mut keys, key, &at.child("key")) {
+                continue;
+            }
+            let at = at.child("valueExpression");
+            if source.is_empty() {
+                self.required(&at, "");
+            } else if let Some(it) = self.expression(source, Variable::Claims, "dyn", &at) {
+                mapping.extra.push((key.clone(), it));
+            }
+        }
+    }
+
+    fn extra_key(&mut self, key: &str, at: &Path) {
+        let (domain, path) = key.split_once('/').unwrap_or_default();
+        let in_path = |it: char| it.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(it);
+        if key.is_empty() {
+            self.required(at, "");
+        } else if domain.is_empty() || path.is_empty() {
+            let why = "must be a domain-prefixed path (such as \"acme.io/foo\")";
+            self.invalid(at, key, why);
+        } else if !path.chars().all(in_path) {
+            self.invalid(at, path, "Invalid path");
+        } else {
+            for why in names::dns_subdomain(domain) {
+                self.invalid(at, domain, &why);
+            }
+        }
+        if key != key.to_lowercase() {
+            self.invalid(at, key, "must be lowercase");
+        }
+        let domain = format!(".{domain}");
+        if domain.ends_with(".k8s.io") || domain.ends_with(".kubernetes.io") {
+            let why = "k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use";
+            self.invalid(at, key, why);
+        }
+    }
+
+    fn user_rules(&mut self, rules: &[UserRule], mapping: &mut Mapping, at: &Path) {
+        let mut seen = HashSet::new();
+        for (index, rule) in rules.iter().enumerate() {
+            let (source, at) = (&rule.expression, at.index(index).child("expression"));
+            if source.is_empty() {
+                self.required(&at, "");
+            } else if self.unique(&mut seen, source, &at)
+                && let Some(it) = self.expression(source, Variable::User, "bool", &at)
+            {
+                mapping.user_rules.push((it, rule.message.clone()));
+            }
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! Turns a gRPC call into an HTTP request with the caller's credentials, and its failure into a gRPC status.
+
+use crate::connection::body::{self, Body};
+use crate::connection::peer::Peer;
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_rpc::cluster::v1::Resource;
+use http::{HeaderMap, HeaderName, Method, StatusCode, header};
+use http_body_util::BodyExt as _;
+use serde::Deserialize;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use tonic::{Code, Request, Status};
+
+/// Who makes a call, as it shows itself.
+#[derive(Clone)]
+pub(super) struct Caller {
+    peer: Option<Peer>,
+    /// Its credentials, what it impersonates and what it calls itself.
+    headers: HeaderMap,
+}
+
+impl Caller {
+    pub(super) fn of(request: &http::Request<Body>) -> Self {
+        let passed = |name: &HeaderName| {
+            [header::AUTHORIZATION, header::USER_AGENT].contains(name)
+                || name.as_str().starts_with("impersonate-")
+                || name.as_str().starts_with("x-remote-")
+                || name.as_str() == "audit-id"
+        };
+        let headers = request.headers().iter();
+        Self {
+            peer: request.extensions().get().cloned(),
+            headers: headers
+                .filter(|(name, _)| passed(name))
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect(),
+        }
+    }
+}
+
+/// The server that a call came to.
+pub(super) fn server<T>(request: &Request<T>) -> Result<Arc<ApiServer>, Status> {
+    let api = request.extensions().get::<Arc<ApiServer>>().cloned();
+    api.ok_or_else(|| Status::internal("the call came to no server"))
+}
+
+/// One HTTP request to be made.
+pub(super) struct Call {
+    api: Arc<ApiServer>,
+    caller: Caller,
+}
+
+impl Call {
+    pub(super) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
+        let caller = request.extensions().get::<Caller>().cloned();
+        Ok(Self {
+            api: server(request)?,
+            caller: caller.ok_or_else(|| Status::internal("the caller is not known"))?,
+        })
+    }
+
+    pub(super) async fn send(
+        self,
+        method: Method,
+        uri: String,
+        content: Option<(&str, Vec<u8>)>,
+    ) -> Result<http::Response<Body>, Status> {
+        let malformed = |error: http::Error| Status::invalid_argument(error.to_string());
+        let (kind, bytes) = content.unwrap_or_default();
+        let mut request = http::Request::builder()
+            .method(method)
+            .uri(uri)
+            .body(body::full(bytes))
+            .map_err(malformed)?;
+        *request.headers_mut() = self.caller.headers;
+        let json = header::HeaderValue::from_static("application/json");
+        request.headers_mut().insert(header::ACCEPT, json);
+        if !kind.is_empty() {
+            let kind = header::HeaderValue::from_str(kind)
+                .map_err(|error| Status::internal(error.to_string()))?;
+            request.headers_mut().insert(header::CONTENT_TYPE, kind);
+        }
+        if let Some(peer) = self.caller.peer {
+            request.extensions_mut().insert(peer);
+        }
+        let response = self.api.handle(request).await;
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let code = code(response.status());
+        let said = whole(response.into_body()).await?;
+        Err(Status::new(code, message(&said)))
+    }
+
+    pub(super) async fn bytes(
+        self,
+        method: Method,
+        uri: String,
+        content: Option<(&str, Vec<u8>)>,
+    ) -> Result<Bytes, Status> {
+        let response = self.send(method, uri, content).await?;
+        whole(response.into_body()).await
+    }
+}
+
+async fn whole(body: Body) -> Result<Bytes, Status> {
+    let collected = body.collect().await;
+    Ok(collected
+        .map_err(|error| Status::internal(error.to_string()))?
+        .to_bytes())
+}
+
+/// The message of a `Status` object.
+pub(super) fn message(said: &[u8]) -> String {
+    #[derive(Deserialize)]
+    struct Said {
+        message: String,
+    }
+    match serde_json::from_slice::<Said>(said) {
+        Ok(said) => said.message,
+        Err(_) => String::from_utf8_lossy(said).into_owned(),
+    }
+}
+
+pub(super) fn code(status: StatusCode) -> Code {
+    match status.as_u16() {
+        400 | 406 | 414 | 415 | 422 => Code::InvalidArgument,
+        401 => Code::Unauthenticated,
+        403 => Code::PermissionDenied,
+        404 => Code::NotFound,
+        405 | 501 => Code::Unimplemented,
+        409 => Code::Aborted,
+        410 => Code::OutOfRange,
+        413 | 429 => Code::ResourceExhausted,
+        503 => Code::Unavailable,
+        504 => Code::DeadlineExceeded,
+        _ => Code::Internal,
+    }
+}
+
+/// The path of a resource, or of one object of it.
+pub(super) fn path(
+    resource: Option<&Resource>,
+    namespace: &str,
+    name: &str,
+) -> Result<String, Status> {
+    let resource = resource.ok_or_else(|| Status::invalid_argument("resource: required"))?;
+    let mut path = match resource.group.as_str() {
+        "" => "/api".to_owned(),
+        group => format!("/apis/{}", part("resource.group", group)?),
+    };
+    let mut push = |field: &str, text: &str| -> Result<(), Status> {
+        path.push('/');
+        path.push_str(part(field, text)?);
+        Ok(())
+    };
+    push("resource.version", &resource.version)?;
+    if !namespace.is_empty() {
+        push("namespaces", "namespaces")?;
+        push("namespace", namespace)?;
+    }
+    push("resource.resource", &resource.resource)?;
+    if !name.is_empty() {
+        push("name", name)?;
+    }
+    Ok(path)
+}
+
+/// The path of one object. An empty name would address the whole collection.
+pub(super) fn object_path(
+    resource: Option<&Resource>,
+    namespace: &str,
+    name: &str,
+) -> Result<String, Status> {
+    path(resource, namespace, part("name", name)?)
+}
+
+pub(super) fn resource(group: &str, version: &str, resource: &str) -> Resource {
+    Resource {
+        group: group.into(),
+        version: version.into(),
+        resource: resource.into(),
+    }
+}
+
+/// A part of a path must not become several, or a query.
+fn part<'a>(field: &str, text: &'a str) -> Result<&'a str, Status> {
+    let plain =
+        |character: char| character.is_ascii_alphanumeric() || "-._:~@$!".contains(character);
+    if text.is_empty() {
+        return Err(Status::invalid_argument(format!("{field}: required")));
+    }
+    if text == "." || text == ".." || !text.chars().all(plain) {
+        return Err(Status::invalid_argument(format!(
+            "{field}: {text:?} cannot be part of a path"
+        )));
+    }
+    Ok(text)
+}
+
+/// `path` with the parameters that have a value.
+pub(super) fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
+    let mut uri = path.to_owned();
+    let mut between = '?';
+    for (name, value) in parameters.iter().filter(|(_, value)| !value.is_empty()) {
+        uri.push(between);
+        uri.push_str(name);
+        uri.push('=');
+        for byte in value.bytes() {
+            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+                uri.push(char::from(byte));
+            } else {
+                // Writing to a String does not fail.
+                let _ = write!(uri, "%{byte:02X}");
+            }
+        }
+        between = '&';
+    }
+    uri
+}
+
+/// The value of a boolean query parameter; false leaves it out.
+pub(super) fn flag(set: bool) -> &'static str {
+    if set { "true" } else { "" }
+}
+
+pub(super) fn dry_run(set: bool) -> (&'static str, &'static str) {
+    ("dryRun", if set { "All" } else { "" })
+}
+
+pub(super) fn decode<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, Status> {
+    serde_json::from_slice(json).map_err(|error| Status::internal(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_is_the_path_it_stands_for() {
+        let pods = resource("", "v1", "pods");
+        let apps = resource("apps", "v1", "deployments");
+        let of = |resource, namespace, name| path(Some(resource), namespace, name).unwrap();
+        assert_eq!(of(&pods, "", ""), "/api/v1/pods");
+        assert_eq!(of(&pods, "a", "b"), "/api/v1/namespaces/a/pods/b");
+        assert_eq!(of(&apps, "a", ""), "/apis/apps/v1/namespaces/a/deployments");
+        for (resource, namespace, name) in [
+            (resource("", "v1", "pods/x"), "", ""),
+            (resource("", "..", "pods"), "", ""),
+            (resource("", "v1", "pods"), "a/b", ""),
+            (resource("", "v1", "pods"), "a", "b?dryRun=All"),
+            (resource("", "v1", "pods"), "a", ".."),
+            (resource("", "v1", "pods"), "a", "%2e"),
+            (resource("", "v1", ""), "", ""),
+        ] {
+            let refused = path(Some(&resource), namespace, name).unwrap_err();
+            assert_eq!(refused.code(), Code::InvalidArgument, "{namespace} {name}");
+        }
+        assert_eq!(
+            with_query("/p", &[("a", ""), ("b", "x=1,y!=2"), ("c", "z")]),
+            "/p?b=x%3D1%2Cy%21%3D2&c=z"
+        );
+    }
+}

@@ -1,0 +1,36 @@
+//! A container's log as a gRPC stream: the bytes of `pods/log`, read from the node as fast as the client takes them.
+
+use super::call::{Call, flag, object_path, resource, with_query};
+use caravel_rpc::cluster::v1::{StreamPodLogsRequest, StreamPodLogsResponse};
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::Method;
+use http_body_util::BodyExt as _;
+use tonic::Status;
+
+pub(super) type Logs = BoxStream<'static, Result<StreamPodLogsResponse, Status>>;
+
+pub(super) async fn stream(call: Call, request: StreamPodLogsRequest) -> Result<Logs, Status> {
+    let pods = resource("", "v1", "pods");
+    let pod = object_path(Some(&pods), &request.namespace, &request.name)?;
+    let number = |value: Option<i64>| value.map(|it| it.to_string()).unwrap_or_default();
+    let uri = with_query(
+        &format!("{pod}/log"),
+        &[
+            ("container", &request.container),
+            ("follow", flag(request.follow)),
+            ("previous", flag(request.previous)),
+            ("timestamps", flag(request.timestamps)),
+            ("tailLines", &number(request.tail_lines)),
+            ("sinceSeconds", &number(request.since_seconds)),
+            ("sinceTime", &request.since_time),
+            ("limitBytes", &number(request.limit_bytes)),
+        ],
+    );
+    let body = call.send(Method::GET, uri, None).await?.into_body();
+    let chunks = body.into_data_stream();
+    let chunks = chunks.map_ok(|data| StreamPodLogsResponse { data: data.into() });
+    Ok(chunks
+        .map_err(|error| Status::unavailable(format!("the log was cut off: {error}")))
+        .boxed())
+}

@@ -1,0 +1,106 @@
+//! The CPU and memory usage of pods and nodes over gRPC: `metrics.k8s.io`, with numbers in place of quantities.
+
+use super::call::{Call, decode, path, resource, with_query};
+use caravel_api::Quantity;
+use caravel_rpc::cluster::v1::{
+    ContainerMetrics, ListNodeMetricsRequest, ListPodMetricsRequest, NodeMetrics, PodMetrics, Usage,
+};
+use http::Method;
+use serde::Deserialize;
+use tonic::Status;
+
+/// A PodMetrics, a NodeMetrics, a container of the first, or a list of either.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Sample {
+    metadata: Metadata,
+    name: String,
+    timestamp: Option<String>,
+    usage: Quantities,
+    containers: Option<Vec<Sample>>,
+    items: Option<Vec<Sample>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Metadata {
+    namespace: String,
+    name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Quantities {
+    cpu: String,
+    memory: String,
+}
+
+impl Quantities {
+    fn numbers(&self) -> Option<Usage> {
+        Some(Usage {
+            cpu_nanocores: Quantity::parse(&self.cpu).ok()?.nanos().try_into().ok()?,
+            memory_bytes: Quantity::parse(&self.memory)
+                .ok()?
+                .value()
+                .try_into()
+                .ok()?,
+        })
+    }
+}
+
+async fn samples(
+    call: Call,
+    (plural, namespace, name): (&str, &str, &str),
+    selector: &str,
+) -> Result<Vec<Sample>, Status> {
+    if !name.is_empty() && !selector.is_empty() {
+        return Err(Status::invalid_argument(
+            "only one of name and label_selector can be given",
+        ));
+    }
+    let resource = resource("metrics.k8s.io", "v1beta1", plural);
+    let path = path(Some(&resource), namespace, name)?;
+    let uri = with_query(&path, &[("labelSelector", selector)]);
+    let sample: Sample = decode(&call.bytes(Method::GET, uri, None).await?)?;
+    Ok(match name {
+        "" => sample.items.unwrap_or_default(),
+        _ => vec![sample],
+    })
+}
+
+pub(super) async fn pods(
+    call: Call,
+    request: ListPodMetricsRequest,
+) -> Result<Vec<PodMetrics>, Status> {
+    let container = |container: Sample| ContainerMetrics {
+        usage: container.usage.numbers(),
+        name: container.name,
+    };
+    let pod = |pod: Sample| PodMetrics {
+        namespace: pod.metadata.namespace,
+        name: pod.metadata.name,
+        timestamp: pod.timestamp.unwrap_or_default(),
+        containers: pod
+            .containers
+            .into_iter()
+            .flatten()
+            .map(container)
+            .collect(),
+    };
+    let pods = ("pods", &*request.namespace, &*request.name);
+    let samples = samples(call, pods, &request.label_selector).await?;
+    Ok(samples.into_iter().map(pod).collect())
+}
+
+pub(super) async fn nodes(
+    call: Call,
+    request: ListNodeMetricsRequest,
+) -> Result<Vec<NodeMetrics>, Status> {
+    let node = |node: Sample| NodeMetrics {
+        usage: node.usage.numbers(),
+        name: node.metadata.name,
+        timestamp: node.timestamp.unwrap_or_default(),
+    };
+    let samples = samples(call, ("nodes", "", &request.name), &request.label_selector).await?;
+    Ok(samples.into_iter().map(node).collect())
+}

@@ -1,0 +1,204 @@
+//! Copies of request and response bodies for the audit levels Request and RequestResponse, as JSON and within a limit.
+//!
+//! The bodies themselves pass unchanged. A request's is copied as its handler reads it, so a forbidden request records none.
+
+use crate::connection::body::{self, Body, BoxError};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use http::{HeaderMap, header};
+use http_body::{Body as _, Frame};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use parking_lot::Mutex;
+use serde_json::Value;
+use serde_json::value::RawValue;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The largest body that is recorded, in bytes, as sent and as JSON.
+const MAX_BODY: usize = 256 * 1024;
+/// How long a response is held back for its copy. Only a body from another server takes any time.
+const READ_AHEAD: Duration = Duration::from_secs(1);
+
+/// A body that the record lacks.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Truncated;
+
+type Bounded = Result<Vec<u8>, Truncated>;
+
+pub(super) struct Captured {
+    media_type: String,
+    bytes: Arc<Mutex<Bounded>>,
+}
+
+fn append(copy: &Mutex<Bounded>, frame: &Frame<Bytes>) {
+    let (mut copy, data) = (copy.lock(), frame.data_ref().map_or(&[][..], |it| it));
+    match &mut *copy {
+        Ok(bytes) if bytes.len() + data.len() <= MAX_BODY => bytes.extend_from_slice(data),
+        _ => *copy = Err(Truncated),
+    }
+}
+
+impl Captured {
+    fn new(headers: &HeaderMap) -> Self {
+        let media_type = headers.get(header::CONTENT_TYPE);
+        let media_type = media_type.and_then(|it| it.to_str().ok());
+        let media_type = media_type.and_then(|it| it.split(';').next());
+        Self {
+            media_type: media_type.unwrap_or_default().to_ascii_lowercase(),
+            bytes: Arc::new(Mutex::new(Ok(Vec::new()))),
+        }
+    }
+
+    pub(super) fn of_request(request: &mut http::Request<Body>) -> Self {
+        let captured = Self::new(request.headers());
+        let copy = captured.bytes.clone();
+        let body = std::mem::take(request.body_mut());
+        *request.body_mut() = Copying { body, copy }.boxed_unsync();
+        captured
+    }
+
+    pub(super) async fn of_response(response: &mut http::Response<Body>) -> Self {
+        let captured = Self::new(response.headers());
+        let encoded = response.headers().contains_key(header::CONTENT_ENCODING);
+        if encoded || response.body().size_hint().lower() > MAX_BODY as u64 {
+            *captured.bytes.lock() = Err(Truncated);
+            return captured;
+        }
+        let (mut body, mut read) = (std::mem::take(response.body_mut()), Vec::new());
+        let whole = async {
+            while let Some(frame) = body.frame().await {
+                let copied = frame.as_ref().map(|it| append(&captured.bytes, it)).is_ok();
+                read.push(frame);
+                if !copied || captured.bytes.lock().is_err() {
+                    return false;
+                }
+            }
+            true
+        };
+        let whole = tokio::time::timeout(READ_AHEAD, whole).await == Ok(true);
+        *response.body_mut() = match &mut *captured.bytes.lock() {
+            Ok(bytes) if whole => body::full(bytes.clone()),
+            copy => {
+                *copy = Err(Truncated);
+                let frames = stream::iter(read).chain(BodyStream::new(body));
+                StreamBody::new(frames).boxed_unsync()
+            }
+        };
+        captured
+    }
+
+    /// `None` if it is empty or cannot be decoded.
+    pub(super) fn json(self, omit_managed: bool) -> Result<Option<Box<RawValue>>, Truncated> {
+        let bytes = std::mem::replace(&mut *self.bytes.lock(), Err(Truncated))?;
+        let json = match self.media_type.trim() {
+            _ if bytes.is_empty() => None,
+            caravel_protobuf::MEDIA_TYPE => caravel_protobuf::to_json(&bytes, 4 * MAX_BODY).ok(),
+            yaml if yaml.ends_with("yaml") => caravel_yaml::to_json(&bytes, &|_| false).ok(),
+            _ => Some(bytes),
+        };
+        if json.as_ref().is_some_and(|json| json.len() > MAX_BODY) {
+            return Err(Truncated);
+        }
+        // Decoding validates it and removes the line breaks that would split the record.
+        let Some(mut value) = json.and_then(|json| serde_json::from_slice(&json).ok()) else {
+            return Ok(None);
+        };
+        if omit_managed {
+            remove_managed_fields(&mut value);
+        }
+        Ok(serde_json::value::to_raw_value(&value).ok())
+    }
+}
+
+/// From an object, the items of a list, or the rows of a table.
+fn remove_managed_fields(value: &mut Value) {
+    let remove = |object: Option<&mut Value>| {
+        if let Some(Value::Object(metadata)) = object.and_then(|it| it.get_mut("metadata")) {
+            metadata.remove("managedFields");
+        }
+    };
+    for (list, object) in [("items", ""), ("rows", "/object")] {
+        let items = value.get_mut(list).and_then(Value::as_array_mut);
+        for item in items.into_iter().flatten() {
+            remove(item.pointer_mut(object));
+        }
+    }
+    remove(Some(value));
+}
+
+struct Copying {
+    body: Body,
+    copy: Arc<Mutex<Bounded>>,
+}
+
+impl http_body::Body for Copying {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: std::pin::Pin<&mut Self>,
+        context: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let polled = std::pin::Pin::new(&mut self.body).poll_frame(context);
+        if let std::task::Poll::Ready(Some(Ok(frame))) = &polled {
+            append(&self.copy, frame);
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> http_body::SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A body of unknown length, in small frames.
+    fn streamed(text: &str) -> Body {
+        let frames = text.as_bytes().chunks(1000);
+        let frames = frames.map(|it| Ok(Frame::data(Bytes::copy_from_slice(it))));
+        StreamBody::new(stream::iter(frames.collect::<Vec<_>>())).boxed_unsync()
+    }
+
+    #[tokio::test]
+    async fn a_body_passes_unchanged_and_is_recorded_as_one_line_of_json() {
+        let long = format!("\"{}\"", "x".repeat(MAX_BODY));
+        let managed = r#"{"metadata":{"managedFields":[]}}"#;
+        let list = format!(r#"{{"items":[{managed}],"rows":[{{"object":{managed}}}]}}"#);
+        let bare = r#"{"items":[{"metadata":{}}],"rows":[{"object":{"metadata":{}}}]}"#;
+        #[rustfmt::skip]
+        let cases = [
+            ("application/json", "{\n\"a\": 1\n}", Ok(Some(r#"{"a":1}"#))),
+            ("application/apply-patch+yaml; charset=utf-8", "a: 1\n", Ok(Some(r#"{"a":1}"#))),
+            ("application/json", managed, Ok(Some(r#"{"metadata":{}}"#))),
+            ("application/json", &list, Ok(Some(bare))),
+            ("application/json", "{}\n{\"forged\": 1}", Ok(None)),
+            ("application/yaml", "", Ok(None)),
+            ("application/json", &long, Err(&Truncated)),
+        ];
+        for (media_type, sent, expected) in cases {
+            let request = http::Request::builder().header("content-type", media_type);
+            let mut request = request.body(streamed(sent)).unwrap();
+            let response = http::Response::builder().header("content-type", media_type);
+            let mut response = response.body(streamed(sent)).unwrap();
+            for (captured, body) in [
+                (Captured::of_request(&mut request), request.into_body()),
+                (
+                    Captured::of_response(&mut response).await,
+                    response.into_body(),
+                ),
+            ] {
+                assert_eq!(body.collect().await.unwrap().to_bytes(), sent);
+                let json = captured.json(true);
+                let json = json.as_ref().map(|it| it.as_deref().map(RawValue::get));
+                assert_eq!(json, expected, "{media_type}");
+            }
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! The audit policy file, and the level at which it records a request. Pure.
+//!
+//! Upstream: apiserver/pkg/audit/policy and apiserver/pkg/apis/audit/validation. Unlike upstream, an unknown field is an error:
+//! a misspelled condition would widen its rule to every request.
+
+use crate::request::info::RequestInfo;
+use caravel_api::{FieldError, FieldErrors, Path, names};
+use caravel_auth::UserInfo;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+const LEVELS: [&str; 4] = ["None", "Metadata", "Request", "RequestResponse"];
+const STAGES: [&str; 4] = [
+    "RequestReceived",
+    "ResponseStarted",
+    "ResponseComplete",
+    "Panic",
+];
+
+/// In the order of [`LEVELS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(crate) enum Level {
+    None,
+    Metadata,
+    Request,
+    RequestResponse,
+}
+
+/// In the order of [`STAGES`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) enum Stage {
+    RequestReceived,
+    ResponseStarted,
+    ResponseComplete,
+    Panic,
+}
+
+/// What is recorded of one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Verdict {
+    pub level: Level,
+    omitted: [bool; 4],
+    pub omit_managed_fields: bool,
+}
+
+impl Verdict {
+    /// For every request, when there is no policy file.
+    pub(crate) const DEFAULT: Self = Self {
+        level: Level::Metadata,
+        omitted: [true, false, false, false],
+        omit_managed_fields: false,
+    };
+
+    pub(crate) fn records(&self, stage: Stage) -> bool {
+        self.level != Level::None && !self.omitted[stage as usize]
+    }
+}
+
+/// An `audit.k8s.io/v1` Policy.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct AuditPolicy {
+    api_version: String,
+    kind: String,
+    #[serde(rename = "metadata")]
+    _metadata: Option<IgnoredAny>,
+    rules: Vec<Rule>,
+    omit_stages: Vec<String>,
+    omit_managed_fields: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct Rule {
+    level: String,
+    users: Vec<String>,
+    user_groups: Vec<String>,
+    verbs: Vec<String>,
+    resources: Vec<GroupResources>,
+    namespaces: Vec<String>,
+    #[serde(rename = "nonResourceURLs")]
+    non_resource_urls: Vec<String>,
+    omit_stages: Vec<String>,
+    omit_managed_fields: Option<bool>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct GroupResources {
+    group: String,
+    resources: Vec<String>,
+    resource_names: Vec<String>,
+}
+
+impl AuditPolicy {
+    /// Parses and validates YAML or JSON.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let policy: Self =
+            caravel_yaml::from_str(text).map_err(|error| format!("failed decoding: {error}"))?;
+        let (kind, version) = (&policy.kind, &policy.api_version);
+        if kind != "Policy" || version != "audit.k8s.io/v1" {
+            return Err(format!(
+                "failed decoding: no kind {kind:?} is registered for version {version:?}; expected Policy in audit.k8s.io/v1"
+            ));
+        }
+        let mut errors = FieldErrors::new();
+        validate_stages(&policy.omit_stages, &Path::root(), &mut errors);
+        for (index, rule) in policy.rules.iter().enumerate() {
+            rule.validate(&Path::new("rules").index(index), &mut errors);
+        }
+        match (errors.is_empty(), policy.rules.is_empty()) {
+            (false, _) => Err(errors.message()),
+            (_, true) => Err("loaded illegal policy with 0 rules".to_owned()),
+            _ => Ok(policy),
+        }
+    }
+
+    /// By the first rule that matches. There is no `user` before authentication, or if it failed.
+    pub(crate) fn verdict(&self, user: Option<&UserInfo>, info: &RequestInfo) -> Verdict {
+        let rule = self.rules.iter().find(|rule| rule.matches(user, info));
+        let own = rule.iter().flat_map(|rule| &rule.omit_stages);
+        let omitted = own.chain(&self.omit_stages);
+        Verdict {
+            level: match rule.map(|rule| rule.level.as_str()) {
+                Some("Metadata") => Level::Metadata,
+                Some("Request") => Level::Request,
+                Some("RequestResponse") => Level::RequestResponse,
+                _ => Level::None,
+            },
+            omitted: STAGES.map(|stage| omitted.clone().any(|it| it == stage)),
+            omit_managed_fields: (rule.and_then(|rule| rule.omit_managed_fields))
+                .unwrap_or(self.omit_managed_fields),
+        }
+    }
+}
+
+/// An empty list matches everything.
+fn any<T>(list: &[T], matches: impl Fn(&T) -> bool) -> bool {
+    list.is_empty() || list.iter().any(matches)
+}
+
+impl Rule {
+    fn matches(&self, user: Option<&UserInfo>, info: &RequestInfo) -> bool {
+        let path = |pattern: &String| match pattern.strip_suffix('*') {
+            Some(prefix) => !info.is_resource && info.path.starts_with(prefix),
+            None => !info.is_resource && info.path == *pattern,
+        };
+        any(&self.users, |it| user.is_some_and(|user| user.name == *it))
+            && any(&self.user_groups, |it| user.is_some_and(|u| u.in_group(it)))
+            && any(&self.verbs, |it| info.verb == *it)
+            && any(&self.namespaces, |it| {
+                info.is_resource && info.namespace == *it
+            })
+            && any(&self.resources, |it| info.is_resource && it.matches(info))
+            && any(&self.non_resource_urls, path)
+    }
+
+    fn validate(&self, at: &Path, errors: &mut FieldErrors) {
+        match self.level.as_str() {
+            "" => errors.push(FieldError::required(&at.child("level"), "")),
+            level if LEVELS.contains(&level) => {}
+            level => errors.push(FieldError::not_supported(
+                &at.child("level"),
+                level,
+                &LEVELS,
+            )),
+        }
+        let (urls, list) = (&self.non_resource_urls, at.child("nonResourceURLs"));
+        for (index, url) in urls.iter().enumerate().filter(|(_, url)| *url != "*") {
+            let mut invalid = |why| {
+                errors.push(FieldError::invalid(&list.index(index), url.as_str(), why));
+            };
+            if !url.starts_with('/') {
+                invalid("non-resource URL rules must begin with a '/' character");
+            }
+            if url.strip_suffix('*').unwrap_or(url).contains('*') {
+                invalid("non-resource URL wildcards '*' must be the final character of the rule");
+            }
+        }
+        for given in &self.resources {
+            let (group, at) = (given.group.as_str(), at.child("resources"));
+            let problems = names::dns_subdomain(group).join(",");
+            if !matches!(group, "" | "*") && !problems.is_empty() {
+                errors.push(FieldError::invalid(&at.child("group"), group, problems));
+            }
+            if !given.resource_names.is_empty() && given.resources.is_empty() {
+                errors.push(FieldError::invalid(
+                    &at.child("resourceNames"),
+                    given.resource_names.clone(),
+                    "using resourceNames requires at least one resource",
+                ));
+            }
+        }
+        validate_stages(&self.omit_stages, at, errors);
+        if !(urls.is_empty() || self.resources.is_empty() && self.namespaces.is_empty()) {
+            let why = "rules cannot apply to both regular resources and non-resource URLs";
+            errors.push(FieldError::invalid(&list, urls.clone(), why));
+        }
+    }
+}
+
+impl GroupResources {
+    fn matches(&self, info: &RequestInfo) -> bool {
+        let (resource, subresource) = (info.resource.as_str(), info.subresource.as_str());
+        let named = |pattern: &String| match pattern.split_once('/') {
+            None => pattern == "*" || (pattern == resource && subresource.is_empty()),
+            Some((name, "*")) => name == resource,
+            Some((name, sub)) => {
+                (name == "*" || name == resource) && !sub.is_empty() && sub == subresource
+            }
+        };
+        (self.group == "*" || self.group == info.group)
+            && any(&self.resources, named)
+            && any(&self.resource_names, |it| info.name == *it)
+    }
+}
+
+fn validate_stages(stages: &[String], at: &Path, errors: &mut FieldErrors) {
+    for (index, stage) in stages.iter().enumerate() {
+        if !STAGES.contains(&stage.as_str()) {
+            let why = format!("allowed stages are {}", STAGES.join(","));
+            let at = at.child("omitStages").index(index);
+            errors.push(FieldError::invalid(&at, stage.as_str(), why));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::query::Query;
+
+    fn parse(rest: &str) -> Result<AuditPolicy, String> {
+        AuditPolicy::parse(&format!(
+            "apiVersion: audit.k8s.io/v1\nkind: Policy\n{rest}"
+        ))
+    }
+
+    fn verdict(policy: &str, user: Option<&UserInfo>, path: &str) -> Verdict {
+        let catalog = caravel_api::Catalog::built_in();
+        let info = RequestInfo::parse(&http::Method::GET, path, &Query::parse(None), &catalog);
+        parse(policy).unwrap().verdict(user, &info)
+    }
+
+    #[test]
+    fn a_rule_matches_if_all_its_conditions_do() {
+        let (pod, log) = (
+            "/api/v1/namespaces/a/pods/p",
+            "/api/v1/namespaces/a/pods/p/log",
+        );
+        let jane = UserInfo::new("jane", &["dev"]);
+        #[rustfmt::skip]
+        let cases = [
+            ("users: [jane], userGroups: [ops, dev], verbs: [get]", pod, true),
+            ("users: [jane], verbs: [list]", pod, false),
+            ("userGroups: [ops]", pod, false),
+            ("namespaces: [a]", pod, true),
+            ("namespaces: ['']", "/api/v1/nodes", true),
+            ("namespaces: ['']", "/version", false),
+            ("resources: [{group: ''}]", log, true),
+            ("resources: [{group: ''}]", "/version", false),
+            ("resources: [{group: apps}]", pod, false),
+            ("resources: [{group: '*', resources: ['*']}]", log, true),
+            ("resources: [{resources: [pods]}]", log, false),
+            ("resources: [{resources: [pods/log]}]", log, true),
+            ("resources: [{resources: ['*/log']}]", log, true),
+            ("resources: [{resources: ['*/log']}]", pod, false),
+            ("resources: [{resources: ['pods/*']}]", pod, true),
+            ("resources: [{resources: [pods], resourceNames: [q]}]", pod, false),
+            ("nonResourceURLs: ['/healthz*']", "/healthz/ping", true),
+            ("nonResourceURLs: [/healthz]", "/healthz/ping", false),
+            ("nonResourceURLs: ['*']", pod, false),
+        ];
+        for (conditions, path, matches) in cases {
+            let policy = format!("rules: [{{level: Request, {conditions}}}]");
+            let level = verdict(&policy, Some(&jane), path).level;
+            assert_eq!(level == Level::Request, matches, "{conditions} {path}");
+            assert_eq!(level == Level::None, !matches);
+        }
+    }
+
+    #[test]
+    fn the_first_rule_decides_and_adds_to_the_policy() {
+        let policy =
+            "metadata: {name: a}\nomitStages: [RequestReceived]\nomitManagedFields: true\nrules:
+          - {level: Request, users: [jane], omitStages: [Panic], omitManagedFields: false}
+          - {level: Metadata}";
+        let jane = verdict(policy, Some(&UserInfo::new("jane", &[])), "/");
+        assert_eq!(jane.omitted, [true, false, false, true]);
+        assert!(jane.level == Level::Request && !jane.omit_managed_fields);
+        let unknown = verdict(policy, None, "/");
+        assert!(unknown.level == Level::Metadata && unknown.omit_managed_fields);
+        assert!(unknown.records(Stage::Panic) && !unknown.records(Stage::RequestReceived));
+    }
+
+    #[test]
+    fn invalid_policies() {
+        #[rustfmt::skip]
+        let cases = [
+            ("", "loaded illegal policy with 0 rules"),
+            ("rules: [{}]", "rules[0].level: Required value"),
+            ("rules: [{level: All}]", "rules[0].level: Unsupported value: \"All\""),
+            ("rules: [{level: None, user: [a]}]", "unknown field `user`"),
+            ("omitStages: [x]", "omitStages[0]: Invalid value: \"x\": allowed stages are RequestReceived,"),
+            ("rules: [{level: None, nonResourceURLs: [a]}]", "must begin with a '/'"),
+            ("rules: [{level: None, nonResourceURLs: ['/*/a']}]", "must be the final character"),
+            ("rules: [{level: None, nonResourceURLs: [/a], namespaces: [a]}]", "cannot apply to both"),
+            ("rules: [{level: None, resources: [{group: a/v1}]}]", "rules[0].resources.group: Invalid"),
+            ("rules: [{level: None, resources: [{resourceNames: [a]}]}]", "at least one resource"),
+        ];
+        for (policy, expected) in cases {
+            let error = parse(policy).unwrap_err();
+            assert!(error.contains(expected), "{policy}: {error}");
+        }
+    }
+}

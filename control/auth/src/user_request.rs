@@ -1,0 +1,49 @@
+//! A certificate signing request for a user with any number of groups (RFC 2986).
+//!
+//! It is encoded here because rcgen's subjects hold only one attribute of each type, and so one group.
+
+use rcgen::{KeyPair, PublicKeyData as _, SigningKey as _};
+use x509_parser::asn1_rs::{Any, Class, Header, Length, Tag, ToDer as _};
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+const COMMON_NAME: &[u8] = &[0x55, 4, 3];
+const ORGANIZATION: &[u8] = &[0x55, 4, 10];
+const ECDSA_WITH_SHA256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
+const NO_ATTRIBUTES: &[u8] = &[0xa0, 0];
+
+/// A new P-256 key and a request for it, both in PEM.
+pub fn create(user: &str, groups: &[String]) -> Result<(String, String), Failure> {
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let groups = groups.iter().map(|group| (ORGANIZATION, group.as_str()));
+    let mut subject = Vec::new();
+    for (oid, value) in groups.chain([(COMMON_NAME, user)]) {
+        let value = der(Tag::Utf8String, &[value.as_bytes()])?;
+        let attribute = der(Tag::Sequence, &[&der(Tag::Oid, &[oid])?, &value])?;
+        subject.extend(der(Tag::Set, &[&attribute])?);
+    }
+    let (version, subject) = (
+        der(Tag::Integer, &[&[0]])?,
+        der(Tag::Sequence, &[&subject])?,
+    );
+    let public = key.subject_public_key_info();
+    let info = der(Tag::Sequence, &[&version, &subject, &public, NO_ATTRIBUTES])?;
+    let algorithm = der(Tag::Sequence, &[&der(Tag::Oid, &[ECDSA_WITH_SHA256])?])?;
+    let signature = der(Tag::BitString, &[&[0], &key.sign(&info)?])?;
+    let request = der(Tag::Sequence, &[&info, &algorithm, &signature])?;
+    Ok((key.serialize_pem(), pem(&request)))
+}
+
+fn der(tag: Tag, parts: &[&[u8]]) -> Result<Vec<u8>, Failure> {
+    let (content, constructed) = (parts.concat(), tag == Tag::Sequence || tag == Tag::Set);
+    let length = Length::Definite(content.len());
+    let header = Header::new(Class::Universal, constructed, tag, length);
+    Ok(Any::new(header, &content).to_der_vec()?)
+}
+
+fn pem(der: &[u8]) -> String {
+    use base64::Engine as _;
+    let line = |bytes| base64::engine::general_purpose::STANDARD.encode(bytes) + "\n";
+    let lines: String = der.chunks(48).map(line).collect();
+    format!("-----BEGIN CERTIFICATE REQUEST-----\n{lines}-----END CERTIFICATE REQUEST-----\n")
+}
