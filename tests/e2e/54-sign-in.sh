@@ -41,7 +41,7 @@ own_lab --nodes 1 --server-config "oidc-issuer-url: $issuer" --server-config 'oi
   --server-config 'oidc-required-claim: [email=jane@example.com]' \
   --server-config "audit-log-path: $dir/audit.log" --server-config "audit-policy-file: $dir/policy.yaml"
 clean() { # EXIT-STATUS
-  cat "$dir"/*/pid 2> /dev/null | xargs -r kill 2> /dev/null || true
+  cat "$dir"/*/pid 2> /dev/null | xargs -r kill -KILL 2> /dev/null || true
   leave_own_lab "$1"
   rm -rf "$dir"
 }
@@ -141,12 +141,17 @@ has "$(relay "\"refreshToken\": \"$(printf '%40000s' '')\"")" '"code":413'
 is "$(code /ui/oidc/token --data '{}')" 415
 ok "the web UI's relay redeems a code and a refresh token, at configured providers only"
 
-kill "$(< "$dir/one/pid")" && rm "$dir/one/pid"
-is "$(code /api --header "Authorization: Bearer $old")" 401
+kill -STOP "$(< "$dir/one/pid")"
+code /api --header "Authorization: Bearer $old" > "$dir/waited" &
+waiting=$!
+whoami "$token" > /dev/null
+kill -KILL "$(< "$dir/one/pid")" && rm "$dir/one/pid"
+wait "$waiting"
+is "$(< "$dir/waited")" 401
 whoami "$token" > /dev/null
 has "$(relay '"refreshToken": "a"')" 'is unavailable'
 has "$(http '/ui/oidc/token?[1-100]' --data '{}')" 'too many sign-in requests'
-ok "while the provider is down, its cached keys work; the relay is rate-limited"
+ok "while the provider hangs or is down, its cached keys work; the relay is rate-limited"
 
 "$CARAVEL" kubeconfig --kubeconfig "$KUBECONFIG" --user joe --group ops --group qa --group 'équipe 3' --ttl 1h > "$dir/joe"
 joe() { kubectl --kubeconfig "$dir/joe" "$@"; }
@@ -197,10 +202,13 @@ has "$(redeem "$verifier")" idToken
 ok "a configuration file, with anonymous paths and a client secret"
 
 other=$(IDP=two provider token '{"aud": "b", "groups": ["x"]}')
+cp "$dir/two/jwk" "$dir/jwk" && printf '"%2000000s"' '' > "$dir/two/jwk"
 configure 'it["jwt"].append(b)
 b["issuer"] |= {"audiences": ["a", "b"], "audienceMatchPolicy": "MatchAny", "discoveryURL": b["issuer"]["url"] + "/.well-known/openid-configuration"}
 b["claimMappings"] = {"username": {"expression": "\"two:\" + claims.sub"}, "groups": {"expression": "claims.groups"}}
 b["userValidationRules"] = [{"expression": "user.groups.all(g, !g.startsWith(\"system:\"))", "message": "reserved group"}]'
+eventually 60 logged 'the response is larger than'
+mv "$dir/jwk" "$dir/two/jwk"
 eventually 60 shows 'two:1001 ["x",' whoami "$other"
 rejected "$(IDP=two provider token '{"aud": "a", "groups": ["system:masters"]}')" 'reserved group'
 is "$(code /api --header "Authorization: Bearer $(IDP=two provider token "{\"iss\": \"$issuer\"}")")" 401 "another issuer's key"

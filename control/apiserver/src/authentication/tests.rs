@@ -240,3 +240,20 @@ fn a_signature_needs_the_key_with_its_id_and_curve() {
         }
     }
 }
+
+/// Signed by OpenSSL.
+#[test]
+fn es512() {
+    let x =
+        "AH9e95VlYqPEKVpzm5Dr66KQn2mdhzYsdtyvwSvGV2sEaVDmvVFokaioGQRltawPTZ70S-uh7kWGtYZlTcuQUdef";
+    let y =
+        "AYf8nRXsdEEPoZSTaZK8JvqUG_GcgdkqjmO7XwmViX2qVv0sgMAMsF2iWQ9Aj1FQl02MWFfcFl1His8r694U7ZBX";
+    let signature = "ADSVEAE9OwzWJ__IVHXB0BP2NBcn_lQWROo8pQG3S9-kbjwl5je-ds9nRMeKzfbGXISPJh1Xv6J2sfEmpGzTVILyAbkA2hf6R7z8KDwbM55Kg7OvHGjQbwdzZsxw7qlewWSdxhWhTG4lznOZzLGvc-cQNa6kWi8YFcGFHIkrz-NVUOlD";
+    let keys = json!({"keys": [{"kty": "EC", "crv": "P-521", "x": x, "y": y}]});
+    let keys = KeySet::parse(keys.to_string().as_bytes()).unwrap();
+    for (claims, valid) in [(json!({}), true), (json!({"a": 1}), false)] {
+        let signed = message(&json!({"alg": "ES512"}), &claims);
+        let text = format!("{signed}.{signature}");
+        assert_eq!(keys.verifies(&Token::parse(&text).unwrap()), valid);
+    }
+}
