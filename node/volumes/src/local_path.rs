@@ -168,6 +168,14 @@ mod tests {
     }
 
     #[test]
+    fn a_released_root_is_recognized() {
+        let disk = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/local-path");
+        let root = disk.join(DIRECTORY);
+        assert!(is_marked(&root) && !is_marked(&disk));
+        assert!(place(&root, "pvc-kept").unwrap().join("word").is_file());
+    }
+
+    #[test]
     fn each_volume_is_purged_by_itself() {
         let root = tempfile::tempdir().unwrap();
         for name in ["pvc-1", "pvc-2"] {

@@ -165,3 +165,21 @@ fn unused_id(file: &File) -> io::Result<u32> {
 
 const _: () = assert!(size_of::<Status>() == 160 && size_of::<Limits>() == 72);
 const _: () = assert!(size_of::<Attributes>() == 28);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_released_volume_keeps_its_project() {
+        // As `getfattr --dump` prints it, since git stores no attributes.
+        let dump = include_str!("../../../tests/upgrade/local-path/attributes");
+        let (name, value) = dump.lines().find_map(|it| it.split_once('=')).unwrap();
+        let volume = tempfile::tempdir().unwrap();
+        let directory = File::open(volume.path()).unwrap();
+        assert_eq!(assigned(&directory), None);
+        let value = value.trim_matches('"').as_bytes();
+        fsetxattr(&directory, name, value, XattrFlags::empty()).unwrap();
+        assert_eq!(assigned(&directory), Some(1_873_452_109));
+    }
+}
