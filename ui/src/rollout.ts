@@ -1,6 +1,6 @@
 // A workload's revisions, the progress of its rollout, and the patch that rolls it back. Pure. Upstream: kubectl's polymorphichelpers.
 
-import type { ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet } from "kubernetes-types/apps/v1";
+import type { DaemonSet, Deployment, ReplicaSet, StatefulSet } from "kubernetes-types/apps/v1";
 import type { PodTemplateSpec } from "kubernetes-types/core/v1";
 import type { KubeObject } from "./api/resources";
 import type { Tone } from "./format";
@@ -23,7 +23,7 @@ export function revisionOf(owner: KubeObject, child: KubeObject): Revision {
   const { creationTimestamp: created, annotations = {} } = child.metadata ?? {};
   const cause = annotations[CAUSE] ?? "";
   if (owner.kind !== "Deployment") {
-    const { revision, data } = child as ControllerRevision;
+    const { revision, data } = child as { revision: number; data?: StatefulSet };
     const images = imagesOf(data?.spec?.template);
     return {
       number: revision,

@@ -1,9 +1,9 @@
 // The findings of `caravel doctor`.
 
 import { useRequest } from "../api/poll";
-import { printable } from "../format";
 import { Badge } from "../widgets/Badge";
 import { Problem } from "../widgets/Problem";
+import { Prose } from "../widgets/Prose";
 import { Section } from "../widgets/Section";
 
 const SHOWN = 50;
@@ -29,8 +29,10 @@ export function Doctor() {
           <li key={it.message}>
             <Badge text={it.severity} tone={it.severity === "problem" ? "bad" : "warn"} />
             <div>
-              {printable(it.message)}
-              <p class="muted">{printable(it.remedy)}</p>
+              <Prose text={it.message} />
+              <p class="muted">
+                <Prose text={it.remedy} />
+              </p>
             </div>
           </li>
         ))}

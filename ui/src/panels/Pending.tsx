@@ -63,9 +63,7 @@ export function Pending({ pod }: { pod: Pod }) {
                 </td>
                 <td>
                   {it.advice.map((advice) => (
-                    <p key={advice} class="sentence">
-                      {printable(advice)}
-                    </p>
+                    <p key={advice}>{printable(advice)}</p>
                   ))}
                 </td>
               </tr>

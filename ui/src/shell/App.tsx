@@ -2,7 +2,8 @@
 
 import { useEffect, useErrorBoundary, useRef, useState } from "preact/hooks";
 import { usePolled } from "../api/poll";
-import { type Catalog, discover } from "../api/resources";
+import { discover } from "../api/discovery";
+import type { Catalog } from "../api/resources";
 import { outage, session } from "../api/session";
 import { ListPage } from "../pages/ListPage";
 import { ObjectPage } from "../pages/ObjectPage";

@@ -4,7 +4,7 @@ import { FitAddon } from "@xterm/addon-fit";
 import { Terminal } from "@xterm/xterm";
 import { asApiError, send, socket } from "../api/client";
 import { untilClosed } from "../api/session";
-import { strictDocument } from "./styles";
+import { routeStyles } from "./styles";
 
 const [STDIN, STDOUT, STATUS, RESIZE] = [0, 1, 3, 4];
 const COMMAND = ["sh", "-c", "export TERM=xterm-256color; command -v bash > /dev/null && exec bash; exec sh"];
@@ -16,10 +16,9 @@ export async function runShell(
   container: string,
   signal: AbortSignal,
 ): Promise<string> {
-  const styles = strictDocument();
+  const restore = routeStyles();
   const { fontFamily, backgroundColor } = getComputedStyle(element);
   const terminal = new Terminal({
-    documentOverride: styles.document,
     fontFamily,
     fontSize: 13,
     scrollback: 5000,
@@ -37,7 +36,7 @@ export async function runShell(
   signal.addEventListener("abort", () => {
     observer.disconnect();
     terminal.dispose();
-    styles.dispose();
+    restore();
   });
 
   const path = `${podPath}/exec?${COMMAND.map((it) => `command=${encodeURIComponent(it)}`).join("&")}`;

@@ -1,10 +1,11 @@
 // xterm.js writes <style> elements and style attributes, which the content security policy forbids. The CSS object model is allowed.
 
-/** A stand-in for `document` whose elements route their styles there, and the way to remove those styles. */
-export function strictDocument(): { document: Document; dispose: () => void } {
+/** Makes new elements route their styles there, until the returned function is called. xterm.js's `documentOverride` misses some. */
+export function routeStyles(): () => void {
+  const create = document.createElement.bind(document);
   const sheets = new Set<CSSStyleSheet>();
   const createElement = (tag: string): HTMLElement => {
-    const element = document.createElement(tag === "style" ? "template" : tag);
+    const element = create(tag === "style" ? "template" : tag);
     if (tag === "style") {
       const sheet = new CSSStyleSheet();
       sheets.add(sheet);
@@ -17,10 +18,9 @@ export function strictDocument(): { document: Document; dispose: () => void } {
     }
     return element;
   };
-  const get = (target: Document, key: PropertyKey): unknown => {
-    const value: unknown = key === "createElement" ? createElement : Reflect.get(target, key);
-    return typeof value === "function" ? value.bind(target) : value;
+  Object.defineProperty(document, "createElement", { value: createElement, configurable: true });
+  return () => {
+    Reflect.deleteProperty(document, "createElement");
+    document.adoptedStyleSheets = document.adoptedStyleSheets.filter((it) => !sheets.has(it));
   };
-  const dispose = () => (document.adoptedStyleSheets = document.adoptedStyleSheets.filter((it) => !sheets.has(it)));
-  return { document: new Proxy(document, { get }), dispose };
 }

@@ -29,7 +29,7 @@ const created = (row: Row) => row.object.metadata?.creationTimestamp ?? "";
 export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boolean): Field[] {
   const fields: Omit<Field, "width">[] = [];
   for (const [index, { name, description, format, priority }] of columns.entries()) {
-    if (priority && !wide) continue;
+    if (priority && (!wide || rows.every((row) => row.cells[index] === "<none>"))) continue;
     const role =
       format === "name" ? "link" : name === "Age" ? "age" : /^(Status|Phase|Type)$/.test(name) ? "status" : undefined;
     fields.push({ name, description, role, value: role === "link" ? nameOf : (row) => row.cells[index] });

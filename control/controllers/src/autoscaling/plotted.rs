@@ -94,7 +94,7 @@ pub(super) fn reason(status: &HorizontalPodAutoscalerStatus, why: Option<&str>) 
     match (why, limited) {
         (Some(why), Some(limited)) => format!("{why}; {limited}"),
         (Some(why), None) => why.to_owned(),
-        (None, _) => (failed.or(inactive).or(stabilized).or(limited))
+        (None, _) => (failed.or(inactive).or(limited).or(stabilized))
             .unwrap_or("the metrics ask for the current number of replicas")
             .to_owned(),
     }
@@ -155,7 +155,8 @@ mod tests {
                 Some("cpu above target"),
                 "cpu above target; TooManyReplicas",
             ),
-            (vec![limited, stabilized], None, "ScaleDownStabilized"),
+            (vec![stabilized], None, "ScaleDownStabilized"),
+            (vec![limited, stabilized], None, "TooManyReplicas"),
             (
                 vec![limited, stabilized, inactive],
                 None,

@@ -110,8 +110,10 @@ impl Timeline {
         at: u32,
     ) {
         let current = status.current_replicas.unwrap_or(0);
+        // Zero until a metric could be read.
+        let desired = Some(status.desired_replicas).filter(|it| *it > 0);
         self.replicas
-            .push(at, current as f32, status.desired_replicas as f32);
+            .push(at, current as f32, desired.unwrap_or(current) as f32);
         let mut before = std::mem::take(&mut self.metrics);
         let specs = hpa.spec.metrics.iter().flatten().take(MAX_METRICS);
         for (index, spec) in specs.enumerate() {

@@ -1,0 +1,156 @@
+// Every page, as the administrator through `caravel ui`. LINK is the link that it gave to the browser; the objects are in objects.yaml.
+
+import assert from "node:assert/strict";
+import type { Page } from "playwright-core";
+import { browse, env, kubectl, open, press, region, run, sees, until } from "./browser";
+
+const MARKUP = "<img src=x onerror=alert(1)>";
+const lab = (verb: string) => run(env("CARAVEL"), ["lab", verb, "--dir", env("LAB"), "server-1"]);
+const web = (path: string) => kubectl(`get deployment web -o jsonpath={${path}}`);
+
+async function confirm(page: Page, verb: string, fill?: () => Promise<void>) {
+  await press(page, verb);
+  await fill?.();
+  await press(page.getByRole("dialog"), verb);
+  await page.getByRole("dialog").waitFor({ state: "detached" });
+}
+
+await browse([new URL(env("LINK")).origin], {
+  "the overview shows the quorum, nodes and findings": async (page) => {
+    await page.goto(env("LINK"));
+    await sees(region(page, "Servers"), "leader");
+    await sees(region(page, "Doctor"), /backup/);
+    await region(page, "Nodes")
+      .getByRole("row", { name: /node-2 Ready .*B of / })
+      .waitFor();
+    assert.doesNotMatch(page.url(), /ticket|key/);
+  },
+  "another tab is signed in too": async (page) => {
+    const other = await page.context().newPage();
+    await other.goto(page.url());
+    await sees(region(other, "Servers"), "leader");
+    await other.close();
+  },
+  "a table is live, paged and draws only the rows in view": async (page) => {
+    await page.keyboard.press("Control+k");
+    await page.getByRole("combobox", { name: "Kind" }).fill("cm");
+    await page.keyboard.press("Enter");
+    await page.getByLabel("Namespace").selectOption("many");
+    await page.getByRole("heading", { name: "ConfigMaps 601", exact: true }).waitFor();
+    assert.ok((await page.locator("tbody tr").count()) < 100);
+    kubectl("-n many create configmap zz-new --from-literal=a=b");
+    await page.getByRole("heading", { name: "ConfigMaps 602", exact: true }).waitFor();
+    await page.getByRole("heading").click();
+    for (const key of ["/", "ArrowDown", "End"]) await page.keyboard.press(key);
+    await until("the last row has the focus", async () => (await page.locator(":focus").textContent()) === "zz-new");
+    assert.match(await page.locator("tr:focus-within").innerText(), /zz-new\s+1\s/);
+    kubectl("-n many delete configmap zz-new");
+    await page.getByRole("heading", { name: "ConfigMaps 601", exact: true }).waitFor();
+    await page.getByRole("searchbox").fill("c-599");
+    await until("one row is left", async () => (await page.locator("tbody tr").count()) === 1);
+  },
+  "custom resources have their columns, and markup stays text": async (page) => {
+    await open(page, "#/sails.example.com");
+    await page.getByRole("columnheader", { name: "Cloth" }).waitFor();
+    await page.getByRole("cell", { name: MARKUP }).waitFor();
+    await open(page, "#/clusterroles.rbac.authorization.k8s.io?q=onerror");
+    await page.getByRole("link", { name: MARKUP }).click();
+    await page.getByRole("heading", { name: MARKUP }).waitFor();
+    await sees(region(page, "Events"), "No recent events.");
+    assert.equal(await page.locator("main img").count(), 0);
+  },
+  "a pending pod says why, for each node": async (page) => {
+    await open(page, "#/pods/default/greedy");
+    await region(page, "Why is this pod pending?")
+      .getByRole("row", { name: /node-2 Insufficient cpu/ })
+      .waitFor();
+  },
+  "a workload is scaled, restarted and rolled back": async (page) => {
+    await open(page, "#/deployments.apps/default/web");
+    await confirm(page, "Scale", async () => {
+      await until("the current number is shown", async () => (await page.getByLabel("Replicas").inputValue()) === "1");
+      await page.getByLabel("Replicas").fill("2");
+    });
+    await sees(region(page, "Rollout"), "Complete: 2 of 2");
+    await confirm(page, "Restart");
+    assert.match(web(".spec.template.metadata.annotations"), /restartedAt/);
+    await confirm(page, "Roll back");
+    assert.equal(web(".spec.template.metadata.annotations"), "");
+    await region(page, "Rollout")
+      .getByRole("row", { name: /^3 .*current/ })
+      .waitFor();
+    await sees(region(page, "Rollout"), "Complete: 2 of 2");
+    await region(page, "Pods").getByText("2 pods").waitFor();
+    await sees(region(page, "Events"), /^Pod\/web-/);
+  },
+  "YAML is edited with a dry run": async (page) => {
+    await page.getByRole("link", { name: "YAML" }).click();
+    await press(page, "Edit");
+    const text = await page.getByRole("textbox").inputValue();
+    await page.getByRole("textbox").fill(text.replace("revisionHistoryLimit: 10", "revisionHistoryLimt: 7"));
+    await press(page, "Preview changes");
+    await sees(page.getByRole("alert"), 'unknown field "spec.revisionHistoryLimt"');
+    await page.getByRole("textbox").fill(text.replace("revisionHistoryLimit: 10", "revisionHistoryLimit: 7"));
+    await press(page, "Preview changes");
+    await sees(region(page, "Changes"), /^\+ +revisionHistoryLimit: 7/);
+    assert.equal(web(".spec.revisionHistoryLimit"), "10");
+  },
+  "the edit is applied": async (page) => {
+    await press(page, "Apply");
+    await until("it is stored", () => web(".spec.revisionHistoryLimit") === "7");
+  },
+  "the logs of all pods are one stream, with search": async (page) => {
+    await page.getByRole("link", { name: "Logs" }).click();
+    await page.getByRole("searchbox").fill("ONERROR");
+    await sees(page, "2 lines of 2 containers");
+    const lines = (await page.getByRole("log").innerText()).split("\n");
+    assert.equal(new Set(lines.map((it) => /web-\S+/.exec(it)?.[0])).size, 2);
+    assert.ok(
+      lines.every((it) => it.endsWith(` red ${MARKUP}`)),
+      lines.join("\n"),
+    );
+  },
+  "a terminal runs a shell": async (page) => {
+    await open(page, "#/pods/default/page/terminal");
+    await sees(page.locator(".xterm-rows"), /[#$]/);
+    await page.keyboard.type('printf "\\033[38;2;9;200;9m%s\\033[0m\\n" $((6 * 7))-$(stty size | wc -w); exit 3\n');
+    await sees(page.locator(".xterm-rows"), "42-2");
+    await sees(page, /exit code.* 3/);
+  },
+  "an autoscaler has graphs and reasons": async (page) => {
+    await open(page, "#/deployments.apps/default/busy");
+    const panel = region(page, "Autoscaling");
+    await panel.getByRole("row", { name: /1 → 2 cpu resource utilization.* above target/ }).waitFor();
+    await sees(panel.getByRole("figure", { name: "cpu" }), /^10%$/);
+    await sees(region(page, "Usage").getByRole("figure", { name: "Memory" }), /iB$/);
+    await page.getByLabel("Theme").selectOption("Dark");
+    assert.equal(await page.locator("html").getAttribute("data-theme"), "dark");
+  },
+  "a node has graphs and is drained": async (page) => {
+    await open(page, "#/nodes/-/node-2");
+    await sees(region(page, "Usage").getByRole("figure", { name: "Memory" }), /iB$/);
+    await press(page, "Drain");
+    const dialog = page.getByRole("dialog");
+    await press(dialog, "Drain");
+    await sees(dialog, "No controller will replace: default/loose");
+    await dialog.getByLabel("no controller").check();
+    await press(dialog, "Drain");
+    await sees(dialog, /default\/loose: Cannot evict pod as it would violate/);
+    kubectl("delete poddisruptionbudget loose");
+    await dialog.waitFor({ state: "detached" });
+    assert.equal(kubectl("get pods -A --field-selector spec.nodeName=node-2 -o name"), "");
+    await sees(region(page, "Details"), "SchedulingDisabled");
+  },
+  "it reconnects when its server dies": async (page) => {
+    await open(page, "#/configmaps?ns=default");
+    await page.getByRole("link", { name: "kube-root-ca.crt" }).waitFor();
+    lab("kill");
+    await sees(page, "Reconnecting.");
+    lab("start");
+    await page.getByText("Reconnecting.").waitFor({ state: "detached" });
+    kubectl("create configmap afterwards");
+    await page.getByRole("link", { name: "afterwards" }).click();
+    await confirm(page, "Delete");
+    assert.equal(kubectl("get configmap afterwards --ignore-not-found"), "");
+  },
+});

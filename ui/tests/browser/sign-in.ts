@@ -1,0 +1,54 @@
+// Signing in at the API's own port, SERVER: with a token, and at the OIDC provider ISSUER.
+
+import assert from "node:assert/strict";
+import type { Page } from "playwright-core";
+import { browse, env, kubectl, open, press, region, sees, until } from "./browser";
+
+const SERVER = env("SERVER");
+const stored = (page: Page) => page.evaluate(() => sessionStorage.getItem("caravel.credentials"));
+
+async function signIn(page: Page, token: string) {
+  await page.getByLabel("Bearer token").fill(token);
+  await press(page, "Sign in with the token");
+}
+
+await browse([SERVER, env("ISSUER")], {
+  "a wrong token is refused": async (page) => {
+    await page.goto(`${SERVER}/ui`);
+    await signIn(page, "wrong");
+    await sees(page.getByRole("alert"), "The server refused the token");
+  },
+  "a user has only their own rights": async (page) => {
+    await signIn(page, kubectl("create token viewer"));
+    await sees(page, "system:serviceaccount:default:viewer");
+    await sees(region(page, "Doctor"), "cannot get path");
+    await open(page, "#/pods/default/greedy");
+    await sees(region(page, "Why is this pod pending?"), "need the right to list nodes");
+    await open(page, "#/pods/default/page/terminal");
+    await sees(page, 'resource "pods/exec"');
+    await page.getByRole("link", { name: "Logs" }).click();
+    await sees(page.getByRole("log"), "serving");
+  },
+  "a pod's page cannot read the credentials": async (page) => {
+    assert.match((await stored(page)) ?? "", /token/);
+    await page.goto(`${SERVER}/api/v1/namespaces/default/pods/page:8080/proxy/`);
+    await sees(page, "origin null, storage SecurityError");
+    await page.goto(`${SERVER}/ui/`);
+    await press(page, "Sign out");
+    assert.equal(await stored(page), "null");
+  },
+  "OIDC signs in and returns to the page": async (page) => {
+    await open(page, "#/pods?ns=default");
+    await page.getByRole("button", { name: `Sign in with ${new URL(env("ISSUER")).host}` }).click();
+    await sees(page, "jane@example.com");
+    await page.getByRole("link", { name: "greedy" }).waitFor();
+    assert.equal(page.url(), `${SERVER}/ui/#/pods?ns=default`);
+  },
+  "the ID token is refreshed before it expires": async (page) => {
+    const first = await stored(page);
+    await until("there is a new token", async () => (await stored(page)) !== first);
+    kubectl("label pod greedy seen=yes");
+    await page.getByRole("link", { name: "greedy" }).click();
+    await sees(page, "seen=yes");
+  },
+});
