@@ -36,3 +36,4 @@ for release in *.tar.xz; do
   [[ ! -f ${release%.tar.xz}/machines.tar.xz ]] || ./open-node "${release%.tar.xz}/machines.tar.xz"
   ./drive "${release%.tar.xz}"
 done
+./rotating-ca open "$CARAVEL"

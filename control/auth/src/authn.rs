@@ -5,7 +5,7 @@
 
 use crate::authority::Authority;
 use crate::impersonation::unescape;
-use crate::tls::{self, TlsError};
+use crate::tls::TlsError;
 use crate::token::{Claims, TokenError};
 use crate::user::{AUTHENTICATED, UNAUTHENTICATED, UserInfo};
 use base64::Engine as _;
@@ -74,8 +74,6 @@ pub struct Authenticated {
 
 pub struct Authenticator {
     authority: Arc<Authority>,
-    clients: Arc<dyn ClientCertVerifier>,
-    proxies: Arc<dyn ClientCertVerifier>,
     audiences: Vec<String>,
     clock: fn() -> SystemTime,
 }
@@ -88,13 +86,9 @@ impl std::fmt::Debug for Authenticator {
 
 impl Authenticator {
     pub fn new(authority: Arc<Authority>) -> Result<Self, TlsError> {
-        let clients = tls::chain_verifier(&[authority.cluster_ca().der().clone()])?;
-        let proxies = tls::chain_verifier(&[authority.front_proxy_ca().der().clone()])?;
         let audiences = vec![authority.tokens().issuer().to_owned()];
         Ok(Self {
             authority,
-            clients,
-            proxies,
             audiences,
             clock: caravel_api::clock::system,
         })
@@ -120,7 +114,9 @@ impl Authenticator {
     ) -> Result<Option<Authenticated>, AuthnError> {
         let mut refused = None;
         if let Some((leaf, chain)) = peer.split_first() {
-            if self.verify(&*self.proxies, leaf, chain).is_ok()
+            if self
+                .verify(&*self.authority.front_proxy_verifier(), leaf, chain)
+                .is_ok()
                 && let Some(user) = front_proxy_user(headers)
             {
                 return Ok(Some(Authenticated {
@@ -130,7 +126,7 @@ impl Authenticator {
                 }));
             }
             match self
-                .verify(&*self.clients, leaf, chain)
+                .verify(&*self.authority.client_verifier(), leaf, chain)
                 .and_then(|()| certificate_user(leaf))
             {
                 Ok(user) => {

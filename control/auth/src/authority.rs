@@ -1,15 +1,25 @@
 //! The secrets that make a cluster: its two certificate authorities and the key that signs service-account tokens.
 //!
 //! Made once, at the first start of the first server; kept as one sealed record in the store and never on a disk in
-//! the clear. Two authorities, because a front proxy's certificate may name any user and a client's may not.
+//! the clear. Two authorities, because a front proxy's certificate may name any user and a client's may not. A rotation
+//! replaces both CAs while the server runs: keep the [`Authority`], never what it returns.
 
-use crate::certificate::{Ca, CertificateError, Issued, LEAF_VALIDITY, Profile};
+mod lineage;
+
+use crate::certificate::{Approved, Ca, CertificateError, Issued, LEAF_VALIDITY, Profile};
+use crate::tls::TlsError;
 use crate::token::{TokenError, Tokens};
 use crate::user;
 use caravel_api::clock;
+pub use lineage::{Lineage, Predecessors};
+use rustls::pki_types::CertificateDer;
+use rustls::server::danger::ClientCertVerifier;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::sync::watch;
 
 /// Issuer of service-account tokens unless configured otherwise, as kubeadm's.
 pub const DEFAULT_ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
@@ -20,6 +30,8 @@ pub enum AuthorityError {
     Certificate(#[from] CertificateError),
     #[error("service-account signing key: {0}")]
     Token(#[from] TokenError),
+    #[error("cluster CA: {0}")]
+    Tls(#[from] TlsError),
 }
 
 /// Everything secret of an [`Authority`], as stored (sealed) in the cluster's state.
@@ -30,14 +42,57 @@ pub struct AuthorityPem {
     pub front_proxy_cert: String,
     pub front_proxy_key: String,
     pub token_key: String,
+    #[serde(default, skip_serializing_if = "Predecessors::is_empty")]
+    pub cluster_predecessors: Predecessors,
+    #[serde(default, skip_serializing_if = "Predecessors::is_empty")]
+    pub front_proxy_predecessors: Predecessors,
+}
+
+impl AuthorityPem {
+    /// Whether the previous CAs are still trusted.
+    pub fn is_rotating(&self) -> bool {
+        self.cluster_predecessors.trusted.is_some()
+    }
+
+    /// Without the previous CAs.
+    #[must_use]
+    pub fn finished(mut self) -> Self {
+        self.cluster_predecessors.trusted = None;
+        self.front_proxy_predecessors.trusted = None;
+        self
+    }
 }
 
 #[derive(Debug)]
 pub struct Authority {
-    cluster: Ca,
-    front_proxy: Ca,
+    cas: watch::Sender<Arc<Cas>>,
     tokens: Tokens,
 }
+
+/// Both CAs at one moment.
+#[derive(Debug)]
+pub struct Cas {
+    pub cluster: Lineage,
+    pub front_proxy: Lineage,
+}
+
+impl Cas {
+    fn load(pem: &AuthorityPem) -> Result<Self, AuthorityError> {
+        let cluster = Ca::load(&pem.cluster_cert, &pem.cluster_key)?;
+        let front_proxy = Ca::load(&pem.front_proxy_cert, &pem.front_proxy_key)?;
+        Ok(Self {
+            cluster: Lineage::new(cluster.into(), pem.cluster_predecessors.clone())?,
+            front_proxy: Lineage::new(front_proxy.into(), pem.front_proxy_predecessors.clone())?,
+        })
+    }
+
+    fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
+        self.cluster.accepts(chain) || self.front_proxy.accepts(chain)
+    }
+}
+
+const CLUSTER_CA: &str = "caravel-cluster-ca";
+const FRONT_PROXY_CA: &str = "caravel-front-proxy-ca";
 
 /// Common name (with the server's number) and organisation of a peer certificate. They give no right at the API.
 pub const PEER_PREFIX: &str = "caravel:server:";
@@ -63,51 +118,148 @@ fn peer(server: u64) -> Profile {
 impl Authority {
     pub fn create(issuer: &str) -> Result<Self, AuthorityError> {
         let now = clock::system();
+        let first = |name| -> Result<_, AuthorityError> {
+            let ca = Ca::create(name, now)?;
+            Ok(Lineage::new(ca.into(), Predecessors::default())?)
+        };
+        let cas = Cas {
+            cluster: first(CLUSTER_CA)?,
+            front_proxy: first(FRONT_PROXY_CA)?,
+        };
         Ok(Self {
-            cluster: Ca::create("caravel-cluster-ca", now)?,
-            front_proxy: Ca::create("caravel-front-proxy-ca", now)?,
+            cas: watch::Sender::new(cas.into()),
             tokens: Tokens::create(issuer)?,
         })
     }
 
     pub fn load(pem: &AuthorityPem, issuer: &str) -> Result<Self, AuthorityError> {
         Ok(Self {
-            cluster: Ca::load(&pem.cluster_cert, &pem.cluster_key)?,
-            front_proxy: Ca::load(&pem.front_proxy_cert, &pem.front_proxy_key)?,
+            cas: watch::Sender::new(Cas::load(pem)?.into()),
             tokens: Tokens::load(&pem.token_key, issuer)?,
         })
     }
 
     pub fn to_pem(&self) -> AuthorityPem {
+        let cas = self.cas();
         AuthorityPem {
-            cluster_cert: self.cluster.cert_pem().to_owned(),
-            cluster_key: self.cluster.key_pem().to_owned(),
-            front_proxy_cert: self.front_proxy.cert_pem().to_owned(),
-            front_proxy_key: self.front_proxy.key_pem().to_owned(),
+            cluster_cert: cas.cluster.ca.cert_pem().to_owned(),
+            cluster_key: cas.cluster.ca.key_pem().to_owned(),
+            front_proxy_cert: cas.front_proxy.ca.cert_pem().to_owned(),
+            front_proxy_key: cas.front_proxy.ca.key_pem().to_owned(),
             token_key: self.tokens.key_pem().to_owned(),
+            cluster_predecessors: cas.cluster.predecessors.clone(),
+            front_proxy_predecessors: cas.front_proxy.predecessors.clone(),
         }
+    }
+
+    /// The record that starts a rotation: new CAs sign, and the present ones stay trusted.
+    pub fn rotated(&self) -> Result<AuthorityPem, CertificateError> {
+        let (cas, now) = (self.cas(), clock::system());
+        let (cluster, cluster_predecessors) = cas.cluster.successor(CLUSTER_CA, now)?;
+        let (proxy, front_proxy_predecessors) = cas.front_proxy.successor(FRONT_PROXY_CA, now)?;
+        Ok(AuthorityPem {
+            cluster_cert: cluster.cert_pem().to_owned(),
+            cluster_key: cluster.key_pem().to_owned(),
+            front_proxy_cert: proxy.cert_pem().to_owned(),
+            front_proxy_key: proxy.key_pem().to_owned(),
+            token_key: self.tokens.key_pem().to_owned(),
+            cluster_predecessors,
+            front_proxy_predecessors,
+        })
+    }
+
+    /// Uses the CAs of `pem` from now on.
+    pub fn replace(&self, pem: &AuthorityPem) -> Result<(), AuthorityError> {
+        self.cas.send_replace(Cas::load(pem)?.into());
+        Ok(())
+    }
+
+    pub fn cas(&self) -> Arc<Cas> {
+        self.cas.borrow().clone()
+    }
+
+    /// Changes with each step of a rotation.
+    pub fn changes(&self) -> watch::Receiver<Arc<Cas>> {
+        self.cas.subscribe()
+    }
+
+    /// Resolves when a client's chain was valid and its CA is dropped. Never for any other chain.
+    pub fn revoked(
+        &self,
+        chain: Arc<[CertificateDer<'static>]>,
+    ) -> impl Future<Output = ()> + use<> {
+        let mut changes = self.changes();
+        let mut before = changes.borrow_and_update().clone();
+        async move {
+            while !chain.is_empty() && changes.changed().await.is_ok() {
+                let now = changes.borrow_and_update().clone();
+                if !now.accepts(&chain) && before.accepts(&chain) {
+                    return;
+                }
+                before = now;
+            }
+            std::future::pending().await
+        }
+    }
+
+    pub fn was_rotated(&self) -> bool {
+        !self.cas().cluster.predecessors.is_empty()
+    }
+
+    /// Verifies users' certificates.
+    pub fn client_verifier(&self) -> Arc<dyn ClientCertVerifier> {
+        self.cas.borrow().cluster.clients.clone()
+    }
+
+    /// Verifies the certificates of front proxies.
+    pub fn front_proxy_verifier(&self) -> Arc<dyn ClientCertVerifier> {
+        self.cas.borrow().front_proxy.clients.clone()
     }
 
     pub fn tokens(&self) -> &Tokens {
         &self.tokens
     }
 
-    pub fn cluster_ca(&self) -> &Ca {
-        &self.cluster
+    /// The CA that signs now.
+    pub fn cluster_ca(&self) -> Arc<Ca> {
+        self.cas().cluster.ca.clone()
     }
 
-    pub fn front_proxy_ca(&self) -> &Ca {
-        &self.front_proxy
+    pub fn front_proxy_ca(&self) -> Arc<Ca> {
+        self.cas().front_proxy.ca.clone()
     }
 
-    /// The certificate that clients and nodes trust, in PEM: `ca.crt`, `certificate-authority-data`.
-    pub fn ca_pem(&self) -> &str {
-        self.cluster.cert_pem()
+    /// What clients and nodes trust, in PEM: `ca.crt`, `certificate-authority-data`. Two certificates during a rotation.
+    pub fn ca_pem(&self) -> String {
+        self.cas().cluster.bundle()
+    }
+
+    fn issue(&self, profile: &Profile) -> Result<Issued, CertificateError> {
+        let cluster = &self.cas().cluster;
+        let issued = cluster.ca.issue(profile, clock::system(), LEAF_VALIDITY)?;
+        Ok(cluster.chained(issued))
+    }
+
+    fn sign(&self, csr_pem: &str, profile: &Profile) -> Result<String, CertificateError> {
+        let (cluster, now) = (&self.cas().cluster, clock::system());
+        let leaf = (cluster.ca).sign_request(csr_pem, profile, now, LEAF_VALIDITY)?;
+        Ok(cluster.chain(leaf))
+    }
+
+    /// Signs an approved CertificateSigningRequest.
+    pub fn sign_approved(
+        &self,
+        approved: &Approved<'_>,
+        now: SystemTime,
+        ttl: Duration,
+    ) -> Result<String, CertificateError> {
+        let cluster = &self.cas().cluster;
+        Ok(cluster.chain(cluster.ca.sign_approved(approved, now, ttl)?))
     }
 
     /// SHA-256 of the cluster CA's certificate (DER), in hex: what a join token pins.
     pub fn ca_hash(&self) -> String {
-        hex::encode(Sha256::digest(self.cluster.der()))
+        hex::encode(Sha256::digest(self.cluster_ca().der()))
     }
 
     /// A server's own certificate, with which it serves the API: leaf, then the cluster CA.
@@ -118,9 +270,7 @@ impl Authority {
             dns: dns.to_vec(),
             ips: ips.to_vec(),
         };
-        let leaf = self
-            .cluster
-            .issue(&profile, clock::system(), LEAF_VALIDITY)?;
+        let leaf = self.issue(&profile)?;
         // The chain carries the CA itself, so that a joining node can compare its hash with its token's.
         Ok(Issued {
             cert_pem: format!("{}{}", leaf.cert_pem, self.ca_pem()),
@@ -138,7 +288,7 @@ impl Authority {
             name: name.into(),
             group: group.map(Into::into),
         };
-        self.cluster.issue(&profile, clock::system(), LEAF_VALIDITY)
+        self.issue(&profile)
     }
 
     /// For the administrator's kubeconfig.
@@ -157,21 +307,19 @@ impl Authority {
             name: "front-proxy-client".into(),
             group: None,
         };
-        self.front_proxy
-            .issue(&profile, clock::system(), LEAF_VALIDITY)
+        let proxy = &self.cas().front_proxy;
+        let issued = proxy.ca.issue(&profile, clock::system(), LEAF_VALIDITY)?;
+        Ok(proxy.chained(issued))
     }
 
     /// Signs a server's key for the port on which servers agree: it calls its like and is called by them.
     pub fn sign_peer(&self, server: u64, csr_pem: &str) -> Result<String, CertificateError> {
-        let now = clock::system();
-        self.cluster
-            .sign_request(csr_pem, &peer(server), now, LEAF_VALIDITY)
+        self.sign(csr_pem, &peer(server))
     }
 
     /// A server's certificate for the port on which servers agree.
     pub fn issue_peer(&self, server: u64) -> Result<Issued, CertificateError> {
-        self.cluster
-            .issue(&peer(server), clock::system(), LEAF_VALIDITY)
+        self.issue(&peer(server))
     }
 
     /// Signs a node's key as the client `system:node:<name>`.
@@ -180,8 +328,7 @@ impl Authority {
             name: format!("system:node:{node}"),
             group: Some(user::NODES.into()),
         };
-        self.cluster
-            .sign_request(csr_pem, &profile, clock::system(), LEAF_VALIDITY)
+        self.sign(csr_pem, &profile)
     }
 
     /// Signs a node's key as the server behind its port 10250.
@@ -197,7 +344,6 @@ impl Authority {
             dns: vec![node.into()],
             ips: ips.to_vec(),
         };
-        self.cluster
-            .sign_request(csr_pem, &profile, clock::system(), LEAF_VALIDITY)
+        self.sign(csr_pem, &profile)
     }
 }

@@ -84,19 +84,27 @@ impl std::fmt::Debug for Ca {
 impl Ca {
     pub fn create(name: &str, now: SystemTime) -> Result<Self, CertificateError> {
         let key = KeyPair::generate().map_err(while_("make an authority's key"))?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name = subject(name, None);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![
-            KeyUsagePurpose::DigitalSignature,
-            KeyUsagePurpose::KeyCertSign,
-            KeyUsagePurpose::CrlSign,
-        ];
-        validity(&mut params, now, CA_VALIDITY);
-        let cert = params
+        let cert = ca_params(name, now)
             .self_signed(&key)
             .map_err(while_("sign an authority's certificate"))?;
         Self::load(&cert.pem(), &key.serialize_pem())
+    }
+
+    /// A new CA, and its cross-certificate: the same name and key, signed by this CA.
+    pub(crate) fn successor(
+        &self,
+        name: &str,
+        now: SystemTime,
+    ) -> Result<(Self, String), CertificateError> {
+        // Verifiers find an issuer by its name, so no two CAs share one.
+        let name = format!("{name}-{:08x}", rand::random::<u32>());
+        let next = Self::create(&name, now)?;
+        let mut params = ca_params(&name, now);
+        params.use_authority_key_identifier_extension = true;
+        let cross_certificate = params
+            .signed_by(next.issuer.key(), &self.issuer)
+            .map_err(while_("cross-sign the new CA"))?;
+        Ok((next, cross_certificate.pem()))
     }
 
     pub fn load(cert_pem: &str, key_pem: &str) -> Result<Self, CertificateError> {
@@ -183,6 +191,19 @@ pub fn parse_pem(text: &str) -> Vec<CertificateDer<'static>> {
         .collect()
 }
 
+fn ca_params(name: &str, now: SystemTime) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = subject(name, None);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![
+        KeyUsagePurpose::DigitalSignature,
+        KeyUsagePurpose::KeyCertSign,
+        KeyUsagePurpose::CrlSign,
+    ];
+    validity(&mut params, now, CA_VALIDITY);
+    params
+}
+
 fn params(
     profile: &Profile,
     now: SystemTime,
@@ -254,8 +275,19 @@ fn validity(params: &mut CertificateParams, now: SystemTime, ttl: Duration) {
 
 /// SHA-256 (hex) of the first certificate of a PEM text: how join tokens name a cluster CA.
 pub fn hash_of_first(pem: &str) -> Option<String> {
-    use sha2::Digest as _;
-    parse_pem(pem)
-        .first()
-        .map(|der| hex::encode(sha2::Sha256::digest(der)))
+    hashes(pem).into_iter().next()
 }
+
+/// SHA-256 (hex) of each certificate of a PEM text.
+pub fn hashes(pem: &str) -> Vec<String> {
+    use sha2::Digest as _;
+    let all = parse_pem(pem).into_iter();
+    all.map(|der| hex::encode(sha2::Sha256::digest(der)))
+        .collect()
+}
+
+/// A node's annotation with the comma-separated [`hashes`] of the CAs that it trusts. The first one signed its certificates.
+/// Nodes set it only in a cluster whose CA was rotated.
+pub const TRUSTED_CAS: &str = "caravel.io/trusted-cas";
+/// The signer of the ClusterTrustBundle with the cluster's CAs.
+pub const SERVING_SIGNER: &str = "kubernetes.io/kube-apiserver-serving";

@@ -78,8 +78,22 @@ impl GrpcTransport {
             incarnation: identity.incarnation,
             to: 0,
         };
-        *self.me.lock() = Some(Arc::new(Me { caller, tls }));
+        let mut me = self.me.lock();
+        *me = Some(Arc::new(Me { caller, tls }));
         self.ways.clear();
+    }
+
+    /// What this server presents to its peers, and the CAs that it trusts.
+    #[must_use]
+    pub fn tls(&self) -> Option<PeerTls> {
+        self.me.lock().as_ref().map(|me| me.tls.clone())
+    }
+
+    /// The hashes of those CAs, the signing one first.
+    #[must_use]
+    pub fn trusted_cas(&self) -> Vec<String> {
+        let hashes = |tls: PeerTls| caravel_auth::certificate::hashes(&tls.ca);
+        self.tls().map(hashes).unwrap_or_default()
     }
 
     /// Becomes true when a peer says that this server was removed from the cluster.
@@ -93,10 +107,10 @@ impl GrpcTransport {
         to: &Target,
         lane: Lane,
     ) -> Result<(PeerClient<Channel>, Caller, Way), Status> {
-        let me = self
-            .me
-            .lock()
-            .clone()
+        // Held until the connection is stored, so that none is kept with a certificate that was just replaced.
+        let me = self.me.lock();
+        let me = me
+            .as_ref()
             .ok_or_else(|| Status::unavailable("this server has no certificate yet"))?;
         let caller = Caller {
             to: to.id,

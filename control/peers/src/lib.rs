@@ -3,6 +3,7 @@
 //! [`GrpcTransport`] sends, [`serve`] receives, [`roster`] remembers every server there ever was, and [`membership`]
 //! admits and removes. Nothing here decides what is agreed on; that is the store's.
 
+mod acceptor;
 mod call;
 mod caller;
 mod client;
@@ -22,5 +23,5 @@ pub use caller::Caller;
 pub use client::GrpcTransport;
 pub use membership::{Admission, MembershipError};
 pub use roster::{Member, RosterError};
-pub use tasks::{Served, serve};
+pub use tasks::{PortCertificate, Served, serve};
 pub use tls::PeerTls;

@@ -346,6 +346,7 @@ impl PeerRpc for PeerService {
             holds: sealing.holds,
             supports: status.supports.0,
             level: status.level.0,
+            trusted_cas: self.membership.transport().trusted_cas(),
         }))
     }
 

@@ -1,5 +1,6 @@
 //! The peers' port as a task that ends with the server, and the looks at leaders that broke off.
 
+use crate::acceptor::{self, Acceptor};
 use crate::client::GrpcTransport;
 use crate::incoming::{Incoming, KEEP};
 use crate::line::Lines;
@@ -7,13 +8,13 @@ use crate::membership::Membership;
 use crate::service::PeerService;
 use crate::tls::PeerTls;
 use crate::ways::{PING, PONG, WINDOW};
+use caravel_auth::tls::TlsError;
 use caravel_store::Store;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio_stream::StreamExt as _;
-use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::Server;
@@ -23,6 +24,20 @@ pub struct Served {
     tasks: JoinSet<()>,
     looks: Looks,
     stop: CancellationToken,
+    certificate: PortCertificate,
+}
+
+/// Replaces the certificate and the trusted CAs of the running port.
+#[derive(Clone)]
+pub struct PortCertificate(watch::Sender<Acceptor>);
+
+impl PortCertificate {
+    /// # Errors
+    /// A certificate or key that cannot be used.
+    pub fn replace(&self, tls: &PeerTls) -> Result<(), TlsError> {
+        self.0.send_replace(Acceptor::new(tls)?);
+        Ok(())
+    }
 }
 
 /// Tasks that calls leave behind. They end with the port.
@@ -61,6 +76,11 @@ impl Drop for Served {
 }
 
 impl Served {
+    #[must_use]
+    pub fn certificate(&self) -> PortCertificate {
+        self.certificate.clone()
+    }
+
     /// Stops hearing others, and waits for what is under way.
     pub async fn stop(mut self) {
         self.stop.cancel();
@@ -84,7 +104,8 @@ pub fn serve(
     tls: &PeerTls,
     store: &Store,
     transport: Arc<GrpcTransport>,
-) -> Result<Served, tonic::transport::Error> {
+) -> Result<Served, TlsError> {
+    let (certificate, acceptor) = watch::channel(Acceptor::new(tls)?);
     let incoming = Arc::new(Incoming::default());
     let stop = CancellationToken::new();
     let looks = Looks::new(stop.clone());
@@ -95,7 +116,6 @@ pub fn serve(
         lines: Lines::new(store.peer(), looks.clone()),
     };
     let router = Server::builder()
-        .tls_config(tls.serving())?
         .http2_keepalive_interval(Some(PING))
         .http2_keepalive_timeout(Some(PONG))
         .initial_stream_window_size(WINDOW)
@@ -104,11 +124,7 @@ pub fn serve(
     let mut tasks = JoinSet::new();
     let ended = stop.clone();
     tasks.spawn(async move {
-        // The server's own setting does not reach connections that it is handed. Without it an answer waits for the other
-        // side's delayed acknowledgement, 40 ms.
-        let connections = TcpListenerStream::new(listener).map(|connection| {
-            connection.and_then(|stream| stream.set_nodelay(true).map(|()| stream))
-        });
+        let connections = acceptor::connections(listener, acceptor);
         let served = router
             .serve_with_incoming_shutdown(connections, ended.cancelled_owned())
             .await;
@@ -126,5 +142,10 @@ pub fn serve(
             incoming.expire();
         }
     });
-    Ok(Served { tasks, looks, stop })
+    Ok(Served {
+        tasks,
+        looks,
+        stop,
+        certificate: PortCertificate(certificate),
+    })
 }

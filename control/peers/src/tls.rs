@@ -8,12 +8,12 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use std::sync::Arc;
-use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity, ServerTlsConfig};
+use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
 /// A server's certificate for its peers, all PEM.
 #[derive(Clone)]
 pub struct PeerTls {
-    /// The cluster's CA.
+    /// The trusted CAs; the first one signed the certificate.
     pub ca: String,
     pub certificate: String,
     pub key: String,
@@ -31,13 +31,6 @@ impl PeerTls {
             .domain_name(peer_name(id));
         let verifier = Arc::new(OnlyServer::new(id, &self.ca)?);
         Ok(endpoint.tls_config_with_verifier(config, verifier)?)
-    }
-
-    /// To be spoken to by holders of the CA's certificates. That it is a server's is checked with each call.
-    pub(crate) fn serving(&self) -> ServerTlsConfig {
-        ServerTlsConfig::new()
-            .identity(Identity::from_pem(&self.certificate, &self.key))
-            .client_ca_root(Certificate::from_pem(&self.ca))
     }
 }
 
@@ -142,7 +135,7 @@ mod tests {
             .sign_node_server(&peer_name(7), &request, &[])
             .unwrap();
         let name = ServerName::try_from(peer_name(7)).unwrap();
-        let verifier = OnlyServer::new(7, authority.ca_pem()).unwrap();
+        let verifier = OnlyServer::new(7, &authority.ca_pem()).unwrap();
         for (certificate, believed) in [
             (authority.issue_peer(7).unwrap().cert_pem, true),
             (authority.issue_peer(8).unwrap().cert_pem, false),

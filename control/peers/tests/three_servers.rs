@@ -56,7 +56,7 @@ impl Server {
         let store = Store::open_with(config, transport.clone()).await.unwrap();
         let issued = authority.issue_peer(id).unwrap();
         let tls = PeerTls {
-            ca: authority.ca_pem().to_owned(),
+            ca: authority.ca_pem(),
             certificate: issued.cert_pem,
             key: issued.key_pem,
         };
@@ -241,7 +241,7 @@ async fn strangers_and_refilled_disks_are_refused() {
     let user = authority.issue_admin().unwrap();
     let outsider = GrpcTransport::new();
     let tls = PeerTls {
-        ca: authority.ca_pem().to_owned(),
+        ca: authority.ca_pem(),
         certificate: user.cert_pem,
         key: user.key_pem,
     };
@@ -256,7 +256,7 @@ async fn strangers_and_refilled_disks_are_refused() {
     lies.node = 3;
     let issued = authority.issue_peer(2).unwrap();
     let tls = PeerTls {
-        ca: authority.ca_pem().to_owned(),
+        ca: authority.ca_pem(),
         certificate: issued.cert_pem,
         key: issued.key_pem,
     };

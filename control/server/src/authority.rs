@@ -1,14 +1,16 @@
 //! The cluster's authority: made once, kept as one record in the (sealed) state, and the certificates this server needs from it.
 
+mod live;
+pub(crate) mod rotation;
+
 use crate::config::ServerConfig;
 use anyhow::{Context, Result};
-use caravel_api::{Encoded, Key};
-use caravel_auth::certificate::{self, Issued};
-use caravel_auth::{Authority, AuthorityPem, authority::DEFAULT_ISSUER, tls};
-use caravel_store::{CommitError, Store, Txn};
-use rustls::RootCertStore;
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject;
+use caravel_api::{Encoded, Key, Revision};
+use caravel_auth::certificate::Issued;
+use caravel_auth::{Authority, AuthorityPem, CertificateError, authority::DEFAULT_ISSUER, tls};
+use caravel_peers::PeerTls;
+use caravel_store::{CommitError, Snapshot, Store, Txn};
+use rustls::client::Resumption;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,17 +21,56 @@ const KEY: &str = "/registry/caravel/authority/authority";
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    authority: AuthorityPem,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    authority: Option<AuthorityPem>,
+    /// In place of `authority` during a rotation, so that an older release, which would refuse the old CA, does not start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rotating: Option<AuthorityPem>,
+}
+
+fn encoded(pem: AuthorityPem) -> Result<Encoded> {
+    let (authority, rotating) = match pem.is_rotating() {
+        true => (None, Some(pem)),
+        false => (Some(pem), None),
+    };
+    let mut record = serde_json::to_value(Record {
+        authority,
+        rotating,
+    })?;
+    if let Value::Object(members) = &mut record {
+        members.insert("metadata".to_owned(), json!({ "name": "authority" }));
+    }
+    Ok(Encoded::new(record.to_string())?)
+}
+
+pub(crate) fn revision(snapshot: &Snapshot) -> Option<Revision> {
+    snapshot.entry(&Key::from(KEY)).map(|entry| entry.revision)
+}
+
+pub(crate) fn stored(snapshot: &Snapshot) -> Result<Option<(AuthorityPem, Revision)>> {
+    const UNREADABLE: &str = "the cluster's authority in the store cannot be read";
+    let Some(entry) = snapshot.entry(&Key::from(KEY)) else {
+        return Ok(None);
+    };
+    let record: Record = serde_json::from_slice(&entry.json).context(UNREADABLE)?;
+    let pem = record.authority.or(record.rotating).context(UNREADABLE)?;
+    Ok(Some((pem, entry.revision)))
 }
 
 /// The authority as this replica has it, without asking anybody.
 pub(crate) fn local(store: &Store) -> Result<Option<Authority>> {
-    let Some(entry) = store.snapshot().entry(&Key::from(KEY)) else {
-        return Ok(None);
-    };
-    let record: Record = serde_json::from_slice(&entry.json)
-        .context("the cluster's authority in the store cannot be read")?;
-    Ok(Some(Authority::load(&record.authority, DEFAULT_ISSUER)?))
+    let load = |(pem, _)| Authority::load(&pem, DEFAULT_ISSUER);
+    Ok(stored(&store.snapshot())?.map(load).transpose()?)
+}
+
+/// A new certificate for the peers' port.
+pub(crate) fn peer(authority: &Authority, id: u64) -> Result<PeerTls> {
+    let issued = authority.issue_peer(id)?;
+    Ok(PeerTls {
+        ca: authority.ca_pem(),
+        certificate: issued.cert_pem,
+        key: issued.key_pem,
+    })
 }
 
 /// Loads the authority, or creates it in an empty cluster.
@@ -41,13 +82,7 @@ pub(crate) async fn load_or_create(store: &Store) -> Result<Authority> {
             return Ok(known);
         }
         let made = Authority::create(DEFAULT_ISSUER)?;
-        let mut record = serde_json::to_value(Record {
-            authority: made.to_pem(),
-        })?;
-        if let Value::Object(members) = &mut record {
-            members.insert("metadata".to_owned(), json!({ "name": "authority" }));
-        }
-        let txn = Txn::create(key.clone(), Encoded::new(record.to_string())?);
+        let txn = Txn::create(key.clone(), encoded(made.to_pem())?);
         match store.commit(txn).await {
             Ok(_) => return Ok(made),
             // Another server was first: take its.
@@ -58,9 +93,9 @@ pub(crate) async fn load_or_create(store: &Store) -> Result<Authority> {
     anyhow::bail!("the cluster's authority was created by another server but cannot be found")
 }
 
-/// The serving side: a fresh certificate at every start, for every name this server is reached by.
+/// The serving side: a fresh certificate at every start and CA rotation, for every name this server is reached by.
 pub(crate) fn serving(
-    authority: &Authority,
+    authority: &Arc<Authority>,
     config: &ServerConfig,
 ) -> Result<Arc<rustls::ServerConfig>> {
     let domain = &config.domain;
@@ -94,29 +129,31 @@ pub(crate) fn serving(
     dns.dedup();
     ips.sort();
     ips.dedup();
-    let issued = authority.issue_server(&dns, &ips)?;
-    Ok(tls::server_config(&issued.cert_pem, &issued.key_pem)?)
+    let certificate = live::certificate(authority, move |it| it.issue_server(&dns, &ips))?;
+    Ok(tls::resolving_server_config(certificate)?)
 }
 
 /// How this server speaks with nodes.
-pub(crate) fn kubelet_client(authority: &Authority) -> Result<Arc<rustls::ClientConfig>> {
-    client(authority, authority.issue_kubelet_client()?)
+pub(crate) fn kubelet_client(authority: &Arc<Authority>) -> Result<Arc<rustls::ClientConfig>> {
+    client(authority, Authority::issue_kubelet_client)
 }
 
 /// How this server hands a user's request to another one.
-pub(crate) fn proxy_client(authority: &Authority) -> Result<Arc<rustls::ClientConfig>> {
-    client(authority, authority.issue_front_proxy_client()?)
+pub(crate) fn proxy_client(authority: &Arc<Authority>) -> Result<Arc<rustls::ClientConfig>> {
+    client(authority, Authority::issue_front_proxy_client)
 }
 
 /// Believes the cluster's CA and shows a certificate of its own.
-fn client(authority: &Authority, issued: Issued) -> Result<Arc<rustls::ClientConfig>> {
-    let mut roots = RootCertStore::empty();
-    roots.add(authority.cluster_ca().der().clone())?;
-    let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes())
-        .map_err(|error| anyhow::anyhow!("read the key of a client certificate: {error}"))?;
-    let config = rustls::ClientConfig::builder_with_provider(tls::provider())
+fn client(
+    authority: &Arc<Authority>,
+    issue: fn(&Authority) -> Result<Issued, CertificateError>,
+) -> Result<Arc<rustls::ClientConfig>> {
+    let mut config = rustls::ClientConfig::builder_with_provider(tls::provider())
         .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_client_auth_cert(certificate::parse_pem(&issued.cert_pem), key)?;
+        .dangerous()
+        .with_custom_certificate_verifier(live::verifier(authority)?)
+        .with_client_cert_resolver(live::certificate(authority, issue)?);
+    // A resumed session would keep the certificates of a dropped CA, on both sides.
+    config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }

@@ -7,9 +7,12 @@ use crate::config::ServerConfig;
 use anyhow::{Context, Result};
 use caravel_api::storage::{LOCAL_PATH, is_default};
 use caravel_api::{ApiError, Kind, ObjectName, Row};
-use caravel_apiserver::{ApiServer, Internal};
+use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
+use caravel_auth::certificate::SERVING_SIGNER;
 use caravel_auth::{Authority, UserInfo, policy};
 use caravel_store::{NoQuorum, Store};
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
+use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::api::rbac::v1::{
     ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, Subject,
@@ -52,10 +55,7 @@ pub(crate) async fn bootstrap(
         extension_authentication(authority),
     )
     .await?;
-    let bundle = json!({
-        "metadata": { "name": format!("kubernetes.io:kube-apiserver-serving:{}", &authority.ca_hash()[..24]) },
-        "spec": { "signerName": "kubernetes.io/kube-apiserver-serving", "trustBundle": authority.ca_pem() },
-    });
+    let bundle = trust_bundle(authority);
     ensure(
         &verbs,
         "certificates.k8s.io",
@@ -65,6 +65,53 @@ pub(crate) async fn bootstrap(
     )
     .await?;
     local_path(&verbs, api.store()).await
+}
+
+const TRUST_BUNDLE: &str = "kubernetes.io:kube-apiserver-serving:";
+
+fn trust_bundle(authority: &Authority) -> Value {
+    json!({
+        "metadata": { "name": format!("{TRUST_BUNDLE}{}", &authority.ca_hash()[..24]) },
+        "spec": { "signerName": SERVING_SIGNER, "trustBundle": authority.ca_pem() },
+    })
+}
+
+/// Updates the published CAs after a step of a rotation. Nodes renew their certificates when the trust bundle changes.
+pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> Result<()> {
+    let verbs = api
+        .internal(UserInfo::apiserver(), None)
+        .manager("kube-apiserver");
+    let snapshot = api.store().snapshot();
+    let mut wanted: ConfigMap = caravel_codec::from_value(&extension_authentication(authority))?;
+    wanted.metadata.namespace = Some("kube-system".to_owned());
+    let found = snapshot.get::<ConfigMap>(&name(&wanted))?;
+    restore(&verbs, &wanted, found.as_deref(), |found| {
+        let (before, data) = (found.data.clone(), found.data.get_or_insert_default());
+        let all = wanted.data.clone().into_iter().flatten();
+        data.extend(all.filter(|(key, _)| key.ends_with("ca-file")));
+        found.data != before
+    })
+    .await?;
+
+    let wanted: ClusterTrustBundle = caravel_codec::from_value(&trust_bundle(authority))?;
+    let found = snapshot.get::<ClusterTrustBundle>(&name(&wanted))?;
+    restore(&verbs, &wanted, found.as_deref(), |found| {
+        std::mem::replace(&mut found.spec, wanted.spec.clone()) != wanted.spec
+    })
+    .await?;
+    for bundle in snapshot.all::<ClusterTrustBundle>(None) {
+        let other = name(&*bundle?);
+        let hash = other.name.strip_prefix(TRUST_BUNDLE).unwrap_or_default();
+        let is_ours = hash.len() == 24 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if is_ours && other != name(&wanted) {
+            let (row, options) = (
+                <ClusterTrustBundle as Kind>::row(),
+                DeleteOptions::default(),
+            );
+            verbs.delete(row, "", &other.name, &options).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The default ServiceCIDR. A second IP family may be added to a cluster; its first one stays.
@@ -132,7 +179,7 @@ fn extension_authentication(authority: &Authority) -> Value {
         "metadata": { "name": "extension-apiserver-authentication" },
         "data": {
             "client-ca-file": authority.ca_pem(),
-            "requestheader-client-ca-file": authority.front_proxy_ca().cert_pem(),
+            "requestheader-client-ca-file": authority.cas().front_proxy.bundle(),
             "requestheader-allowed-names": r#"["front-proxy-client"]"#,
             "requestheader-username-headers": r#"["X-Remote-User"]"#,
             "requestheader-uid-headers": r#"["X-Remote-Uid"]"#,

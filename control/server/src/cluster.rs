@@ -5,17 +5,18 @@ mod recent;
 mod tokens;
 mod view;
 
-use crate::{rotation, saved};
+use crate::{authority, rotation, saved};
 use caravel_peers::membership::{Membership, MembershipError};
 use caravel_peers::roster;
 use caravel_rpc::cluster::v1::cluster_server::{Cluster, ClusterServer};
 use caravel_rpc::cluster::v1::{
-    CreateJoinTokenRequest, CreateJoinTokenResponse, DeleteJoinTokenRequest,
-    DeleteJoinTokenResponse, HealthRequest, HealthResponse, Latency, ListJoinTokensRequest,
+    CaStatusRequest, CaStatusResponse, CreateJoinTokenRequest, CreateJoinTokenResponse,
+    DeleteJoinTokenRequest, DeleteJoinTokenResponse, FinishCaRotationRequest,
+    FinishCaRotationResponse, HealthRequest, HealthResponse, Latency, ListJoinTokensRequest,
     ListJoinTokensResponse, MemberSealing, MembersRequest, MembersResponse, PromoteMemberRequest,
-    PromoteMemberResponse, RemoveMemberRequest, RemoveMemberResponse, Replication,
-    RotateKeysRequest, RotateKeysResponse, SaveSnapshotRequest, SaveSnapshotResponse,
-    SealingRequest, SealingResponse, SnapshotInfo, TransferLeadershipRequest,
+    PromoteMemberResponse, RemoveMemberRequest, RemoveMemberResponse, Replication, RotateCaRequest,
+    RotateCaResponse, RotateKeysRequest, RotateKeysResponse, SaveSnapshotRequest,
+    SaveSnapshotResponse, SealingRequest, SealingResponse, SnapshotInfo, TransferLeadershipRequest,
     TransferLeadershipResponse, WatchEventsRequest, WatchEventsResponse,
 };
 use caravel_store::latency::Counted;
@@ -389,6 +390,32 @@ impl Cluster for ClusterService {
             }
             Err(error) => Err(Status::unavailable(error.to_string())),
         }
+    }
+
+    async fn rotate_ca(
+        &self,
+        _: Request<RotateCaRequest>,
+    ) -> Result<Response<RotateCaResponse>, Status> {
+        authority::rotation::start(&self.membership).await?;
+        Ok(Response::new(RotateCaResponse {}))
+    }
+
+    async fn finish_ca_rotation(
+        &self,
+        request: Request<FinishCaRotationRequest>,
+    ) -> Result<Response<FinishCaRotationResponse>, Status> {
+        let peer = request.extensions().get::<caravel_apiserver::Peer>();
+        let caller = peer.map(|it| it.certificates.clone()).unwrap_or_default();
+        authority::rotation::finish(&self.membership, &caller, request.get_ref().force).await?;
+        Ok(Response::new(FinishCaRotationResponse {}))
+    }
+
+    async fn ca_status(
+        &self,
+        _: Request<CaStatusRequest>,
+    ) -> Result<Response<CaStatusResponse>, Status> {
+        let status = authority::rotation::status(&self.membership).await?;
+        Ok(Response::new(status))
     }
 
     async fn create_join_token(

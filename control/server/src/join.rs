@@ -182,7 +182,7 @@ impl Join for JoinService {
                 .authority
                 .sign_node_server(node, &request.server_csr, &addresses)
                 .map_err(unusable)?,
-            ca_certificates: self.authority.ca_pem().to_owned(),
+            ca_certificates: self.authority.ca_pem(),
             cluster: Some(ClusterConfig {
                 servers: self.servers(),
                 ..self.cluster.clone()
@@ -223,7 +223,7 @@ impl Join for JoinService {
             id,
             cluster: self.store.identity().cluster.to_be_bytes().to_vec(),
             certificate,
-            ca_certificates: self.authority.ca_pem().to_owned(),
+            ca_certificates: self.authority.ca_pem(),
             peers: peers
                 .into_iter()
                 .map(|peer| Peer {

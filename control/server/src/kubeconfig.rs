@@ -10,6 +10,7 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How often it is looked whether servers came or went.
@@ -38,7 +39,7 @@ pub(crate) fn write(
             user: "kubernetes-admin".to_owned(),
             server: config.shared_url().unwrap_or_else(|| config.local_url()),
             others: others(own.as_ref(), store),
-            ca: authority.ca_pem().to_owned(),
+            ca: authority.ca_pem(),
             credential: Credential::Certificate {
                 cert: issued.cert_pem,
                 key: issued.key_pem,
@@ -65,15 +66,20 @@ fn others(own: Option<&String>, store: &Store) -> Vec<String> {
 }
 
 /// Keeps the servers in it true, for ever, so that its user finds another when this one is gone. A file that
-/// somebody else changed is theirs.
-pub(crate) async fn follow(mut written: Written, store: Store) {
+/// somebody else changed is theirs, until a CA rotation replaces it as a start does.
+pub(crate) async fn follow(mut written: Written, store: Store, authority: Arc<Authority>) {
+    let mut changes = authority.changes();
     loop {
-        tokio::time::sleep(LOOK).await;
+        let _ = tokio::time::timeout(LOOK, changes.changed()).await;
         let others = others(written.own.as_ref(), &store);
-        if written.kubeconfig.others == others {
+        if written.kubeconfig.others == others && written.kubeconfig.ca == authority.ca_pem() {
             continue;
         }
+        let authority = authority.clone();
         let turn = tokio::task::spawn_blocking(move || {
+            if let Err(error) = written.renew(&authority) {
+                tracing::warn!("the certificate in the kubeconfig: {error:#}");
+            }
             if let Err(error) = written.change(others) {
                 tracing::warn!("the servers in the kubeconfig: {error:#}");
             }
@@ -90,6 +96,26 @@ pub(crate) async fn follow(mut written: Written, store: Store) {
 }
 
 impl Written {
+    fn renew(&mut self, authority: &Authority) -> Result<()> {
+        let ca = authority.ca_pem();
+        if self.kubeconfig.ca == ca {
+            return Ok(());
+        }
+        let issued = authority.issue_admin()?;
+        let new = Kubeconfig {
+            ca,
+            credential: Credential::Certificate {
+                cert: issued.cert_pem,
+                key: issued.key_pem,
+            },
+            ..self.kubeconfig.clone()
+        };
+        private(&self.path, &new.to_yaml()?)
+            .with_context(|| format!("write {}", self.path.display()))?;
+        self.kubeconfig = new;
+        Ok(())
+    }
+
     fn change(&mut self, others: Vec<String>) -> Result<()> {
         let new = Kubeconfig {
             others,

@@ -58,6 +58,15 @@ pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<
     write(&path, &token)
 }
 
+/// Makes the token in the file name the CA with this hash, after a rotation.
+pub(crate) fn pin(config: &ServerConfig, ca_hash: String) -> Result<()> {
+    let path = config.node_token_path();
+    match read(&path)? {
+        Some(token) if token.ca_hash != ca_hash => write(&path, &JoinToken { ca_hash, ..token }),
+        _ => Ok(()),
+    }
+}
+
 /// Whether a token of ours can be used for some time yet, and not for ever.
 fn is_good(stored: Option<&StoredToken>, token: &JoinToken, now: u64) -> bool {
     stored.is_some_and(|stored| {

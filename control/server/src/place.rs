@@ -69,9 +69,10 @@ pub(crate) fn load_tls(etc: &Path) -> Result<Option<PeerTls>> {
 }
 
 pub(crate) fn save_tls(etc: &Path, tls: &PeerTls) -> Result<()> {
-    write(&file(etc, "ca.pem"), tls.ca.as_bytes())?;
     write(&file(etc, "cert.pem"), tls.certificate.as_bytes())?;
-    write(&file(etc, "key.pem"), tls.key.as_bytes())
+    write(&file(etc, "key.pem"), tls.key.as_bytes())?;
+    // Last: a start takes a newer CA in this file to mean that the other two are complete.
+    write(&file(etc, "ca.pem"), tls.ca.as_bytes())
 }
 
 /// This machine is no server of any cluster any more.

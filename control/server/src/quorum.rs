@@ -12,7 +12,7 @@ use caravel_auth::certificate;
 use caravel_auth::join::JoinToken;
 use caravel_client::{JoinTarget, join_server};
 use caravel_peers::membership::Membership;
-use caravel_peers::{GrpcTransport, Member, PeerTls, RosterError, Served, roster};
+use caravel_peers::{GrpcTransport, Member, PeerTls, PortCertificate, RosterError, Served, roster};
 use caravel_rpc::cluster::v1::SignServerRequest;
 use caravel_rpc::peer::v1::AdmitRequest;
 use caravel_store::{CommitError, Identity, Lost, OpenError, Store, StoreConfig, Target};
@@ -94,7 +94,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         Start::Ask => Some(ask(config, &transport).await?),
     };
     let store = open_store(config, place.as_ref(), transport.clone()).await?;
-    let (authority, tls) = credentials(&config.etc_dir, &store, place.as_ref()).await?;
+    let tls = credentials(&config.etc_dir, &store, place.as_ref()).await?;
     transport.speak_as(store.identity(), tls.clone());
     let served = caravel_peers::serve(listener, &tls, &store, transport.clone())
         .context("serve the peers' port")?;
@@ -116,7 +116,8 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
             Err(error) => return Err(error).context("write this server down"),
         }
     }
-    let authority = match authority {
+    // The replica is current now: the CA may have been rotated while this server was down.
+    let authority = match authority::local(&store)? {
         Some(authority) => authority,
         None => authority::load_or_create(&store).await?,
     };
@@ -154,6 +155,10 @@ impl Quorum {
 
     pub fn transport(&self) -> Arc<GrpcTransport> {
         self.transport.clone()
+    }
+
+    pub fn port(&self) -> PortCertificate {
+        self.served.certificate()
     }
 
     /// Hands the leadership over, if there is anybody to take it, and closes the store.
@@ -251,31 +256,31 @@ async fn mended(
     }
 }
 
-/// The authority, where this replica has it or founds it, and what to show peers.
-async fn credentials(
-    etc: &Path,
-    store: &Store,
-    place: Option<&Enrollment>,
-) -> Result<(Option<Authority>, PeerTls)> {
+/// What to show peers: a new certificate, where this replica has the authority or founds it.
+async fn credentials(etc: &Path, store: &Store, place: Option<&Enrollment>) -> Result<PeerTls> {
     let founds = place.is_none_or(|place| place.founder);
+    let saved = || Ok::<_, anyhow::Error>(place::load_tls(etc)?.filter(|_| place.is_some()));
     let authority = match authority::local(store)? {
         Some(authority) => authority,
         // The replica lost its newest entries to a power cut. A founder's too: others may have joined since, and without its
         // certificate it reaches none of them.
-        None => match place::load_tls(etc)? {
-            Some(tls) if place.is_some() => return Ok((None, tls)),
-            _ if founds => authority::load_or_create(store).await?,
-            _ => bail!(NO_TLS),
+        None => match saved()? {
+            Some(tls) => return Ok(tls),
+            None if founds => authority::load_or_create(store).await?,
+            None => bail!(NO_TLS),
         },
     };
-    let issued = authority.issue_peer(store.identity().node)?;
-    let tls = PeerTls {
-        ca: authority.ca_pem().to_owned(),
-        certificate: issued.cert_pem,
-        key: issued.key_pem,
-    };
+    // The lost entries may include a CA rotation, after which the others refuse what this replica's CA signs.
+    if let Ok(Some(tls)) = saved()
+        && certificate::parse_pem(&tls.certificate).len() > 1
+        && certificate::hash_of_first(&tls.ca)
+            .is_some_and(|ca| !certificate::hashes(&authority.ca_pem()).contains(&ca))
+    {
+        return Ok(tls);
+    }
+    let tls = authority::peer(&authority, store.identity().node)?;
     place::save_tls(etc, &tls)?;
-    Ok((Some(authority), tls))
+    Ok(tls)
 }
 
 /// Gets a number, a certificate and the key ring from a cluster.
@@ -523,15 +528,21 @@ mod tests {
             key: "key".into(),
         };
         place::save_tls(etc.path(), &had).unwrap();
-        let (authority, tls) = credentials(etc.path(), &store, Some(&place)).await.unwrap();
-        assert!(authority.is_none());
+        let tls = credentials(etc.path(), &store, Some(&place)).await.unwrap();
         assert_eq!(tls.certificate, had.certificate);
         // It writes nothing before it has met the others.
         assert!(authority::local(&store).unwrap().is_none());
 
         // What an older cluster left on a machine that begins one is not believed.
-        let (authority, tls) = credentials(etc.path(), &store, None).await.unwrap();
-        assert!(authority.is_some());
+        let tls = credentials(etc.path(), &store, None).await.unwrap();
         assert_ne!(tls.certificate, had.certificate);
+
+        // The lost entries include a CA rotation.
+        let stored = authority::local(&store).unwrap().unwrap();
+        stored.replace(&stored.rotated().unwrap()).unwrap();
+        let newer = authority::peer(&stored, 1).unwrap();
+        place::save_tls(etc.path(), &newer).unwrap();
+        let tls = credentials(etc.path(), &store, Some(&place)).await.unwrap();
+        assert_eq!(tls.certificate, newer.certificate);
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! Each step is one line below. Nothing is served before everything that every cluster has is there.
 
+mod ca_follower;
+
 use crate::authority;
 use crate::bootstrap;
 use crate::cluster::ClusterService;
@@ -16,6 +18,7 @@ use crate::node_token;
 use crate::quorum::{self, Quorum};
 use crate::tasks::Running;
 use anyhow::{Context, Result};
+use ca_follower::CaFollower;
 use caravel_apiserver::{ApiServer, Config, Leader, Leads};
 use caravel_auth::{Authority, TokenSpec};
 use caravel_controllers::settings::LoadBalancer;
@@ -104,7 +107,7 @@ async fn serve(
     // Nothing below fails: what runs ends in its own order.
     let mut running = Running::new(shutdown.child_token());
     let hand = Arc::new(ApiHand { api: api.clone() });
-    running.controllers(store.clone(), hand.clone(), settings);
+    running.controllers(store.clone(), hand.clone(), settings, &authority);
     running.scheduler(store.clone(), hand.clone(), config);
     running.autoscaler(
         store.clone(),
@@ -114,7 +117,15 @@ async fn serve(
     );
     running.backups(api.clone(), config);
     running.manifests(api.clone(), config);
-    running.kubeconfig(kubeconfig, store.clone());
+    running.kubeconfig(kubeconfig, store.clone(), authority.clone());
+    let follower = CaFollower {
+        api: api.clone(),
+        authority,
+        transport: quorum.transport(),
+        port: quorum.port(),
+        config: config.clone(),
+    };
+    running.ca(follower.run());
     running.gathering(gathering, hand, nodes);
     running.contact(store.clone(), config);
     running.quorum(store, quorum.transport());
@@ -275,7 +286,6 @@ fn settings(config: &ServerConfig, store: &Store, authority: &Arc<Authority>) ->
         issued.ok().map(|issued| issued.token)
     };
     Settings {
-        root_ca: authority.ca_pem().to_owned(),
         signer: Some(Signer(Arc::new(sign))),
         cluster_cidr: config.cluster_cidr,
         api: Some(ApiService {

@@ -9,6 +9,7 @@ use crate::level;
 use crate::quorum::Quorum;
 use crate::rotation;
 use caravel_apiserver::ApiServer;
+use caravel_auth::Authority;
 use caravel_controllers::Settings;
 use caravel_controllers::autoscaling::{self, Tuning};
 use caravel_peers::GrpcTransport;
@@ -50,10 +51,24 @@ impl Running {
         });
     }
 
-    pub(crate) fn controllers(&mut self, store: Store, hand: Arc<ApiHand>, settings: Settings) {
-        let stop = self.stop.clone();
+    /// They restart at each step of a CA rotation, as under a new leader, and so publish the CAs anew.
+    pub(crate) fn controllers(
+        &mut self,
+        store: Store,
+        hand: Arc<ApiHand>,
+        mut settings: Settings,
+        authority: &Authority,
+    ) {
+        let (stop, mut cas) = (self.stop.clone(), authority.changes());
         self.tasks.spawn(async move {
-            caravel_controllers::run(store, hand, settings, stop).await;
+            loop {
+                settings.root_ca = cas.borrow_and_update().cluster.bundle();
+                let (store, hand) = (store.clone(), hand.clone());
+                tokio::select! {
+                    () = caravel_controllers::run(store, hand, settings.clone(), stop.clone()) => break,
+                    Ok(()) = cas.changed() => {}
+                }
+            }
             Ok("controllers")
         });
     }
@@ -101,10 +116,10 @@ impl Running {
     }
 
     /// Keeps the servers in the administrator's kubeconfig true.
-    pub(crate) fn kubeconfig(&mut self, written: Written, store: Store) {
+    pub(crate) fn kubeconfig(&mut self, written: Written, store: Store, authority: Arc<Authority>) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            stop.run_until_cancelled(kubeconfig::follow(written, store))
+            stop.run_until_cancelled(kubeconfig::follow(written, store, authority))
                 .await;
             Ok("kubeconfig")
         });
@@ -130,6 +145,15 @@ impl Running {
         self.tasks.spawn(async move {
             stop.run_until_cancelled(rotation::follow(membership)).await;
             Ok("rotation of keys")
+        });
+    }
+
+    /// Runs the loop that follows CA rotations.
+    pub(crate) fn ca(&mut self, follow: impl Future<Output = ()> + Send + 'static) {
+        let stop = self.stop.clone();
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(follow).await;
+            Ok("CA rotation")
         });
     }
 

@@ -13,15 +13,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// How often it is looked whether the list of servers is another one.
+/// How often it is looked whether the list of servers or the CA is another one.
 const LOOK: Duration = Duration::from_secs(1);
 /// How long it goes on with the connections that it has, once a successor takes the new ones.
 pub const DRAIN: Duration = Duration::from_secs(60);
 
 pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
-    let text = caravel_yaml::read_file(&args.kubeconfig)
-        .with_context(|| format!("read {}", args.kubeconfig.display()))?;
-    let ca = Kubeconfig::parse(&text)?.ca;
+    let ca = watch::Sender::new(read_ca(&args.kubeconfig)?);
     let list = watch::Sender::new(servers::read(&args.servers)?);
     let listen = |address| {
         caravel_dns::listener(address).with_context(|| {
@@ -34,8 +32,9 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     let end = CancellationToken::new();
     crate::tasks::cancel_after(crate::tasks::terminated(), end.clone());
     tokio::select! {
-        () = balance::run(listeners, list.subscribe(), ca, end.clone()) => {}
-        () = follow(&args.servers, &list) => {}
+        () = balance::run_with_changing_ca(listeners, list.subscribe(), ca.subscribe(), end.clone()) => {}
+        () = follow(|| servers::read(&args.servers), &list) => {}
+        () = follow(|| read_ca(&args.kubeconfig), &ca) => {}
         () = async { end.cancelled().await; tokio::time::sleep(DRAIN).await } => {}
     }
     Ok(())
@@ -50,19 +49,25 @@ pub fn raise_files() {
     }
 }
 
-async fn follow(file: &Path, list: &watch::Sender<Vec<String>>) {
+fn read_ca(kubeconfig: &Path) -> anyhow::Result<String> {
+    let text = caravel_yaml::read_file(kubeconfig)
+        .with_context(|| format!("read {}", kubeconfig.display()))?;
+    Ok(Kubeconfig::parse(&text)?.ca)
+}
+
+async fn follow<T: PartialEq>(read: impl Fn() -> anyhow::Result<T>, value: &watch::Sender<T>) {
     loop {
         tokio::time::sleep(LOOK).await;
-        match servers::read(file) {
+        match read() {
             Ok(new) => {
-                list.send_if_modified(|old| {
+                value.send_if_modified(|old| {
                     *old != new && {
                         *old = new;
                         true
                     }
                 });
             }
-            Err(error) => tracing::debug!("the list of servers stays as it is: {error:#}"),
+            Err(error) => tracing::debug!("the last value stays in use: {error:#}"),
         }
     }
 }

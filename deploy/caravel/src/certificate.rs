@@ -1,5 +1,7 @@
 //! `caravel certificate`: the certificates that the cluster shows and when they end, and the keys that it seals its data with.
 
+mod ca;
+
 use crate::cli::{CertificateCommand, Output};
 use crate::member;
 use anyhow::{Context as _, bail};
@@ -52,6 +54,13 @@ pub async fn run(command: CertificateCommand) -> anyhow::Result<()> {
                 Output::Json => println!("{:#}", document(&shown)),
             }
         }
+        CertificateCommand::Ca { admin, output } => ca::show(&admin, output).await?,
+        CertificateCommand::RotateCa {
+            admin,
+            finish,
+            force,
+            wait,
+        } => ca::rotate(&admin, finish, force, wait).await?,
         CertificateCommand::Keys { admin, output } => {
             let (_, mut client) = member::connect(&admin).await?;
             let sealing = sealing(&mut client).await?;

@@ -48,6 +48,7 @@ pub fn keep(
         program: config.program.clone(),
         run_dir: config.run_dir.clone(),
         client: config.client.clone(),
+        reloads_ca: false,
         grace: caravel_ingress::LONGEST_EXIT + Duration::from_secs(5),
     };
     Ok(Box::pin(async move {

@@ -114,6 +114,7 @@ pub async fn join_and_run(
             let next = tokio::select! {
                 () = crate::address::second_moved(address, second_ip), if detects => (identity.clone(), address),
                 new = renewal.when_due(&identity) => (new, address),
+                new = Box::pin(renewal.when_ca_changes(&identity, settings.balancer_port)) => (new, address),
                 new = crate::address::moved(address, first, towards), if settings.node_ip.is_empty() => (identity.clone(), new),
             };
             // A daemon that is stopping its pods is not interrupted.
@@ -190,6 +191,7 @@ fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident
             credential: Credential::Anonymous,
             ..config.client.clone()
         },
+        reloads_ca: true,
         grace: DRAIN + Duration::from_secs(5),
     }
 }
@@ -211,6 +213,7 @@ fn dns(config: &NodeConfig) -> Resident {
         program: config.program.clone(),
         run_dir: config.run_dir.clone(),
         client: config.client.clone(),
+        reloads_ca: false,
         grace: Duration::from_secs(5),
     }
 }

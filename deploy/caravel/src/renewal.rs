@@ -1,19 +1,26 @@
-//! Renews a node's certificates without a token: well before they expire, and when the node's address has changed.
+//! Renews a node's certificates without a token: well before they expire, when the node's address has changed, and at each step of
+//! a CA rotation.
+
+mod trust;
 
 use crate::joining::{Identity, keep};
 use anyhow::Context as _;
 use caravel_agent::rotation;
 use caravel_auth::certificate;
-use caravel_client::JoinTarget;
+use caravel_client::{Config, Credential, JoinError, JoinTarget, connect};
 use caravel_rpc::cluster::v1::SignNodeRequest;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
+use tokio::sync::watch;
 
 /// The clock may be set and the machine may sleep, so no wait is longer.
 const LONGEST_WAIT: Duration = Duration::from_secs(3600);
 /// While the certificate does not cover the address, the node is NotReady.
 const ADDRESS_RETRY: Duration = Duration::from_secs(5);
+/// The nodes' renewals in a CA rotation are spread over this time, after the same time for `kube-root-ca.crt` to be updated.
+const ROTATION_SPREAD: Duration = Duration::from_secs(2);
+const LONGEST_ROTATION_WAIT: Duration = Duration::from_secs(30);
 
 pub struct Renewal<'a> {
     /// Where the identity is stored.
@@ -49,6 +56,54 @@ impl Renewal<'_> {
         }
     }
 
+    /// Waits until the cluster has other CAs than the node, and renews. `balancer` is the port of the node's API load balancer.
+    pub async fn when_ca_changes(&self, old: &Identity, balancer: u16) -> Identity {
+        let config = Config {
+            servers: vec![format!("https://127.0.0.1:{balancer}")],
+            ca: old.ca.clone(),
+            credential: Credential::Certificate {
+                cert: old.client_cert.clone(),
+                key: old.client_key.clone(),
+            },
+            namespace: None,
+        };
+        let (outdated, signal) = watch::channel(false);
+        let follow = async {
+            match connect::client(&config, &config.servers[0]) {
+                Ok(client) => {
+                    let report = trust::report(client.clone(), old);
+                    tokio::join!(report, trust::compare(client, old, &outdated));
+                }
+                Err(error) => tracing::error!(%error, "CA rotations cannot be followed"),
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            new = follow => new,
+            new = self.with_other_ca(old, signal) => new,
+        }
+    }
+
+    async fn with_other_ca(&self, old: &Identity, mut outdated: watch::Receiver<bool>) -> Identity {
+        let chance = old.client_key.bytes().fold(0, u8::wrapping_add);
+        let mut wait = ROTATION_SPREAD + ROTATION_SPREAD * u32::from(chance) / 255;
+        loop {
+            // The sender outlives this future.
+            drop(outdated.wait_for(|outdated| *outdated).await);
+            tokio::time::sleep(wait).await;
+            wait = (wait * 2).min(LONGEST_ROTATION_WAIT);
+            let renewed = match self.request(old).await {
+                // That server has not switched yet.
+                Ok(new) if new.ca == old.ca => continue,
+                result => result.and_then(|new| self.store(new)),
+            };
+            match renewed {
+                Ok(new) => return new,
+                Err(error) => tracing::warn!("no certificates of the new CA yet: {error:#}"),
+            }
+        }
+    }
+
     /// Zero also for a certificate that cannot be read.
     fn time_left(&self, identity: &Identity) -> Duration {
         if !rotation::covers(&identity.server_cert, self.address) {
@@ -67,10 +122,17 @@ impl Renewal<'_> {
     async fn attempt(&self, old: &Identity) -> Option<Identity> {
         let warn =
             |error: &_| tracing::warn!("the node's certificates are not renewed yet: {error:#}");
-        self.renew(old).await.inspect_err(warn).ok()
+        let renewed = self.request(old).await.and_then(|new| self.store(new));
+        renewed.inspect_err(warn).ok()
     }
 
-    async fn renew(&self, old: &Identity) -> anyhow::Result<Identity> {
+    fn store(&self, new: Identity) -> anyhow::Result<Identity> {
+        keep(self.dir, &new)?;
+        tracing::info!(node = new.node, "renewed the node's certificates");
+        Ok(new)
+    }
+
+    async fn request(&self, old: &Identity) -> anyhow::Result<Identity> {
         let (client_key, client_csr) = certificate::signing_request(&old.node)?;
         let (server_key, server_csr) = certificate::signing_request(&old.node)?;
         let request = SignNodeRequest {
@@ -82,28 +144,32 @@ impl Renewal<'_> {
         };
         // The servers that the node joined may have moved or left since.
         let known = [self.servers, &old.servers].concat();
-        let target = JoinTarget {
-            servers: crate::servers::current(self.dir, &known),
-            ca_hash: certificate::hash_of_first(&old.ca)
-                .context("the cluster's CA cannot be read")?,
-        };
-        let response =
-            caravel_client::renew(&target, &old.client_cert, &old.client_key, request).await?;
+        let mut response = None;
+        // During a rotation, a server may have either CA.
+        for ca_hash in certificate::hashes(&old.ca) {
+            let target = JoinTarget {
+                servers: crate::servers::current(self.dir, &known),
+                ca_hash,
+            };
+            let (cert, key) = (&old.client_cert, &old.client_key);
+            response = Some(caravel_client::renew(&target, cert, key, request.clone()).await);
+            if !matches!(response, Some(Err(JoinError::WrongCluster(..)))) {
+                break;
+            }
+        }
+        let response = response.context("the cluster's CA cannot be read")??;
         anyhow::ensure!(
             rotation::covers(&response.server_certificate, self.address),
             "the new certificate is not valid for {}",
             self.address
         );
-        let new = Identity {
+        Ok(Identity {
             client_cert: response.client_certificate,
             client_key,
             server_cert: response.server_certificate,
             server_key,
             ca: response.ca_certificates,
             ..old.clone()
-        };
-        keep(self.dir, &new)?;
-        tracing::info!(node = new.node, "renewed the node's certificates");
-        Ok(new)
+        })
     }
 }

@@ -30,6 +30,8 @@ pub struct Resident {
     /// `/run/caravel`.
     pub run_dir: PathBuf,
     pub client: Config,
+    /// Whether the process reads the CA in its kubeconfig again, and so is kept when only that changes.
+    pub reloads_ca: bool,
     /// How long a predecessor may take to end.
     pub grace: Duration,
 }
@@ -85,6 +87,11 @@ impl Resident {
     /// As [`Self::keep`], but starts no process while it is not `needed`.
     pub async fn keep_while(self, needed: impl Fn() -> bool, shutdown: CancellationToken) {
         let (mut children, mut asked) = (Vec::<Child>::new(), None);
+        if self.reloads_ca
+            && let Err(error) = self.write_kubeconfig()
+        {
+            tracing::warn!("`caravel {}`: {error:#}", self.command);
+        }
         loop {
             // Children of ours that ended are taken note of, or they would stay as zombies.
             children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
@@ -158,6 +165,7 @@ impl Resident {
             credential,
             ..
         } = &self.client;
+        let ca = if self.reloads_ca { "" } else { ca };
         format!("{:?}", (servers, ca, credential)).hash(&mut hasher);
         let built = std::fs::metadata(&self.program)
             .and_then(|m| m.modified())
@@ -170,7 +178,7 @@ impl Resident {
         ))
     }
 
-    fn start(&self) -> anyhow::Result<Child> {
+    fn write_kubeconfig(&self) -> anyhow::Result<()> {
         std::fs::create_dir_all(&self.run_dir)
             .with_context(|| format!("make {}", self.run_dir.display()))?;
         let server = self.client.servers.first().context("no server is known")?;
@@ -183,7 +191,13 @@ impl Resident {
             credential: self.client.credential.clone(),
             namespace: None,
         };
-        private(&self.file("kubeconfig"), &kubeconfig.to_yaml()?)?;
+        let (part, file) = (self.file("part"), self.file("kubeconfig"));
+        private(&part, &kubeconfig.to_yaml()?)?;
+        std::fs::rename(part, &file).with_context(|| format!("write {}", file.display()))
+    }
+
+    fn start(&self) -> anyhow::Result<Child> {
+        self.write_kubeconfig()?;
         let mut child = Command::new(&self.program)
             .args(self.arguments())
             .current_dir("/")
@@ -242,6 +256,7 @@ mod tests {
                 credential: Credential::Anonymous,
                 namespace: None,
             },
+            reloads_ca: false,
             grace: Duration::ZERO,
         }
     }

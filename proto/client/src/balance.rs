@@ -71,6 +71,16 @@ pub async fn run(
     ca: String,
     end: CancellationToken,
 ) {
+    run_with_changing_ca(listeners, servers, watch::channel(ca).1, end).await;
+}
+
+/// As [`run`], across CA rotations.
+pub async fn run_with_changing_ca(
+    listeners: Vec<TcpListener>,
+    servers: watch::Receiver<Vec<String>>,
+    ca: watch::Receiver<String>,
+    end: CancellationToken,
+) {
     let places: Places = Arc::new(watch::Sender::new(Vec::new()));
     let accepting = listeners
         .into_iter()
@@ -82,7 +92,11 @@ pub async fn run(
 }
 
 /// Keeps one prober for every server there is.
-async fn probe_all(mut servers: watch::Receiver<Vec<String>>, ca: String, places: Places) {
+async fn probe_all(
+    mut servers: watch::Receiver<Vec<String>>,
+    ca: watch::Receiver<String>,
+    places: Places,
+) {
     let mut probers: BTreeMap<String, (KnownServer, JoinSet<()>)> = BTreeMap::new();
     loop {
         let urls = servers.borrow_and_update().clone();
@@ -113,7 +127,17 @@ async fn probe_all(mut servers: watch::Receiver<Vec<String>>, ca: String, places
     }
 }
 
-async fn probe(url: String, ca: String, state: Arc<watch::Sender<State>>) {
+async fn probe(url: String, mut ca: watch::Receiver<String>, state: Arc<watch::Sender<State>>) {
+    loop {
+        let current = ca.borrow_and_update().clone();
+        tokio::select! {
+            () = probe_with(url.clone(), current, &state) => return,
+            Ok(()) = ca.changed() => {}
+        }
+    }
+}
+
+async fn probe_with(url: String, ca: String, state: &watch::Sender<State>) {
     let config = Config {
         servers: vec![url.clone()],
         ca,

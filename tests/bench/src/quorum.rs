@@ -124,7 +124,7 @@ async fn first(dir: &Path, shared: &Path, peer: SocketAddr) -> anyhow::Result<Op
     let tls = |id| -> anyhow::Result<PeerTls> {
         let issued = authority.issue_peer(id)?;
         Ok(PeerTls {
-            ca: authority.ca_pem().to_owned(),
+            ca: authority.ca_pem(),
             certificate: issued.cert_pem,
             key: issued.key_pem,
         })

@@ -10,6 +10,8 @@ use crate::connection::outbox::Client;
 use crate::connection::peer::Peer;
 use crate::filters::audit;
 use crate::server::ApiServer;
+use caravel_auth::Authority;
+use futures::future::OptionFuture;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -45,6 +47,8 @@ const SWEEP: Duration = Duration::from_secs(1);
 tokio::task_local! {
     /// Ends the HTTP/2 stream whose task this is.
     static STREAM: CancellationToken;
+    /// The client of the HTTP/1 connection whose task this is, for a tunnel that outlives the task.
+    static CLIENT: (Arc<Authority>, Peer);
 }
 
 /// Runs each HTTP/2 stream as a task that can be ended alone; hyper resets the stream then and forgets what waits for it.
@@ -156,6 +160,8 @@ async fn connection(
         .map(<[_]>::to_vec)
         .unwrap_or_default();
     let peer = Peer::new(Some(address), certificates);
+    let revoked = api.authority.revoked(peer.certificates.clone());
+    let identity = (api.authority.clone(), peer.clone());
     let activity = Arc::new(Activity::new());
     let asked = activity.clone();
     let client = Client::new();
@@ -197,7 +203,8 @@ async fn connection(
     let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(serving);
     tokio::select! {
-        done = serving.as_mut() => return done,
+        done = CLIENT.scope(identity, serving.as_mut()) => return done,
+        () = revoked => return Ok(()),
         () = closed.cancelled() => return Ok(()),
         () = shutdown.cancelled() => serving.as_mut().graceful_shutdown(),
         () = activity.idle(HEAD, IDLE) => {
@@ -213,6 +220,8 @@ async fn connection(
 
 /// Copies bytes both ways between a client's upgraded connection and a node's, until either ends.
 pub(crate) fn tunnel(client: hyper::upgrade::OnUpgrade, node: hyper::upgrade::OnUpgrade) {
+    let revoked = CLIENT.try_with(|(authority, peer)| authority.revoked(peer.certificates.clone()));
+    let revoked = OptionFuture::from(revoked.ok());
     tokio::spawn(async move {
         let both = tokio::time::timeout(HANDSHAKE, futures::future::try_join(client, node)).await;
         let (client, node) = match both {
@@ -221,8 +230,13 @@ pub(crate) fn tunnel(client: hyper::upgrade::OnUpgrade, node: hyper::upgrade::On
             Err(_) => return tracing::debug!("upgrade connection: not within {HANDSHAKE:?}"),
         };
         let (mut client, mut node) = (TokioIo::new(client), TokioIo::new(node));
-        if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut node).await {
-            tracing::debug!(%error, "tunnel ended");
+        tokio::select! {
+            copied = tokio::io::copy_bidirectional(&mut client, &mut node) => {
+                if let Err(error) = copied {
+                    tracing::debug!(%error, "tunnel ended");
+                }
+            }
+            Some(()) = revoked => {}
         }
     });
 }

@@ -41,11 +41,10 @@ impl Issuer for ClusterIssuer {
         if approved.serves {
             may_serve(request, &self.join.others())?;
         }
-        let signed =
-            self.join
-                .authority
-                .cluster_ca()
-                .sign_approved(&approved, clock::system(), lifetime);
+        let signed = self
+            .join
+            .authority
+            .sign_approved(&approved, clock::system(), lifetime);
         signed.map_err(|error| error.to_string())
     }
 

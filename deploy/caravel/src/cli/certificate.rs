@@ -13,6 +13,28 @@ pub enum CertificateCommand {
         #[arg(long, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
+    /// Show the cluster's CA, and which servers and nodes have followed its rotation.
+    Ca {
+        #[command(flatten)]
+        admin: AdminArgs,
+        /// Output format.
+        #[arg(long, value_enum, default_value_t = Output::Table)]
+        output: Output,
+    },
+    /// Rotate the cluster's CA without downtime. A new CA signs at once, and the old one stays trusted until --finish.
+    RotateCa {
+        #[command(flatten)]
+        admin: AdminArgs,
+        /// Drop the old CA. Its certificates are refused from then on.
+        #[arg(long)]
+        finish: bool,
+        /// Finish even if that locks out nodes or you. Such nodes must join again.
+        #[arg(long, requires = "finish")]
+        force: bool,
+        /// Seconds to wait until every server and node has followed. 0 returns at once.
+        #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+        wait: u32,
+    },
     /// Show which key each server uses for encryption at rest.
     Keys {
         #[command(flatten)]

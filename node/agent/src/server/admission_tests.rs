@@ -58,7 +58,7 @@ async fn node(authority: &Authority) -> Node {
     let acceptor = tls::acceptor(&Certificates {
         cert: &serving.cert_pem,
         key: &serving.key_pem,
-        client_ca: authority.ca_pem(),
+        client_ca: &authority.ca_pem(),
     })
     .unwrap();
     let state = State::new(
@@ -78,7 +78,7 @@ async fn node(authority: &Authority) -> Node {
     let end = shutdown.clone().drop_guard();
     let served = tokio::spawn(tasks::accept(listener, acceptor, Arc::new(state), shutdown));
     Node {
-        ca: authority.ca_pem().to_owned(),
+        ca: authority.ca_pem(),
         address,
         _end: end,
         _served: served,

@@ -1,0 +1,146 @@
+//! One CA with what is left of its predecessors (docs/adr/029).
+//!
+//! A new CA is cross-signed by the old one, and every certificate that it issues carries that cross-certificate. Whoever still
+//! trusts only the old CA therefore accepts it. The reverse never holds: once the old CA is dropped, nothing chains to it.
+
+use crate::certificate::{Ca, CertificateError, Issued, parse_pem};
+use crate::tls::{self, TlsError};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// A client that never reloads its CA survives this many rotations. Verifiers limit the length of a chain.
+const CROSS_CERTIFICATES: usize = 3;
+
+/// What rotations left of a CA's predecessors, in PEM. It never holds a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predecessors {
+    /// The previous CA, trusted until the rotation is finished.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trusted: Option<String>,
+    /// Each CA signed by its predecessor, the newest first.
+    #[serde(default)]
+    pub cross_certificates: Vec<String>,
+}
+
+impl Predecessors {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+#[derive(Debug)]
+pub struct Lineage {
+    pub(super) ca: Arc<Ca>,
+    pub(super) predecessors: Predecessors,
+    pub(super) clients: Arc<dyn ClientCertVerifier>,
+}
+
+impl Lineage {
+    pub(super) fn new(ca: Arc<Ca>, predecessors: Predecessors) -> Result<Self, TlsError> {
+        let mut roots = vec![ca.der().clone()];
+        roots.extend(predecessors.trusted.iter().flat_map(|pem| parse_pem(pem)));
+        Ok(Self {
+            clients: tls::chain_verifier(&roots)?,
+            ca,
+            predecessors,
+        })
+    }
+
+    /// A new CA, and what it inherits from this one.
+    pub(super) fn successor(
+        &self,
+        name: &str,
+        now: SystemTime,
+    ) -> Result<(Ca, Predecessors), CertificateError> {
+        let (ca, cross_certificate) = self.ca.successor(name, now)?;
+        let older = self.predecessors.cross_certificates.iter().cloned();
+        let all = std::iter::once(cross_certificate).chain(older);
+        let predecessors = Predecessors {
+            trusted: Some(self.ca.cert_pem().to_owned()),
+            cross_certificates: all.take(CROSS_CERTIFICATES).collect(),
+        };
+        Ok((ca, predecessors))
+    }
+
+    /// The trusted CAs in PEM, the signing one first.
+    pub fn bundle(&self) -> String {
+        let previous = self.predecessors.trusted.as_deref().unwrap_or_default();
+        format!("{}{previous}", self.ca.cert_pem())
+    }
+
+    /// A certificate of this CA, followed by the cross-certificates.
+    pub(super) fn chain(&self, leaf: String) -> String {
+        leaf + &self.predecessors.cross_certificates.concat()
+    }
+
+    pub(super) fn chained(&self, issued: Issued) -> Issued {
+        Issued {
+            cert_pem: self.chain(issued.cert_pem),
+            ..issued
+        }
+    }
+
+    /// Whether a client's chain, leaf first, is valid now.
+    pub fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
+        chain.split_first().is_some_and(|(leaf, rest)| {
+            let now = caravel_api::clock::system().duration_since(SystemTime::UNIX_EPOCH);
+            let now = UnixTime::since_unix_epoch(now.unwrap_or_default());
+            self.clients.verify_client_cert(leaf, rest, now).is_ok()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Authority;
+    use crate::authority::DEFAULT_ISSUER;
+
+    #[test]
+    fn who_accepts_whom_during_a_rotation() {
+        let load = |pem| Authority::load(&pem, DEFAULT_ISSUER).unwrap();
+        let before = Authority::create(DEFAULT_ISSUER).unwrap();
+        let during = load(before.rotated().unwrap());
+        let after = load(during.to_pem().finished());
+        let later = load(load(after.rotated().unwrap()).to_pem().finished());
+        let stages = [&before, &during, &after, &later];
+        // A row for each verifier, a column for each issuer.
+        let expected = [
+            [true, true, true, true],
+            [true, true, true, true],
+            [false, true, true, true],
+            [false, false, false, true],
+        ];
+        for (row, verifier) in stages.iter().enumerate() {
+            for (column, issuer) in stages.iter().enumerate() {
+                let admin = parse_pem(&issuer.issue_admin().unwrap().cert_pem);
+                let proxy = parse_pem(&issuer.issue_front_proxy_client().unwrap().cert_pem);
+                let (cas, accepted) = (verifier.cas(), expected[row][column]);
+                assert_eq!(cas.cluster.accepts(&admin), accepted, "{row} {column}");
+                assert_eq!(cas.front_proxy.accepts(&proxy), accepted, "{row} {column}");
+                assert!(!cas.front_proxy.accepts(&admin) && !cas.cluster.accepts(&proxy));
+            }
+        }
+    }
+
+    #[test]
+    fn a_cluster_that_never_rotated_stores_the_first_format() {
+        let pem = Authority::create(DEFAULT_ISSUER).unwrap().to_pem();
+        let stored = serde_json::to_value(pem).unwrap();
+        assert_eq!(stored.as_object().unwrap().len(), 5);
+    }
+
+    #[test]
+    fn chains_stay_short() {
+        let authority = Authority::create(DEFAULT_ISSUER).unwrap();
+        for _ in 0..6 {
+            let next = authority.rotated().unwrap().finished();
+            authority.replace(&next).unwrap();
+        }
+        let chain = parse_pem(&authority.issue_admin().unwrap().cert_pem);
+        assert_eq!(chain.len(), 1 + CROSS_CERTIFICATES);
+    }
+}

@@ -1,0 +1,129 @@
+//! Certificates and trust that follow a CA rotation inside one rustls configuration, so that its holders need no update.
+
+use anyhow::Result;
+use caravel_auth::authority::Cas;
+use caravel_auth::certificate::{Issued, parse_pem};
+use caravel_auth::{Authority, CertificateError, tls};
+use parking_lot::Mutex;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use std::sync::Arc;
+
+type Make<T> = Box<dyn Fn(&Authority) -> Result<Arc<T>> + Send + Sync>;
+
+/// A value derived from the CAs, and derived again at its first use after they change.
+pub(super) struct Live<T> {
+    authority: Arc<Authority>,
+    make: Make<T>,
+    made: Mutex<(Arc<Cas>, Arc<T>)>,
+}
+
+impl<T> Live<T> {
+    fn new(authority: &Arc<Authority>, make: Make<T>) -> Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            made: Mutex::new((authority.cas(), make(authority)?)),
+            authority: authority.clone(),
+            make,
+        }))
+    }
+
+    fn get(&self) -> Arc<T> {
+        let mut made = self.made.lock();
+        let cas = self.authority.cas();
+        if !Arc::ptr_eq(&made.0, &cas) {
+            match (self.make)(&self.authority) {
+                Ok(value) => *made = (cas, value),
+                Err(error) => tracing::error!("switch to the new CA: {error:#}"),
+            }
+        }
+        made.1.clone()
+    }
+}
+
+impl<T> std::fmt::Debug for Live<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Live").finish_non_exhaustive()
+    }
+}
+
+pub(super) fn certificate(
+    authority: &Arc<Authority>,
+    issue: impl Fn(&Authority) -> Result<Issued, CertificateError> + Send + Sync + 'static,
+) -> Result<Arc<Live<CertifiedKey>>> {
+    let make = move |authority: &Authority| {
+        let issued = issue(authority)?;
+        let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes())
+            .map_err(|error| anyhow::anyhow!("read the key of a new certificate: {error}"))?;
+        let key = CertifiedKey::from_der(parse_pem(&issued.cert_pem), key, &tls::provider())?;
+        Ok(Arc::new(key))
+    };
+    Live::new(authority, Box::new(make))
+}
+
+/// Accepts the servers that have a certificate of the cluster's CA.
+pub(super) fn verifier(authority: &Arc<Authority>) -> Result<Arc<Live<WebPkiServerVerifier>>> {
+    let make = |authority: &Authority| {
+        let mut roots = RootCertStore::empty();
+        for ca in parse_pem(&authority.ca_pem()) {
+            roots.add(ca)?;
+        }
+        Ok(WebPkiServerVerifier::builder_with_provider(roots.into(), tls::provider()).build()?)
+    };
+    Live::new(authority, Box::new(make))
+}
+
+impl ResolvesServerCert for Live<CertifiedKey> {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.get())
+    }
+}
+
+impl ResolvesClientCert for Live<CertifiedKey> {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.get())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+impl ServerCertVerifier for Live<WebPkiServerVerifier> {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.get().verify_server_cert(leaf, chain, name, ocsp, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.get().verify_tls12_signature(message, cert, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.get().verify_tls13_signature(message, cert, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.get().supported_verify_schemes()
+    }
+}

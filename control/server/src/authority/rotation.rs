@@ -1,0 +1,291 @@
+//! Starts and finishes a CA rotation, each by one write of the authority's record, and reports its progress (docs/adr/029).
+
+use super::{KEY, encoded, stored};
+use caravel_api::{Key, Revision};
+use caravel_auth::authority::DEFAULT_ISSUER;
+use caravel_auth::certificate::{TRUSTED_CAS, hashes};
+use caravel_auth::{Authority, AuthorityPem};
+use caravel_peers::membership::Membership;
+use caravel_peers::roster;
+use caravel_rpc::cluster::v1::ca_holder::State;
+use caravel_rpc::cluster::v1::{CaHolder, CaStatusResponse};
+use caravel_store::{Change, CommitError, Expect, Replica, Snapshot, Store, Target, Txn};
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Node;
+use rustls::pki_types::CertificateDer;
+use tonic::Status;
+
+/// Names in one message.
+const NAMED: usize = 10;
+
+/// The record and its revision, with the progress of everybody towards it.
+struct Observed {
+    pem: AuthorityPem,
+    revision: Revision,
+    status: CaStatusResponse,
+}
+
+pub(crate) async fn status(membership: &Membership) -> Result<CaStatusResponse, Status> {
+    Ok(observe(membership).await?.status)
+}
+
+pub(crate) async fn start(membership: &Membership) -> Result<(), Status> {
+    let observed = observe(membership).await?;
+    may_start(&observed.status).map_err(Status::failed_precondition)?;
+    let authority = Authority::load(&observed.pem, DEFAULT_ISSUER).map_err(internal)?;
+    let next = authority.rotated().map_err(internal)?;
+    write(membership.store(), next, observed.revision).await?;
+    tracing::info!("a CA rotation has started");
+    Ok(())
+}
+
+/// `caller` is the client's certificate chain.
+pub(crate) async fn finish(
+    membership: &Membership,
+    caller: &[CertificateDer<'_>],
+    force: bool,
+) -> Result<(), Status> {
+    let observed = observe(membership).await?;
+    let accepts = |pem: &AuthorityPem| {
+        Authority::load(pem, DEFAULT_ISSUER).is_ok_and(|it| it.cas().cluster.accepts(caller))
+    };
+    let next = observed.pem.clone().finished();
+    let locks_out_caller = accepts(&observed.pem) && !accepts(&next);
+    may_finish(&observed.status, locks_out_caller, force).map_err(Status::failed_precondition)?;
+    write(membership.store(), next, observed.revision).await?;
+    tracing::info!(force, "the CA rotation is finished: the old CA is dropped");
+    Ok(())
+}
+
+fn may_start(status: &CaStatusResponse) -> Result<(), String> {
+    if !status.previous_ca.is_empty() {
+        return Err("a CA rotation is in progress: `caravel certificate ca` shows how far it is, and `caravel certificate rotate-ca --finish` ends it".into());
+    }
+    servers_are_current(status)
+}
+
+fn may_finish(
+    status: &CaStatusResponse,
+    locks_out_caller: bool,
+    force: bool,
+) -> Result<(), String> {
+    if status.previous_ca.is_empty() {
+        return Err("no CA rotation is in progress".into());
+    }
+    servers_are_current(status)?;
+    if force {
+        return Ok(());
+    }
+    if let Some(nodes) = named(&status.nodes, |state| state == State::OldCertificates) {
+        return Err(format!(
+            "these nodes have no certificates of the new CA yet: {nodes}. Start, upgrade or delete them; with --force they must join again"
+        ));
+    }
+    match locks_out_caller {
+        true => Err("your own certificate is of the old CA and would be refused: use a fresh copy of a server's /etc/caravel/kubeconfig.yaml".into()),
+        false => Ok(()),
+    }
+}
+
+fn servers_are_current(status: &CaStatusResponse) -> Result<(), String> {
+    let servers = &status.servers;
+    if let Some(names) = named(servers, |state| state == State::OlderRelease) {
+        return Err(format!(
+            "these servers run a release that cannot rotate the CA: {names}. Upgrade them first"
+        ));
+    }
+    if let Some(names) = named(servers, |state| state == State::Unreachable) {
+        return Err(format!(
+            "these servers are unreachable: {names}. Start them, or remove them with `caravel member remove`"
+        ));
+    }
+    match named(servers, |state| state != State::Current) {
+        Some(names) => Err(format!(
+            "these servers have not switched to the current CA yet: {names}. Try again; if it lasts, see their logs"
+        )),
+        None => Ok(()),
+    }
+}
+
+fn named(holders: &[CaHolder], pick: impl Fn(State) -> bool) -> Option<String> {
+    let picked = holders.iter().filter(|holder| pick(holder.state()));
+    let names: Vec<&str> = picked.map(|holder| holder.name.as_str()).collect();
+    match names.len() {
+        0 => None,
+        1..=NAMED => Some(names.join(", ")),
+        all => Some(format!(
+            "{} and {} more",
+            names[..NAMED].join(", "),
+            all - NAMED
+        )),
+    }
+}
+
+/// Both lists are hashes of CAs, the signing one first.
+fn state(trusted: &[String], wanted: &[String]) -> State {
+    if trusted.first() != wanted.first() {
+        State::OldCertificates
+    } else if trusted.iter().all(|ca| wanted.contains(ca)) {
+        State::Current
+    } else {
+        State::TrustsOldCa
+    }
+}
+
+async fn observe(membership: &Membership) -> Result<Observed, Status> {
+    let store = membership.store();
+    let snapshot = store.fresh_snapshot().await;
+    let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
+    let record = stored(&snapshot).map_err(internal)?;
+    let (pem, revision) = record.ok_or_else(|| Status::internal("the cluster has no CA"))?;
+    let previous = pem.cluster_predecessors.trusted.as_deref();
+    let wanted = [hashes(&pem.cluster_cert), hashes(previous.unwrap_or(""))].concat();
+    let servers = store.members().list().into_iter();
+    let servers = join_all(servers.map(|it| server(membership, &snapshot, it, &wanted))).await;
+    let was_rotated = !pem.cluster_predecessors.cross_certificates.is_empty();
+    let nodes = snapshot.all::<Node>(None).map(|node| {
+        let meta = &node.map_err(internal)?.metadata;
+        let trusted = meta.annotations.as_ref().and_then(|it| it.get(TRUSTED_CAS));
+        let state = match trusted {
+            _ if !was_rotated => State::Current,
+            Some(list) => state(&Vec::from_iter(list.split(',').map(str::to_owned)), &wanted),
+            None => State::OldCertificates,
+        };
+        Ok(CaHolder {
+            name: meta.name.clone().unwrap_or_default(),
+            state: state.into(),
+        })
+    });
+    let status = CaStatusResponse {
+        ca: wanted.first().cloned().unwrap_or_default(),
+        previous_ca: wanted.get(1).cloned().unwrap_or_default(),
+        servers,
+        nodes: nodes.collect::<Result<_, Status>>()?,
+    };
+    Ok(Observed {
+        pem,
+        revision,
+        status,
+    })
+}
+
+async fn server(
+    membership: &Membership,
+    snapshot: &Snapshot,
+    Replica { id, address, .. }: Replica,
+    wanted: &[String],
+) -> CaHolder {
+    let transport = membership.transport();
+    let trusted = match id == membership.store().identity().node {
+        true => Ok(transport.trusted_cas()),
+        false => (transport.observe(&Target { id, address }).await).map(|seen| seen.trusted_cas),
+    };
+    let state = match trusted {
+        Err(_) => State::Unreachable,
+        Ok(trusted) if trusted.is_empty() => State::OlderRelease,
+        Ok(trusted) => state(&trusted, wanted),
+    };
+    let known = roster::find(snapshot, id).ok().flatten();
+    CaHolder {
+        name: known.map_or_else(|| id.to_string(), |member| member.name),
+        state: state.into(),
+    }
+}
+
+async fn write(store: &Store, pem: AuthorityPem, revision: Revision) -> Result<(), Status> {
+    let txn = Txn::new().with(Change::Put {
+        key: Key::from(KEY),
+        expect: Expect::At(revision),
+        object: encoded(pem).map_err(internal)?,
+    });
+    match store.commit(txn).await {
+        Ok(_) => Ok(()),
+        Err(CommitError::Conflict(..)) => Err(Status::failed_precondition(
+            "the CA was changed at the same time: see `caravel certificate ca`",
+        )),
+        Err(error) => Err(Status::aborted(format!(
+            "{error}; `caravel certificate ca` shows whether it took effect"
+        ))),
+    }
+}
+
+fn internal(error: impl std::fmt::Display) -> Status {
+    Status::internal(format!("{error:#}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use State::{Current, OldCertificates, OlderRelease, TrustsOldCa, Unreachable};
+
+    fn status(previous: &str, server: State, node: State) -> CaStatusResponse {
+        let holder = |state: State| CaHolder {
+            name: "a".into(),
+            state: state.into(),
+        };
+        CaStatusResponse {
+            ca: "new".into(),
+            previous_ca: previous.into(),
+            servers: vec![holder(Current), holder(server)],
+            nodes: vec![holder(node)],
+        }
+    }
+
+    fn check(result: Result<(), String>, refusal: Option<&str>) {
+        match (result, refusal) {
+            (Ok(()), None) => {}
+            (Err(why), Some(part)) if why.contains(part) => {}
+            (result, _) => panic!("{result:?}, expected {refusal:?}"),
+        }
+    }
+
+    #[test]
+    fn a_rotation_starts_when_every_server_can_follow() {
+        for (previous, server, refusal) in [
+            ("", Current, None),
+            ("old", Current, Some("in progress")),
+            ("", OlderRelease, Some("Upgrade them")),
+            ("", Unreachable, Some("unreachable")),
+            ("", TrustsOldCa, Some("not switched")),
+        ] {
+            check(may_start(&status(previous, server, Current)), refusal);
+        }
+    }
+
+    #[test]
+    fn the_old_ca_is_dropped_when_nobody_needs_it() {
+        for (previous, server, node, caller, force, refusal) in [
+            ("old", Current, Current, false, false, None),
+            ("", Current, Current, false, true, Some("no CA rotation")),
+            ("old", Current, OldCertificates, false, false, Some("nodes")),
+            ("old", Current, Current, true, false, Some("your own")),
+            ("old", Current, OldCertificates, true, true, None),
+            ("old", Unreachable, Current, false, true, Some("servers")),
+            (
+                "old",
+                OldCertificates,
+                Current,
+                false,
+                true,
+                Some("servers"),
+            ),
+        ] {
+            let status = status(previous, server, node);
+            check(may_finish(&status, caller, force), refusal);
+        }
+    }
+
+    #[test]
+    fn progress_follows_from_the_trusted_cas() {
+        let list = |text: &str| Vec::from_iter(text.split(',').map(str::to_owned));
+        for (trusted, wanted, expected) in [
+            ("old", "new,old", OldCertificates),
+            ("new,old", "new,old", Current),
+            ("new", "new,old", Current),
+            ("new,old", "new", TrustsOldCa),
+            ("", "new", OldCertificates),
+        ] {
+            assert_eq!(state(&list(trusted), &list(wanted)), expected, "{trusted}");
+        }
+    }
+}

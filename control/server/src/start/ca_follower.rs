@@ -1,0 +1,83 @@
+//! Keeps this server on the CAs that the store names, and the leader's published copies of them current.
+//!
+//! The peer certificate is replaced last, after it is on disk: other servers take it as proof that this one has switched.
+
+use crate::config::ServerConfig;
+use crate::{authority, bootstrap, node_token, place};
+use anyhow::{Context as _, Result};
+use caravel_api::Revision;
+use caravel_apiserver::ApiServer;
+use caravel_auth::Authority;
+use caravel_auth::certificate::hash_of_first;
+use caravel_peers::{GrpcTransport, PeerTls, PortCertificate};
+use std::sync::Arc;
+use std::time::Duration;
+
+const PERIOD: Duration = Duration::from_secs(1);
+
+pub(crate) struct CaFollower {
+    pub api: Arc<ApiServer>,
+    pub authority: Arc<Authority>,
+    pub transport: Arc<GrpcTransport>,
+    pub port: PortCertificate,
+    pub config: ServerConfig,
+}
+
+impl CaFollower {
+    pub async fn run(self) {
+        let mut adopted = None;
+        loop {
+            if let Err(error) = Box::pin(self.reconcile(&mut adopted)).await {
+                tracing::warn!("follow the CA rotation: {error:#}");
+            }
+            tokio::time::sleep(PERIOD).await;
+        }
+    }
+
+    async fn reconcile(&self, adopted: &mut Option<Revision>) -> Result<()> {
+        let store = self.api.store();
+        let revision = authority::revision(&store.snapshot());
+        if revision != *adopted {
+            self.adopt().await?;
+            *adopted = revision;
+        }
+        let leads = store.leadership().borrow().is_some();
+        if leads && self.authority.was_rotated() {
+            bootstrap::publish_cas(&self.api, &self.authority).await?;
+        }
+        Ok(())
+    }
+
+    async fn adopt(&self) -> Result<()> {
+        let store = self.api.store();
+        let record = authority::stored(&store.snapshot())?;
+        let (pem, _) = record.context("the cluster has no CA")?;
+        let own = self.authority.to_pem();
+        if (&own.cluster_cert, own.is_rotating()) != (&pem.cluster_cert, pem.is_rotating()) {
+            self.authority.replace(&pem)?;
+        }
+        if !self.authority.was_rotated() {
+            return Ok(());
+        }
+        let old = self.transport.tls().context("no peer certificate")?;
+        let ca = self.authority.ca_pem();
+        let tls = match old.ca == ca {
+            true => None,
+            // Only one file changes, so a power failure cannot part the certificate from its key.
+            false if hash_of_first(&old.ca) == hash_of_first(&ca) => Some(PeerTls { ca, ..old }),
+            false => Some(authority::peer(&self.authority, store.identity().node)?),
+        };
+        let (config, hash, saved) = (self.config.clone(), self.authority.ca_hash(), tls.clone());
+        let save = move || {
+            node_token::pin(&config, hash)?;
+            saved.map_or(Ok(()), |tls| place::save_tls(&config.etc_dir, &tls))
+        };
+        tokio::task::spawn_blocking(save).await??;
+        if let Some(tls) = tls {
+            self.port.replace(&tls)?;
+            self.transport.speak_as(store.identity(), tls);
+            tracing::info!(cas = ?self.transport.trusted_cas(), "switched to the cluster's current CAs");
+        }
+        Ok(())
+    }
+}
