@@ -45,9 +45,9 @@ struct Rule {
     blocks: bool,
 }
 
-fn rules(verdicts: &[&str]) -> Vec<Rule> {
+fn rules(table: &'static str, verdicts: &[&str]) -> Vec<Rule> {
     let mut all = Vec::new();
-    for line in include_str!("support.tsv").lines() {
+    for line in table.lines() {
         if let [name, verdict, feature, fields] = line.split('\t').collect::<Vec<_>>()[..]
             && verdicts.contains(&verdict)
         {
@@ -68,7 +68,32 @@ fn rules(verdicts: &[&str]) -> Vec<Rule> {
     all
 }
 
-static RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| rules(&["ignored", "blocks", "fails"]));
+const SUPPORT: &str = include_str!("support.tsv");
+static RULES: LazyLock<Vec<Rule>> =
+    LazyLock::new(|| rules(SUPPORT, &["ignored", "blocks", "fails"]));
+
+/// The fields that some releases began to enforce, from `enforced_since.tsv`.
+pub struct NewlyEnforced(Vec<Rule>);
+
+impl NewlyEnforced {
+    /// Of these releases, such as `0.3.0`.
+    pub fn by(releases: &[&str]) -> Self {
+        Self(rules(include_str!("enforced_since.tsv"), releases))
+    }
+
+    /// The path of each such field in an object of this kind, and its new effect.
+    pub fn in_object(&self, row: &Row, object: &Value) -> Vec<(String, &'static str)> {
+        let mut found = Found(Vec::new());
+        walk(
+            &self.0,
+            object,
+            crate::fields::types(row),
+            &At::Root,
+            &mut found,
+        );
+        Vec::from_iter(found.0.into_iter().map(|it| (it.path, it.feature)))
+    }
+}
 
 /// Where objects of this kind hold a pod or its template, as a JSON pointer.
 pub fn pod_in(row: &Row) -> Option<&'static str> {
@@ -89,7 +114,13 @@ pub fn pod_in(row: &Row) -> Option<&'static str> {
 pub fn unsupported(row: &Row, object: &Value) -> Vec<Unsupported> {
     let mut found = Found(Vec::new());
     if pod_in(row).is_some() {
-        walk(object, crate::fields::types(row), &At::Root, &mut found);
+        walk(
+            &RULES,
+            object,
+            crate::fields::types(row),
+            &At::Root,
+            &mut found,
+        );
     }
     found.0
 }
@@ -109,15 +140,15 @@ impl Found {
     }
 }
 
-fn walk(value: &Value, of: TypeRef<'_>, at: &At, found: &mut Found) {
+fn walk(rules: &[Rule], value: &Value, of: TypeRef<'_>, at: &At, found: &mut Found) {
     match value {
         Value::Array(items) => {
             for (index, item) in items.iter().enumerate() {
-                walk(item, of.item(), &at.index(index), found);
+                walk(rules, item, of.item(), &at.index(index), found);
             }
         }
         Value::Object(members) => {
-            for rule in RULES
+            for rule in rules
                 .iter()
                 .filter(|rule| std::ptr::eq(rule.of.shape(), of.shape()))
             {
@@ -136,7 +167,7 @@ fn walk(value: &Value, of: TypeRef<'_>, at: &At, found: &mut Found) {
                 .filter(|(name, _)| !matches!(name.as_str(), "metadata" | "status"))
             {
                 if let Some(of) = of.child(name) {
-                    walk(member, of, &at.child(name), found);
+                    walk(rules, member, of, &at.child(name), found);
                 }
             }
         }
@@ -174,9 +205,22 @@ mod tests {
     }
 
     #[test]
+    fn every_newly_enforced_field_exists() {
+        let table = include_str!("enforced_since.tsv");
+        for line in table.lines().filter(|line| !line.starts_with('#')) {
+            let rules = rules(line, &[line.split('\t').nth(1).unwrap()]);
+            assert!(!rules.is_empty(), "{line}");
+            for rule in rules {
+                assert!(matches!(rule.of.shape(), Shape::Struct { .. }), "{line}");
+                assert!(rule.of.child(rule.field).is_some(), "{line}");
+            }
+        }
+    }
+
+    #[test]
     fn the_api_warns_of_every_row_and_nodes_block_the_same_rows() {
         let mut tried = 0;
-        for rule in rules(&["ignored", "blocks"]) {
+        for rule in rules(SUPPORT, &["ignored", "blocks"]) {
             let Some(spec) = using(&rule, crate::types(Pod::row()).child("spec").unwrap()) else {
                 continue;
             };
@@ -194,6 +238,6 @@ mod tests {
             tried += 1;
         }
         // All but a Job's `scheduling` are fields of a pod.
-        assert_eq!(tried, rules(&["ignored", "blocks"]).len() - 1);
+        assert_eq!(tried, rules(SUPPORT, &["ignored", "blocks"]).len() - 1);
     }
 }

@@ -6,7 +6,9 @@ mod install;
 mod lab;
 mod quorum;
 mod resident;
+mod upgrade;
 
+pub use upgrade::UpgradeCommand;
 pub use certificate::CertificateCommand;
 pub use doctor::DoctorArgs;
 pub use install::{InstallArgs, Part, UninstallArgs};
@@ -93,7 +95,7 @@ pub enum Command {
     Kubeconfig(crate::kubeconfig::KubeconfigArgs),
     /// Prepare an upgrade to this version.
     #[command(subcommand)]
-    Upgrade(crate::upgrade::UpgradeCommand),
+    Upgrade(UpgradeCommand),
     /// Check that this machine has the kernel features and programs that Caravel needs.
     Check(CheckArgs),
     /// Install a server, a node or both: write the configuration file and a systemd unit, and start it.

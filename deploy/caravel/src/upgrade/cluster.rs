@@ -1,0 +1,185 @@
+//! The servers before an upgrade: their versions, the datastore's level, the quorum, backups and rotations.
+
+use super::release::Version;
+use super::report::Report;
+use super::report::Severity::{Blocker, Warning};
+use crate::member;
+use caravel_client::{Config, grpc};
+use caravel_rpc::cluster::v1::alarm::Kind;
+use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
+use caravel_rpc::cluster::v1::{
+    CaStatusRequest, HealthRequest, HealthResponse, MembersRequest, SealingRequest,
+};
+use caravel_store::Level;
+use futures::future::join_all;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const WITHIN: Duration = Duration::from_secs(15);
+const RECENT_BACKUP_HOURS: u64 = 24;
+
+#[derive(Debug, Default)]
+pub struct Facts {
+    /// Each server by name, as it describes itself.
+    servers: Vec<(String, Result<HealthResponse, String>)>,
+    rotates_key: bool,
+    rotates_ca: bool,
+    /// The servers lack a call that this program has.
+    pub lacks_calls: bool,
+}
+
+impl Facts {
+    fn healths(&self) -> impl Iterator<Item = &HealthResponse> {
+        self.servers.iter().filter_map(|(_, it)| it.as_ref().ok())
+    }
+
+    pub fn versions(&self) -> impl Iterator<Item = Version> {
+        self.healths().filter_map(|it| Version::parse(&it.version))
+    }
+}
+
+async fn call<T>(
+    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> anyhow::Result<T> {
+    let response = tokio::time::timeout(WITHIN, call).await?;
+    Ok(response.map_err(|it| member::refused(&it))?.into_inner())
+}
+
+pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
+    let mut client = ClusterClient::new(grpc::channel(config).await?);
+    let members = call(client.members(MembersRequest {})).await?.members;
+    let servers = members.into_iter().filter(member::is_there);
+    let servers = servers.map(async |member| {
+        let config = Config {
+            servers: vec![member.api_url],
+            ..config.clone()
+        };
+        let health = async {
+            let mut client = ClusterClient::new(grpc::channel(&config).await?);
+            call(client.health(HealthRequest {})).await
+        };
+        (member.name, health.await.map_err(|it| format!("{it:#}")))
+    });
+    let servers = join_all(servers).await;
+    // A release without the call has no such rotation. Any other failure shows in the servers' health.
+    let keys = call(client.sealing(SealingRequest {})).await;
+    let ca = tokio::time::timeout(WITHIN, client.ca_status(CaStatusRequest {})).await;
+    let ca = ca.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("")));
+    Ok(Facts {
+        servers,
+        rotates_key: keys.is_ok_and(|it| it.next > 0 || it.members.iter().any(|it| it.resealing)),
+        lacks_calls: (ca.as_ref()).is_err_and(|it| it.code() == tonic::Code::Unimplemented),
+        rotates_ca: ca.is_ok_and(|it| !it.get_ref().previous_ca.is_empty()),
+    })
+}
+
+pub fn judge(facts: &Facts, report: &mut Report) {
+    for (name, health) in &facts.servers {
+        let subject = format!("server {name}");
+        match health {
+            Err(why) => {
+                let why = format!("start or remove it before you restart another server: {why}");
+                report.add(Blocker, "server-unreachable", subject, why);
+            }
+            Ok(health) => {
+                *report.servers.entry(health.version.clone()).or_default() += 1;
+                if Version::parse(&health.version).is_some_and(|it| it > Version::own()) {
+                    let why = format!("it runs the newer release {}", health.version);
+                    report.add(Blocker, "downgrade", subject, why);
+                }
+            }
+        }
+    }
+    let mut add = |severity, code, why: &str| report.add(severity, code, "cluster", why);
+    let level = Level::told(facts.healths().map(|it| it.level).max().unwrap_or(0));
+    if level > Level::HIGHEST {
+        let most = Level::HIGHEST;
+        let why = format!("the datastore is of level {level}, and this program reads up to {most}");
+        add(Blocker, "datastore-level", &why);
+    } else if level < Level::HIGHEST {
+        let why = "once all servers are upgraded, the datastore switches to a format that the running release cannot read";
+        add(Warning, "datastore-level", why);
+    }
+    let alarms = facts.healths().flat_map(|it| &it.alarms);
+    let mut seen = BTreeSet::new();
+    for alarm in alarms.filter(|it| seen.insert((it.kind, it.member))) {
+        let severity = match alarm.kind() {
+            Kind::StoreStopped | Kind::NoQuorum | Kind::MemberSilent | Kind::MemberLags => Blocker,
+            _ => Warning,
+        };
+        add(severity, "alarm", &alarm.message);
+    }
+    if facts.healths().any(|it| it.voters < 3) {
+        let why = "with fewer than three voters, the API is down while a server restarts; pods keep running";
+        add(Warning, "api-downtime", why);
+    }
+    if facts.versions().min() != facts.versions().max() {
+        add(
+            Warning,
+            "mixed-versions",
+            "the servers run different releases",
+        );
+    }
+    let now = facts.healths().map(|it| it.unix_ms / 1000).max();
+    let saved = facts.healths().filter_map(|it| it.last_snapshot.as_ref());
+    let age = now.zip(saved.map(|it| it.created).max());
+    if age.is_none_or(|(now, saved)| now.saturating_sub(saved) > RECENT_BACKUP_HOURS * 3600) {
+        let why = format!(
+            "no snapshot was saved in the last {RECENT_BACKUP_HOURS} hours: run `caravel snapshot save` with the running release"
+        );
+        add(Warning, "no-recent-backup", &why);
+    }
+    if facts.rotates_key {
+        let why = "an encryption key is being rotated: wait until `caravel certificate keys` shows one key";
+        add(Warning, "key-rotation", why);
+    }
+    if facts.rotates_ca {
+        let why = "the CA is being rotated: finish that first, unless it waits for nodes of an older release";
+        add(Warning, "ca-rotation", why);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_rpc::cluster::v1::{Alarm, SavedSnapshot};
+
+    #[test]
+    fn what_blocks_an_upgrade() {
+        fn alarm(kind: Kind) -> Vec<Alarm> {
+            vec![Alarm {
+                kind: kind.into(),
+                ..Alarm::default()
+            }]
+        }
+        type Case = (fn(&mut HealthResponse), &'static [&'static str], bool);
+        let cases: [Case; 8] = [
+            (|_| (), &[], false),
+            (|it| it.version = "99.0.0".into(), &["downgrade"], true),
+            (|it| it.level += 1, &["datastore-level"], true),
+            (|it| it.level = 0, &["datastore-level"], false),
+            (|it| it.alarms = alarm(Kind::NoQuorum), &["alarm"], true),
+            (|it| it.alarms = alarm(Kind::DiskSlow), &["alarm"], false),
+            (|it| it.voters = 1, &["api-downtime"], false),
+            (|it| it.unix_ms = 90_000_000, &["no-recent-backup"], false),
+        ];
+        for (change, codes, blocked) in cases {
+            let mut health = HealthResponse {
+                version: "0.1.0".into(),
+                level: Level::HIGHEST.0,
+                voters: 3,
+                last_snapshot: Some(SavedSnapshot::default()),
+                ..HealthResponse::default()
+            };
+            change(&mut health);
+            let facts = Facts {
+                servers: vec![("a".into(), Ok(health))],
+                ..Facts::default()
+            };
+            let mut report = Report::default();
+            judge(&facts, &mut report);
+            let found = Vec::from_iter(report.findings.iter().map(|it| it.code));
+            assert_eq!((&found[..], report.is_blocked()), (codes, blocked));
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! The resources that the running cluster serves, compared with this program's, and paged lists of them.
+
+use super::report::{Report, Severity};
+use anyhow::Context as _;
+use caravel_api::{Row, kinds};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Objects in memory at once. Each may be over a megabyte.
+const PAGE: usize = 100;
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// The API version and the plural of each resource.
+#[derive(Debug, Default)]
+pub struct Served(BTreeSet<(String, String)>);
+
+impl Served {
+    pub fn has(&self, row: &Row) -> bool {
+        self.0
+            .contains(&(row.api_version(), row.plural.to_string()))
+    }
+}
+
+pub fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
+    let found = object.pointer(pointer).and_then(Value::as_str);
+    found.unwrap_or_default()
+}
+
+pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+async fn get(client: &kube::Client, path: &str) -> anyhow::Result<Value> {
+    let request = http::Request::get(path).body(Vec::new())?;
+    let body = match tokio::time::timeout(WITHIN, client.request_text(request)).await {
+        Ok(Err(kube::Error::Api(status))) => Err(anyhow::anyhow!("{}", status.message)),
+        Ok(body) => body.map_err(anyhow::Error::from),
+        Err(_) => Err(anyhow::anyhow!("no response in {} s", WITHIN.as_secs())),
+    };
+    let path = path.split('?').next().unwrap_or_default();
+    let value = body.and_then(|body| Ok(serde_json::from_str(&body)?));
+    value.with_context(|| format!("get {path}"))
+}
+
+fn root(api_version: &str) -> String {
+    match api_version.contains('/') {
+        true => format!("/apis/{api_version}"),
+        false => format!("/api/{api_version}"),
+    }
+}
+
+/// Visits every object of a kind, a page at a time.
+pub async fn each(
+    client: &kube::Client,
+    row: &Row,
+    mut visit: impl FnMut(Value),
+) -> anyhow::Result<()> {
+    let first = format!("{}/{}?limit={PAGE}", root(&row.api_version()), row.plural);
+    let mut path = first.clone();
+    loop {
+        let mut list = get(client, &path).await?;
+        let page = list.get_mut("items").and_then(Value::as_array_mut);
+        page.into_iter().flatten().for_each(|it| visit(it.take()));
+        let token = text(&list, "/metadata/continue");
+        if token.is_empty() {
+            return Ok(());
+        }
+        let token = String::from_iter(url::form_urlencoded::byte_serialize(token.as_bytes()));
+        path = format!("{first}&continue={token}");
+    }
+}
+
+pub async fn served(client: &kube::Client) -> anyhow::Result<Served> {
+    let groups = get(client, "/apis").await?;
+    let versions = items(&groups["groups"]).flat_map(|group| items(&group["versions"]));
+    let mut served = Served::default();
+    for version in versions.map(|it| text(it, "/groupVersion")).chain(["v1"]) {
+        // Computed, never stored, and their lists change with the metrics.
+        if kinds::split_api_version(version)
+            .0
+            .ends_with("metrics.k8s.io")
+        {
+            continue;
+        }
+        let list = match get(client, &root(version)).await {
+            Ok(list) => list,
+            // An aggregated API server that is down does not concern the upgrade.
+            Err(_) if !kinds::KINDS.iter().any(|row| row.api_version() == version) => continue,
+            Err(error) => return Err(error),
+        };
+        let names = items(&list["resources"]).map(|it| text(it, "/name"));
+        let names = names.filter(|name| !name.contains('/'));
+        (served.0).extend(names.map(|name| (version.to_owned(), name.to_owned())));
+    }
+    Ok(served)
+}
+
+/// Reports the resources that this program does not serve, and the CRDs that built-in kinds replace.
+pub async fn removed(
+    client: &kube::Client,
+    served: &Served,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    let row = |kind: &str| {
+        let mut rows = kinds::KINDS.iter().copied();
+        rows.find(|row| row.kind == kind && served.has(row))
+    };
+    // Names of the CRDs that stay, and of the APIServices with a server of their own.
+    let mut extensions = BTreeSet::new();
+    if let Some(row) = row("CustomResourceDefinition") {
+        let visit = |crd: Value| {
+            let name = text(&crd, "/metadata/name");
+            if kinds::KINDS.iter().any(|row| row.group_resource() == name) {
+                let why = "this kind is built in now: the CRD is no longer served, and its objects take effect";
+                let subject = format!("CustomResourceDefinition {name}");
+                report.add(Severity::Change, "built-in-kind", subject, why);
+            } else {
+                extensions.insert(name.to_owned());
+            }
+        };
+        each(client, row, visit).await?;
+    }
+    if let Some(row) = row("APIService") {
+        let visit = |service: Value| {
+            if !text(&service, "/spec/service/name").is_empty() {
+                extensions.insert(text(&service, "/metadata/name").to_owned());
+            }
+        };
+        each(client, row, visit).await?;
+    }
+    for (api_version, plural) in &served.0 {
+        let (group, version) = kinds::split_api_version(api_version);
+        let stays = kinds::by_resource(group, version, plural).is_some()
+            || extensions.contains(&format!("{plural}.{group}"))
+            || extensions.contains(&format!("{version}.{group}"));
+        if !stays {
+            let why =
+                "this program does not serve it: update the manifests and clients that use it";
+            let subject = format!("{api_version} {plural}");
+            report.add(Severity::Warning, "removed-api", subject, why);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,219 @@
+//! Stored objects under this program: those that it would refuse to update, and those that would behave differently.
+
+use super::discovery::{Served, each, items, text};
+use super::release::Version;
+use super::report::{Report, Severity};
+use caravel_api::kinds::{self, KINDS};
+use caravel_api::{ApiError, Kind as _, Row};
+use caravel_registry::support::{self, NewlyEnforced};
+use k8s_openapi::api::core::v1::Node;
+use serde_json::Value;
+
+/// A change that no single field of a pod or a Service shows: the release, the kind, which objects, and the new behaviour. The
+/// kind `Pod` includes templates.
+type Change = (&'static str, &'static str, fn(&Value) -> bool, &'static str);
+
+const CHANGES: &[Change] = &[
+    (
+        "0.2.0",
+        "Namespace",
+        |it| has_key(&it["metadata"]["labels"], "pod-security.kubernetes.io/"),
+        "its Pod Security labels apply to new pods",
+    ),
+    (
+        "0.2.0",
+        "Pod",
+        |it| has_annotation(it, "kubernetes.io/config.mirror"),
+        "its node deletes it unless it has that static pod",
+    ),
+    (
+        "0.2.0",
+        "Pod",
+        |it| has_limit(it, "ephemeral-storage"),
+        "a pod above its ephemeral-storage limit is evicted",
+    ),
+    (
+        "0.3.0",
+        "Pod",
+        |it| has_limit(it, "hugepages-"),
+        "the pod can use only the huge pages that it requests",
+    ),
+    (
+        "0.3.0",
+        "Pod",
+        |it| has_annotation(it, "container.apparmor.security.beta.kubernetes.io/"),
+        "its AppArmor annotations apply when it next starts, and cannot be changed",
+    ),
+    (
+        "0.3.0",
+        "ServiceAccount",
+        |it| it["metadata"]["annotations"]["kubernetes.io/enforce-mountable-secrets"] == "true",
+        "its pods may use only the Secrets that it lists",
+    ),
+    (
+        "0.3.0",
+        "Service",
+        |it| {
+            it["spec"]["type"] == "LoadBalancer"
+                && it["spec"]["loadBalancerClass"].is_null()
+                && it["status"]["loadBalancer"]["ingress"][0].is_null()
+        },
+        "it gets the nodes' addresses, which opens its ports there, unless the servers have --disable load-balancer",
+    ),
+];
+
+fn has_key(map: &Value, prefix: &str) -> bool {
+    let map = map.as_object();
+    map.is_some_and(|it| it.keys().any(|key| key.starts_with(prefix)))
+}
+
+fn has_annotation(object: &Value, prefix: &str) -> bool {
+    has_key(&object["metadata"]["annotations"], prefix)
+}
+
+fn has_limit(pod: &Value, prefix: &str) -> bool {
+    let mut all = items(&pod["spec"]["containers"]).chain(items(&pod["spec"]["initContainers"]));
+    all.any(|container| has_key(&container["resources"]["limits"], prefix))
+}
+
+fn subject(row: &Row, object: &Value) -> String {
+    let name = text(object, "/metadata/name");
+    match text(object, "/metadata/namespace") {
+        "" => format!("{} {name}", row.kind),
+        namespace => format!("{} {namespace}/{name}", row.kind),
+    }
+}
+
+/// Reports the nodes' versions and readiness, and returns the oldest version.
+pub async fn nodes(client: &kube::Client, report: &mut Report) -> anyhow::Result<Option<Version>> {
+    let mut oldest = None;
+    let visit = |node: Value| {
+        let subject = subject(Node::row(), &node);
+        let version = Version::parse(text(&node, "/status/nodeInfo/kubeletVersion"));
+        let shown = version.map_or_else(|| "another program".to_owned(), |it| it.to_string());
+        if version > Some(Version::own()) {
+            let why = format!("it runs {shown}, and no node may be newer than the servers");
+            report.add(Severity::Blocker, "downgrade", &subject, why);
+        }
+        *report.nodes.entry(shown).or_default() += 1;
+        oldest = oldest.into_iter().chain(version).min();
+        let mut conditions = items(&node["status"]["conditions"]);
+        if !conditions.any(|it| it["type"] == "Ready" && it["status"] == "True") {
+            let why = "it is not Ready: fix that first, or it hides what the upgrade does there";
+            report.add(Severity::Warning, "node-not-ready", subject, why);
+        }
+    };
+    each(client, Node::row(), visit).await?;
+    Ok(oldest)
+}
+
+/// `releases` are those whose changes the cluster lacks.
+pub async fn check(
+    client: &kube::Client,
+    served: &Served,
+    releases: &[&str],
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    let fields = NewlyEnforced::by(releases);
+    let stored = KINDS.iter().copied().filter(|row| {
+        row.is_stored() && row.is_storage_version() && row.has_verb("list") && row.kind != "Event"
+    });
+    for row in stored.filter(|row| served.has(row)) {
+        let visit = |object: Value| {
+            report.objects += 1;
+            let subject = subject(row, &object);
+            for change in changes(row, &object, releases, &fields) {
+                report.add(Severity::Change, "behaviour", &subject, change);
+            }
+            if let Err(why) = validate(row, object) {
+                let why = format!("its next update is refused: {why}");
+                report.add(Severity::Change, "invalid-object", subject, why);
+            }
+        };
+        each(client, row, visit).await?;
+    }
+    Ok(())
+}
+
+fn changes(row: &Row, object: &Value, releases: &[&str], fields: &NewlyEnforced) -> Vec<String> {
+    if releases.is_empty() || is_from_template(object) {
+        return Vec::new();
+    }
+    let pod = support::pod_in(row).and_then(|pointer| object.pointer(pointer));
+    let (kind, part) = pod.map_or((row.kind.as_str(), object), |pod| ("Pod", pod));
+    let mut found = Vec::new();
+    if matches!(kind, "Pod" | "Service") {
+        let all = fields.in_object(row, object).into_iter();
+        found.extend(all.map(|(path, effect)| format!("{path}: {effect}")));
+    }
+    for (release, of, applies, effect) in CHANGES {
+        if releases.contains(release) && *of == kind && applies(part) {
+            found.push((*effect).to_owned());
+        }
+    }
+    found
+}
+
+/// Such an object is reported at its controller's template.
+fn is_from_template(object: &Value) -> bool {
+    items(&object["metadata"]["ownerReferences"]).any(|owner| {
+        let row = kinds::by_api_version(text(owner, "/apiVersion"), text(owner, "/kind"));
+        owner["controller"] == true && row.and_then(support::pod_in).is_some()
+    })
+}
+
+/// As an update that changes nothing.
+fn validate(row: &'static Row, object: Value) -> Result<(), String> {
+    let rules = caravel_registry::resource(row);
+    let mut object = rules.from_value(object).map_err(|it| it.to_string())?;
+    rules.apply_defaults(&mut *object);
+    let errors = rules.validate_update(&*object, &*object);
+    if errors.is_empty() {
+        return Ok(());
+    }
+    let name = object.meta().name.as_deref().unwrap_or_default();
+    Err(ApiError::invalid(row, name, &errors).message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn changes_depend_on_the_releases_between() {
+        let pod =
+            json!({"spec": {"hostUsers": false, "volumes": [{"emptyDir": {"sizeLimit": "1Mi"}}]}});
+        let mut owned = pod.clone();
+        owned["metadata"] = json!({"ownerReferences": [{"apiVersion": "apps/v1", "kind": "ReplicaSet", "controller": true}]});
+        let limited =
+            json!({"spec": {"containers": [{"resources": {"limits": {"hugepages-2Mi": "2Mi"}}}]}});
+        let template = json!({"spec": {"template": limited}});
+        let pending = json!({"spec": {"type": "LoadBalancer"}});
+        let classed = json!({"spec": {"type": "LoadBalancer", "loadBalancerClass": "a/b"}});
+        let (both, last) = (&["0.2.0", "0.3.0"][..], &["0.3.0"][..]);
+        for (version, kind, object, releases, count) in [
+            ("v1", "Pod", &pod, both, 2),
+            ("v1", "Pod", &pod, last, 1),
+            ("v1", "Pod", &pod, &[], 0),
+            ("v1", "Pod", &owned, both, 0),
+            ("apps/v1", "Deployment", &template, last, 1),
+            ("v1", "Service", &pending, last, 1),
+            ("v1", "Service", &classed, last, 0),
+        ] {
+            let row = kinds::by_api_version(version, kind).unwrap();
+            let found = changes(row, object, releases, &NewlyEnforced::by(releases));
+            assert_eq!(found.len(), count, "{object} {found:?}");
+        }
+    }
+
+    #[test]
+    fn an_object_that_cannot_be_updated_is_found() {
+        let row = kinds::by_api_version("v1", "ConfigMap").unwrap();
+        for (key, valid) in [("a", true), ("a b", false)] {
+            let meta = json!({"name": "a", "namespace": "b", "resourceVersion": "1"});
+            let object = json!({"metadata": meta, "data": {key: ""}});
+            assert_eq!(validate(row, object).is_ok(), valid, "{key}");
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Versions, and which releases lie between a running cluster and this program.
+
+use caravel_api::Row;
+use caravel_api::kinds::KINDS;
+
+/// The releases that changed how stored objects behave.
+const RELEASES: &[&str] = &["0.2.0", "0.3.0"];
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version(u32, u32, u32);
+
+impl Version {
+    pub fn own() -> Self {
+        Self::parse(env!("CARGO_PKG_VERSION")).unwrap_or_default()
+    }
+
+    /// A server's `0.3.0`, or a node's `v1.37.0+caravel-0.3.0`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let text = text.split_once("+caravel-").map_or(text, |(_, it)| it);
+        let mut parts = text.split(['.', '-', '+']).map(|it| it.parse().ok());
+        Some(Self(parts.next()??, parts.next()??, parts.next()??))
+    }
+}
+
+impl std::fmt::Display for Version {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}.{}.{}", self.0, self.1, self.2)
+    }
+}
+
+/// The releases whose changes the oldest server or node lacks.
+pub fn after(
+    oldest: Option<Version>,
+    lacks_calls: bool,
+    is_served: impl Fn(&Row) -> bool,
+) -> Vec<&'static str> {
+    let has_whole_api = !lacks_calls && KINDS.iter().all(|row| is_served(row));
+    let has_runtime_classes = KINDS
+        .iter()
+        .any(|row| row.kind == "RuntimeClass" && is_served(row));
+    lacking(
+        oldest.unwrap_or_default(),
+        has_runtime_classes,
+        has_whole_api,
+    )
+}
+
+fn lacking(oldest: Version, has_runtime_classes: bool, has_whole_api: bool) -> Vec<&'static str> {
+    let lacks = |release: Version| match oldest {
+        // Release 0.2.0 reports 0.1.0.
+        Version(0, 1, 0) if has_runtime_classes => release > Version(0, 2, 0),
+        // A build from before this release has its number already.
+        _ if oldest == Version::own() && !has_whole_api => release >= oldest,
+        _ => release > oldest,
+    };
+    let all = RELEASES.iter().copied();
+    Vec::from_iter(all.filter(|it| Version::parse(it).is_some_and(lacks)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_releases_that_a_cluster_lacks() {
+        let own = Version::own().to_string();
+        for (version, runtime_classes, whole_api, first) in [
+            ("0.1.0", false, false, Some("0.2.0")),
+            ("v1.37.0+caravel-0.1.0", true, false, Some("0.3.0")),
+            (&own, true, true, None),
+            ("10.0.0-rc.1", true, false, None),
+        ] {
+            let found = lacking(Version::parse(version).unwrap(), runtime_classes, whole_api);
+            assert_eq!(found.first().copied(), first, "{version}");
+        }
+        assert_eq!(Version::parse("v1.36.2"), None);
+    }
+}

@@ -1,0 +1,142 @@
+//! The findings of an upgrade check, with a limit on their number, as a table and as JSON.
+
+use super::release::Version;
+use crate::plain::plain;
+use serde::Serialize;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+/// Findings kept for each code. The rest is counted.
+const KEPT: usize = 500;
+/// Characters of a message, which may quote a value of any size.
+const MESSAGE: usize = 500;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub enum Severity {
+    /// The program cannot take over.
+    Blocker,
+    Warning,
+    /// An object would behave differently.
+    Change,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Finding {
+    pub severity: Severity,
+    pub code: &'static str,
+    subject: String,
+    message: String,
+}
+
+#[derive(Debug, Default)]
+pub struct Report {
+    /// How many servers and nodes run each version.
+    pub servers: BTreeMap<String, usize>,
+    pub nodes: BTreeMap<String, usize>,
+    /// Objects that were checked.
+    pub objects: usize,
+    pub findings: Vec<Finding>,
+    counts: BTreeMap<(Severity, &'static str), usize>,
+}
+
+impl Report {
+    pub fn add(
+        &mut self,
+        severity: Severity,
+        code: &'static str,
+        subject: impl Display,
+        message: impl Display,
+    ) {
+        let count = self.counts.entry((severity, code)).or_default();
+        *count += 1;
+        if *count <= KEPT {
+            let at = self.findings.partition_point(|it| it.severity <= severity);
+            let finding = Finding {
+                severity,
+                code,
+                subject: subject.to_string(),
+                message: message.to_string().chars().take(MESSAGE).collect(),
+            };
+            self.findings.insert(at, finding);
+        }
+    }
+
+    pub fn is_blocked(&self) -> bool {
+        self.count(Severity::Blocker) > 0
+    }
+
+    fn count(&self, severity: Severity) -> usize {
+        let counts = self.counts.iter().filter(|((it, _), _)| *it == severity);
+        counts.map(|(_, count)| count).sum()
+    }
+
+    fn omitted(&self) -> usize {
+        self.counts.values().sum::<usize>() - self.findings.len()
+    }
+
+    pub fn table(&self) -> String {
+        let versions = |all: &BTreeMap<String, usize>| {
+            let each = all.iter().map(|(it, n)| format!("{n} on {}", plain(it)));
+            let text = each.reduce(|a, b| format!("{a}, {b}"));
+            text.unwrap_or_else(|| "none seen".to_owned())
+        };
+        let mut text = format!(
+            "Program: {}\nServers: {}\nNodes:   {}\nObjects: {} checked\n\n",
+            Version::own(),
+            versions(&self.servers),
+            versions(&self.nodes),
+            self.objects
+        );
+        if let Some(longest) = self.findings.iter().map(|it| it.subject.len()).max() {
+            let width = longest.clamp(7, 48);
+            text += &format!("SEVERITY  {:<20} {:<width$}  MESSAGE\n", "CODE", "SUBJECT");
+            for it in &self.findings {
+                let severity = format!("{:?}", it.severity);
+                let (code, subject, message) = (it.code, plain(&it.subject), plain(&it.message));
+                text += &format!("{severity:<9} {code:<20} {subject:<width$}  {message}\n");
+            }
+            if self.omitted() > 0 {
+                text += &format!("and {} more\n", self.omitted());
+            }
+            text.push('\n');
+        }
+        let verdict = if self.is_blocked() { "cannot" } else { "can" };
+        text + &format!(
+            "This program {verdict} take over the cluster. Blockers: {}, warnings: {}, changes: {}.\n",
+            self.count(Severity::Blocker),
+            self.count(Severity::Warning),
+            self.count(Severity::Change)
+        )
+    }
+
+    pub fn document(&self) -> serde_json::Value {
+        json!({
+            "canUpgrade": !self.is_blocked(),
+            "program": Version::own().to_string(),
+            "servers": self.servers,
+            "nodes": self.nodes,
+            "objects": self.objects,
+            "findings": self.findings,
+            "omitted": self.omitted(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_changes_hide_no_blocker() {
+        let mut report = Report::default();
+        for _ in 0..KEPT + 7 {
+            report.add(Severity::Change, "field", "a", "\u{1b}[2J");
+        }
+        assert!(!report.is_blocked());
+        report.add(Severity::Blocker, "level", "b", "");
+        assert!(report.is_blocked());
+        assert_eq!((report.findings[0].code, report.omitted()), ("level", 7));
+        assert!(!report.table().contains('\u{1b}'));
+    }
+}
