@@ -136,6 +136,21 @@ fn unless_absent(response: Result<Value, ApiError>) -> Result<Value, ApiError> {
     }
 }
 
+/// JSON that is also YAML, in which these characters are line breaks or invalid unless they are escaped.
+fn to_yaml(value: &Value) -> String {
+    let json = value.to_string();
+    let mut text = String::with_capacity(json.len());
+    for character in json.chars() {
+        match u32::from(character) {
+            code @ (0x7f..=0x9f | 0x2028 | 0x2029 | 0xfeff | 0xfffe | 0xffff) => {
+                text += &format!("\\u{code:04x}");
+            }
+            _ => text.push(character),
+        }
+    }
+    text
+}
+
 async fn send(
     api: &Arc<ApiServer>,
     method: Method,
@@ -150,7 +165,7 @@ async fn send(
         name: USER.into(),
         ..UserInfo::apiserver()
     };
-    let body = body.map(|body| body.to_string()).unwrap_or_default();
+    let body = body.as_ref().map(to_yaml).unwrap_or_default();
     let request = Request::builder()
         .method(method)
         .uri(url)
@@ -172,4 +187,16 @@ async fn send(
     let body = body.unwrap_or_default();
     let message = body["message"].as_str().unwrap_or(status.as_str());
     Err(ApiError::new(status.as_u16(), "", message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_reads_back_as_it_was() {
+        let value = json!({"a": "no", "b": "ü😀 \u{7f} \u{85} \u{2028} \u{feff} \t\n"});
+        let json = caravel_yaml::to_json(to_yaml(&value).as_bytes(), &|_| false).unwrap();
+        assert_eq!(serde_json::from_slice::<Value>(&json).unwrap(), value);
+    }
 }

@@ -160,6 +160,13 @@ fn flatten(mut value: Value, line: usize, objects: &mut Vec<Object>) -> Result<(
         true => "default".to_owned(),
         false => field(&value, "metadata.namespace")?,
     };
+    for segment in [&namespace, &name] {
+        if segment.contains(['/', '%']) || matches!(segment.as_str(), "." | "..") {
+            return Err(format!(
+                "{segment:?} is not a valid name: it may not be '.' or '..', or contain '/' or '%'"
+            ));
+        }
+    }
     if let Some(metadata) = value["metadata"].as_object_mut() {
         metadata.retain(|key, _| !SERVER_SET.contains(&key.as_str()));
     }
@@ -243,6 +250,7 @@ mod tests {
                 YAML.replace("name: a", "name: 1"),
                 "line 5: metadata.name must be a string",
             ),
+            (YAML.replace("name: a", "name: a/b"), "not a valid name"),
             (YAML.repeat(2), "line 8: key \"apiVersion\" already set"),
             (
                 format!("{YAML}---\n").repeat(MAX_OBJECTS),
