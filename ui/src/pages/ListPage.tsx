@@ -9,7 +9,10 @@ import { Table } from "../widgets/Table";
 
 export function ListPage({ at, resource }: { at: Route; resource: Resource }) {
   const namespace = resource.namespaced ? at.namespace : "";
-  const live = useLive({ path: pathOf(resource, namespace), table: "metadata" });
+  const live = useLive({
+    path: pathOf(resource, namespace),
+    table: resource.plural === "events" ? "full" : "metadata",
+  });
   const [wide, setWide] = useState(false);
   const setFilter = (filter: string) => {
     history.replaceState(null, "", listLink(resource.id, namespace, filter));

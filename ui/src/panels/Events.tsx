@@ -6,14 +6,12 @@ import { EVENTS, type KubeObject, pathOf, type Resource } from "../api/resources
 import { printable } from "../format";
 import { Age } from "../widgets/Age";
 import { Badge } from "../widgets/Badge";
+import { lastSeen } from "../widgets/fields";
 import { Plain } from "../widgets/Plain";
 import { Problem } from "../widgets/Problem";
 import { Section } from "../widgets/Section";
 
 const SHOWN = 30;
-
-const lastSeen = (it: Event) =>
-  it.series?.lastObservedTime ?? it.lastTimestamp ?? it.eventTime ?? it.metadata.creationTimestamp ?? "";
 
 export function Events({
   resource,

@@ -50,13 +50,13 @@ export function Servers({ quorum: { data, error } }: { quorum: Polled<Quorum> })
                 )}
               </td>
               <td>{it.url}</td>
-              <td>{it.lag === null ? "–" : it.lag === 1 ? "1 entry" : `${it.lag} entries`}</td>
+              <td class="nowrap">{it.lag === null ? "–" : it.lag === 1 ? "1 entry" : `${it.lag} entries`}</td>
               <td>
                 {it.error ?? (
                   <Meter used={(it.diskBytes ?? 0) - (it.diskFreeBytes ?? 0)} total={it.diskBytes ?? 0} unit="bytes" />
                 )}
               </td>
-              <td>{it.flushP99Seconds ? `${amount(1000 * it.flushP99Seconds, "")} ms` : "–"}</td>
+              <td class="nowrap">{it.flushP99Seconds ? `${amount(1000 * it.flushP99Seconds, "")} ms` : "–"}</td>
               <td>{it.version}</td>
             </tr>
           ))}

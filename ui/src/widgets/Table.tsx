@@ -51,7 +51,7 @@ export function Table({ resource, live, filter = "", namespaces = false, wide = 
   };
   const cell = (field: Field, row: Row) => {
     const text = cellText(field.value(row));
-    if (field.role === "age") return <Age since={row.object.metadata?.creationTimestamp} />;
+    if (field.role === "age") return <Age since={text} />;
     if (field.role === "status") return <Badge text={text} />;
     if (field.role === "link") return <a href={objectLink(resource, row.object)}>{text}</a>;
     return text === "<none>" ? <span class="muted">–</span> : text;

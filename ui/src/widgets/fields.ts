@@ -1,10 +1,13 @@
 // A table's columns, and its rows filtered and sorted. Pure.
 
+import type { Event } from "kubernetes-types/core/v1";
 import type { Live, Row } from "../api/live";
 import { cellText } from "../format";
 
-/** In characters. */
-const MAX_WIDTH = 60;
+/** Widths are in `ch`, the width of a digit. */
+const MAX_WIDTH = 56;
+const LETTER_WIDTH = 0.93;
+const LAST_SEEN = "Last Seen";
 /** So many rows decide the widths. */
 const SAMPLE = 300;
 
@@ -26,24 +29,34 @@ const nameOf = (row: Row) => row.object.metadata?.name ?? "";
 const namespaceOf = (row: Row) => row.object.metadata?.namespace ?? "";
 const created = (row: Row) => row.object.metadata?.creationTimestamp ?? "";
 
+export const lastSeen = (it: Event): string =>
+  it.series?.lastObservedTime ?? it.lastTimestamp ?? it.eventTime ?? it.metadata.creationTimestamp ?? "";
+
 export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boolean): Field[] {
   const fields: Omit<Field, "width">[] = [];
   for (const [index, { name, description, format, priority }] of columns.entries()) {
     if (priority && (!wide || rows.every((row) => row.cells[index] === "<none>"))) continue;
-    const role =
-      format === "name" ? "link" : name === "Age" ? "age" : /^(Status|Phase|Type)$/.test(name) ? "status" : undefined;
-    fields.push({ name, description, role, value: role === "link" ? nameOf : (row) => row.cells[index] });
+    const cell = (row: Row) => row.cells[index];
+    if (format === "name") fields.push({ name, description, role: "link", value: nameOf });
+    else if (name === "Age") fields.push({ name, description, role: "age", value: created });
+    else if (name === LAST_SEEN)
+      fields.push({ name, description, role: "age", value: (row) => lastSeen(row.object as Event) });
+    else
+      fields.push({ name, description, role: /^(Status|Phase|Type)$/.test(name) ? "status" : undefined, value: cell });
   }
-  if (!fields.some((it) => it.role === "link")) fields.push({ name: "Name", role: "link", value: nameOf });
+  if (!fields.some((it) => it.role === "link")) {
+    // Events have no name among their columns.
+    const reason = fields.find((it) => it.name === "Reason");
+    if (reason) reason.role = "link";
+    else fields.push({ name: "Name", role: "link", value: nameOf });
+  }
   if (namespaces) fields.unshift({ name: "Namespace", value: namespaceOf });
   const sample = rows.filter((_, index) => index % Math.ceil(rows.length / SAMPLE) === 0);
   return fields.map((field) => {
-    const longest = Math.max(
-      field.name.length + 1,
-      field.role === "age" ? 6 : 0,
-      ...sample.map((row) => cellText(field.value(row)).length),
-    );
-    return { ...field, width: Math.min(MAX_WIDTH, longest) + (field.role === "status" ? 5 : 3) };
+    const lengths = field.role === "age" ? [6] : sample.map((row) => cellText(field.value(row)).length);
+    const most = field.role === "link" || field.name === "Message" ? MAX_WIDTH : MAX_WIDTH / 2;
+    const width = Math.min(most, Math.ceil(LETTER_WIDTH * Math.max(field.name.length + 1, ...lengths)));
+    return { ...field, width: width + (field.role === "status" ? 5 : 3) };
   });
 }
 
@@ -55,9 +68,9 @@ export function select(rows: Row[], fields: Field[], filter: string, sort?: Sort
     const labels = () => Object.entries(row.object.metadata?.labels ?? {}).map((it) => it.join("=").toLowerCase());
     return words.every((word) => text.includes(word) || (word.includes("=") && labels().includes(word)));
   };
-  const field = fields.find((it) => it.name === sort?.name);
+  const field = fields.find((it) => it.name === (sort?.name ?? LAST_SEEN));
   const sign = (sort?.direction === "descending" ? -1 : 1) * (field?.role === "age" ? -1 : 1);
-  const key = (row: Row) => (!field ? "" : field.role === "age" ? created(row) : cellText(field.value(row)));
+  const key = (row: Row) => (field ? cellText(field.value(row)) : "");
   const compare = (a: string, b: string) => (a === b ? 0 : collator.compare(a, b));
   return (words.length ? rows.filter(matches) : rows)
     .map((row) => ({ row, key: key(row) }))

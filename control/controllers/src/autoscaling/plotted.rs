@@ -77,7 +77,7 @@ pub(super) fn metric(spec: &MetricSpec, status: Option<&MetricStatus>) -> Option
 }
 
 fn number(text: &Text) -> Option<f32> {
-    Some(Quantity::parse(&text.0).ok()?.nanos() as f32 / 1e9)
+    Some((Quantity::parse(&text.0).ok()?.nanos() as f64 / 1e9) as f32)
 }
 
 /// Why the target was rescaled (`why` is given), or why it was not.
@@ -103,7 +103,13 @@ pub(super) fn reason(status: &HorizontalPodAutoscalerStatus, why: Option<&str>) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+    use serde_json::{Value, json};
+
+    fn autoscaler(metrics: Value, status: Value) -> HorizontalPodAutoscaler {
+        let spec = json!({"scaleTargetRef": {"kind": "", "name": ""}, "maxReplicas": 1, "metrics": metrics});
+        caravel_codec::from_value(&json!({"spec": spec, "status": status})).unwrap()
+    }
 
     #[test]
     fn each_target_is_plotted_against_the_value_of_its_type() {
@@ -130,13 +136,11 @@ mod tests {
             let source = json!({"type": "", kind: {
                 "name": "cpu", "metric": {"name": "rps"}, "describedObject": object, "target": target, "current": current,
             }});
-            let spec = caravel_codec::from_value(source.clone()).unwrap();
-            let status = caravel_codec::from_value(source).unwrap();
+            let hpa = autoscaler(json!([source]), json!({"currentMetrics": [source]}));
+            let spec = hpa.spec.metrics.unwrap().remove(0);
+            let status = hpa.status.unwrap().current_metrics.unwrap().remove(0);
             let it = metric(&spec, Some(&status)).unwrap();
-            assert_eq!(
-                (&*it.name, it.unit, it.value.unwrap().round(), it.target),
-                (expected.0, expected.1, f32::round(expected.2), expected.3)
-            );
+            assert_eq!((&*it.name, it.unit, it.value.unwrap(), it.target), expected);
             assert_eq!(
                 metric(&spec, Some(&MetricStatus::default())).unwrap().value,
                 None
@@ -174,7 +178,7 @@ mod tests {
             let status =
                 json!({"desiredReplicas": 1, "conditions": conditions.collect::<Vec<_>>()});
             assert_eq!(
-                reason(&caravel_codec::from_value(status).unwrap(), why),
+                reason(&autoscaler(json!([]), status).status.unwrap(), why),
                 expected
             );
         }
