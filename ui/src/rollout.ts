@@ -61,9 +61,11 @@ export function progressOf(object: KubeObject): { tone: Tone; text: string } {
   const partition = (object as StatefulSet).spec?.updateStrategy?.rollingUpdate?.partition ?? 0;
   const counts = `${updated} of ${wanted} updated, ${available} available`;
   if (spec?.paused) return { tone: "warn", text: `Paused: ${counts}` };
-  if (status?.conditions?.some((it) => it.reason === "ProgressDeadlineExceeded"))
-    return { tone: "bad", text: `Stalled: ${counts}` };
   const isObserved = (status?.observedGeneration ?? 0) >= (metadata?.generation ?? 0);
+  if (isObserved && status?.conditions?.some((it) => it.reason === "ProgressDeadlineExceeded"))
+    return { tone: "bad", text: `Stalled: ${counts}` };
+  if ((object as StatefulSet).spec?.updateStrategy?.type === "OnDelete" && updated < wanted)
+    return { tone: "warn", text: `Waiting for pods to be deleted (OnDelete): ${counts}` };
   const isDone =
     isObserved && updated >= wanted - partition && available >= wanted && (status?.replicas ?? 0) <= wanted;
   return isDone ? { tone: "good", text: `Complete: ${counts}` } : { tone: "warn", text: `In progress: ${counts}` };

@@ -11,6 +11,14 @@ import { ROLLS_OUT } from "../workload";
 import { Confirm } from "./Confirm";
 import { drain } from "./drain";
 
+const LOSSES: Record<string, string> = {
+  namespaces: "Everything in it is deleted too.",
+  nodes: "Its pods are deleted too.",
+  persistentvolumeclaims: "Its data is deleted too, unless its volume's reclaim policy is Retain.",
+  persistentvolumes: "Its data may be deleted too, unless its reclaim policy is Retain.",
+  "customresourcedefinitions.apiextensions.k8s.io": "Every object of this kind is deleted too, in all namespaces.",
+};
+
 export function Actions({ resource, object }: { resource: Resource; object: KubeObject }) {
   const [path, name] = [pathTo(resource, object), printable(object.metadata?.name ?? "")];
   const { paused, unschedulable } = (object.spec ?? {}) as { paused?: boolean; unschedulable?: boolean };
@@ -58,12 +66,7 @@ export function Actions({ resource, object }: { resource: Resource; object: Kube
       )}
       {resource.verbs.includes("delete") && (
         <Confirm danger verb="Delete" title={`Delete ${resource.kind} ${name}`} action={remove}>
-          <p>
-            {resource.id === "namespaces"
-              ? "Everything in it is deleted too."
-              : "Objects that it owns are deleted too."}{" "}
-            This cannot be undone.
-          </p>
+          <p>{LOSSES[resource.id] ?? "Objects that it owns are deleted too."} This cannot be undone.</p>
         </Confirm>
       )}
     </div>

@@ -1,7 +1,7 @@
 // Drains a node as `kubectl drain --ignore-daemonsets` does.
 
 import type { Pod } from "kubernetes-types/core/v1";
-import { asApiError, MERGE_PATCH, request, sleep } from "../api/client";
+import { ApiError, asApiError, MERGE_PATCH, request, sleep } from "../api/client";
 import { keyOf } from "../api/live";
 import { NODES, pathOf, pathTo, PODS } from "../api/resources";
 
@@ -45,7 +45,7 @@ async function evict(pod: Pod, signal: AbortSignal): Promise<string> {
     if (!deletionTimestamp) await request(`${pathTo(PODS, pod)}/eviction`, { method: "POST", body, signal });
   } catch (thrown) {
     const error = asApiError(thrown);
-    if (error.isTemporary) return error.message;
+    if (error.isTemporary || error.message.includes("because it is being terminated")) return error.message;
     if (error.status !== 404 && error.status !== 409) throw error;
   }
   return "terminating";
@@ -82,6 +82,10 @@ export async function drain(
     for (const pod of pods) lines.push(`${keyOf(pod)}: ${await evict(pod, signal)}`);
     onWaiting(lines);
     await sleep(RETRY_MS, signal);
-    pods = (await list()).filter((it) => uids.has(it.metadata?.uid));
+    try {
+      pods = (await list()).filter((it) => uids.has(it.metadata?.uid));
+    } catch (error) {
+      if (signal.aborted || !(error instanceof ApiError && error.isTemporary)) throw error;
+    }
   }
 }

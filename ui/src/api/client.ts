@@ -46,7 +46,22 @@ function url(path: string, query: Query = {}): URL {
   return result;
 }
 
+/** Set by the session: gets a new token if it can, and says whether it did. */
+export const renewal = { attempt: (): Promise<boolean> => Promise.resolve(false) };
+
+/** A request whose token has expired is repeated with a new one. */
 export async function send(path: string, options: Options = {}): Promise<Response> {
+  const used = credentials.value;
+  try {
+    return await sendOnce(path, options);
+  } catch (error) {
+    const hasExpired = asApiError(error).status === 401 && options.token === undefined;
+    if (hasExpired && (credentials.value !== used || (await renewal.attempt()))) return sendOnce(path, options);
+    throw error;
+  }
+}
+
+async function sendOnce(path: string, options: Options): Promise<Response> {
   const { body, signal, token = credentials.value?.token } = options;
   const headers: Record<string, string> = { Accept: options.accept ?? "application/json" };
   if (token) headers.Authorization = `Bearer ${token}`;

@@ -1,9 +1,9 @@
 // A list that follows the cluster: listed in pages, then watched. It resumes after a disconnect and relists if it cannot.
 
 import { useEffect, useState } from "preact/hooks";
-import { ApiError, asApiError, request, sleep, socket, TABLE } from "./client";
-import type { KubeObject } from "./resources";
-import { untilClosed } from "./session";
+import { ApiError, asApiError, request, send, sleep, socket, TABLE } from "./client";
+import { type KubeObject, segment } from "./resources";
+import { outage, untilClosed } from "./session";
 
 /** The first page is small, so that it shows at once. */
 const FIRST_PAGE = 250;
@@ -11,6 +11,7 @@ const PAGE = 2500;
 const MAX_ROWS = 50_000;
 const REDRAW_MS = 200;
 const POLL_MS = 10_000;
+const TOO_MANY = new ApiError(413, `Only the first ${MAX_ROWS} objects are shown, and they are not updated.`);
 
 export interface Column {
   name: string;
@@ -81,14 +82,20 @@ class Follower {
           await sleep(500, this.signal);
         }
         // A watch that never opens is forbidden or unsupported.
-        await sleep(watched ? 500 : POLL_MS, this.signal);
+        await sleep(watched || outage.value ? 1000 : POLL_MS, this.signal);
       } catch (thrown) {
         const error = asApiError(thrown);
+        if (error === TOO_MANY) return this.publish({ error, loading: false });
         if (!error.isTemporary && error.status !== 410) this.rows.clear();
         this.publish({ error, loading: false });
         await sleep(error.isTemporary || error.status === 410 ? 1500 : 5000, this.signal);
       }
     }
+  }
+
+  private get target(): string {
+    const { path, name } = this.source;
+    return name ? `${path}/${segment(name)}` : path;
   }
 
   private get query() {
@@ -97,22 +104,20 @@ class Follower {
   }
 
   private async list(): Promise<void> {
-    const { path, name, table } = this.source;
+    const { name, table } = this.source;
     const rows = new Map<string, Row>();
     // A relist replaces the old rows only when it is complete.
     if (this.rows.size === 0) this.rows = rows;
     let next: string | undefined;
     do {
       const query = { ...this.query, limit: name ? undefined : String(next ? PAGE : FIRST_PAGE), continue: next };
-      const target = name ? `${path}/${encodeURIComponent(name)}` : path;
-      const page = await request<Page>(target, { query, accept: table && TABLE, signal: this.signal });
+      const page = await request<Page>(this.target, { query, accept: table && TABLE, signal: this.signal });
       for (const row of rowsOf(page, !name)) rows.set(keyOf(row.object), row);
       next = page.metadata?.continue;
       this.version = name ? "" : (page.metadata?.resourceVersion ?? "");
       if (!next) this.rows = rows;
       this.publish({ columns: page.columnDefinitions ?? this.state.columns, loading: !!next, error: undefined });
-      if (next && rows.size >= MAX_ROWS)
-        throw new ApiError(413, `There are more than ${MAX_ROWS} objects. Choose a namespace.`);
+      if (next && rows.size >= MAX_ROWS) throw TOO_MANY;
     } while (next);
   }
 
@@ -123,9 +128,17 @@ class Follower {
     if (name) query.fieldSelector = `metadata.name=${name.replace(/[\\,=]/g, "\\$&")}`;
     const watch = socket(path, query, [table ? "table.v1.caravel.dev" : "binary.k8s.io"]);
     let failed = false;
+    // A watch from no revision says nothing of an object that was deleted since it was read.
+    watch.onopen = () => {
+      if (this.version) return;
+      send(this.target, { signal: this.signal }).catch((error: unknown) => {
+        failed = asApiError(error).status === 404;
+        if (failed) watch.close();
+      });
+    };
     watch.onmessage = ({ data }: MessageEvent<string>) => {
       const { type, object } = JSON.parse(data) as { type: string; object: Page };
-      if (type === "ERROR") {
+      if (type === "ERROR" || this.rows.size > MAX_ROWS) {
         failed = true;
         return watch.close();
       }

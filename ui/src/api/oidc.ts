@@ -1,6 +1,6 @@
 // OIDC sign-in: authorization code with PKCE. The server relays the token request, so this page talks to no other host.
 
-import { request } from "./client";
+import { asApiError, request } from "./client";
 import { base64url, credentials, setCredentials } from "./credentials";
 
 export interface Provider {
@@ -18,6 +18,9 @@ interface Pending {
 }
 
 const KEY = "caravel.oidc";
+/** A provider may issue tokens that the cluster keeps refusing. */
+const MIN_REFRESH_MS = 5000;
+let refreshed = 0;
 const redirectURI = location.origin + location.pathname;
 const random = () => base64url(crypto.getRandomValues(new Uint8Array(32)));
 
@@ -53,16 +56,23 @@ export async function finishSignIn(): Promise<void> {
   await exchange(pending.issuer, { code, codeVerifier: pending.codeVerifier, redirectURI });
 }
 
-/** Whether there is a new token. */
+/** Whether there is a new token. Throws if the provider cannot be reached. */
 export async function refreshToken(): Promise<boolean> {
   const before = credentials.value;
   const refresh = before?.refresh;
   if (!refresh) return false;
   await navigator.locks.request(KEY, async () => {
-    // Another tab may have been first.
-    if (credentials.value === before) await exchange(refresh.issuer, { refreshToken: refresh.refreshToken });
+    // Another request or tab may have been first.
+    if (credentials.value !== before || Date.now() - refreshed < MIN_REFRESH_MS) return;
+    try {
+      await exchange(refresh.issuer, { refreshToken: refresh.refreshToken });
+      refreshed = Date.now();
+    } catch (error) {
+      if (asApiError(error).isTemporary) throw error;
+      if (credentials.value === before) credentials.set({ token: before.token });
+    }
   });
-  return true;
+  return credentials.value?.token !== before.token;
 }
 
 async function exchange(issuer: string, grant: Record<string, string>): Promise<void> {

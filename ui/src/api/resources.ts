@@ -38,6 +38,9 @@ export const EVENTS: Location = { ...PODS, plural: "events" };
 export const AUTOSCALERS: Location = { group: "autoscaling", version: "v2", plural: "horizontalpodautoscalers" };
 export const metricsOf = ({ plural }: Location): Location => ({ group: "metrics.k8s.io", version: "v1beta1", plural });
 
+/** A browser would resolve `.` and `..`, and the request would reach another object. */
+export const segment = (name: string): string => encodeURIComponent(/^\.\.?$/.test(name) ? `${name}/` : name);
+
 export function pathOf(of: Location, namespace?: string, name?: string): string {
   const root = of.group ? ["apis", of.group] : ["api"];
   const segments = [
@@ -47,8 +50,7 @@ export function pathOf(of: Location, namespace?: string, name?: string): string 
     of.plural,
     ...(name ? [name] : []),
   ];
-  // A browser would resolve these, and the request would reach another object.
-  return segments.map((it) => `/${encodeURIComponent(/^\.\.?$/.test(it) ? `${it}/` : it)}`).join("");
+  return `/${segments.map(segment).join("/")}`;
 }
 
 export const pathTo = (of: Location, { metadata }: KubeObject): string =>

@@ -1,12 +1,16 @@
 // Who is signed in, and whether a server answers. A heartbeat notices a dead server and an expired token.
 
 import { Store } from "../store";
-import { asApiError, request, send } from "./client";
+import { asApiError, renewal, request, send } from "./client";
 import { askOtherTabs, credentials, setCredentials } from "./credentials";
 import { finishSignIn, refreshToken } from "./oidc";
 
 const HEARTBEAT_MS = 3000;
 const HEARTBEAT_TIMEOUT_MS = 5000;
+/** One slow answer is not an outage. */
+const MISSED_HEARTBEATS = 2;
+/** A browser opens one WebSocket at a time, so one that hangs holds up the others. */
+const HANDSHAKE_MS = 15_000;
 /** An OIDC token is refreshed so long before it expires. */
 const REFRESH_AHEAD_MS = 20_000;
 
@@ -17,6 +21,8 @@ export const session = new Store<Session>({ state: "starting" });
 export const outage = new Store<string | null>(null);
 
 export async function startSession(): Promise<void> {
+  renewal.attempt = refreshToken;
+  credentials.subscribe(() => void identify());
   try {
     await finishSignIn();
     await followLink();
@@ -25,7 +31,6 @@ export async function startSession(): Promise<void> {
   } catch (error) {
     session.set({ state: "out", why: asApiError(error).message });
   }
-  credentials.subscribe(() => void identify());
   addEventListener("hashchange", () => void followLink().catch(() => undefined));
   for (;;) {
     await new Promise((resolve) => setTimeout(resolve, outage.value ? 1000 : HEARTBEAT_MS));
@@ -43,21 +48,21 @@ async function followLink(): Promise<void> {
   setCredentials({ token: kind === "key" ? secret : await redeem() });
 }
 
-async function identify(mayRefresh = true): Promise<void> {
+async function identify(): Promise<void> {
+  // A change of them asks again, and that answer counts.
+  const used = credentials.value;
   try {
     const review = await request<{ status: { userInfo: { username: string } } }>(
       "/apis/authentication.k8s.io/v1/selfsubjectreviews",
       { method: "POST", body: { apiVersion: "authentication.k8s.io/v1", kind: "SelfSubjectReview" } },
     );
+    if (credentials.value !== used) return;
     outage.set(null);
     session.set({ state: "in", user: review.status.userInfo.username });
   } catch (thrown) {
     const error = asApiError(thrown);
+    if (credentials.value !== used) return;
     if (error.isTemporary) return outage.set(error.message);
-    // Once only: a provider may issue tokens that the cluster keeps refusing.
-    if (mayRefresh && session.value.state !== "out" && expiresSoon() && (await refreshToken().catch(() => false))) {
-      return identify(false);
-    }
     const refused = credentials.value && `The server refused the token; it may have expired (${error.message}).`;
     session.set({ state: "out", why: refused ?? undefined });
   }
@@ -72,31 +77,39 @@ function expiresSoon(): boolean {
   }
 }
 
+let missed = 0;
+
 async function heartbeat(): Promise<void> {
   if (expiresSoon()) await refreshToken().catch(() => false);
-  try {
-    await send("/api", { signal: AbortSignal.timeout(HEARTBEAT_TIMEOUT_MS) });
-    outage.set(null);
-  } catch (thrown) {
-    const error = asApiError(thrown);
-    if (error.status === 401) await identify();
-    else outage.set(error.isTemporary && error.status !== 429 ? error.message : null);
-  }
+  const error = await send("/api", { signal: AbortSignal.timeout(HEARTBEAT_TIMEOUT_MS) }).then(
+    () => undefined,
+    asApiError,
+  );
+  if (error?.status === 401) return identify();
+  missed = error?.isTemporary && error.status !== 429 ? missed + 1 : 0;
+  if (missed === 0) outage.set(null);
+  else if (error && missed >= MISSED_HEARTBEATS) outage.set(error.message);
 }
 
-/** Resolves when the socket closes. It is closed on `signal`, and in an outage: a dead machine closes nothing. */
-export function untilClosed(socket: WebSocket, signal: AbortSignal): Promise<{ opened: boolean; clean: boolean }> {
+/** Resolves when the socket closes. It is closed on `signal` and, if it can be resumed, in an outage: a dead machine closes nothing. */
+export function untilClosed(
+  socket: WebSocket,
+  signal: AbortSignal,
+  isResumable = true,
+): Promise<{ opened: boolean; clean: boolean }> {
   return new Promise((resolve) => {
     let opened = false;
     const finish = (clean: boolean) => {
       unsubscribe();
+      clearTimeout(timer);
       signal.removeEventListener("abort", close);
       socket.onmessage = socket.onclose = null;
       socket.close();
       resolve({ opened, clean });
     };
     const close = () => finish(false);
-    const unsubscribe = outage.subscribe(close);
+    const unsubscribe = outage.subscribe(() => (!opened || (isResumable && outage.value)) && close());
+    const timer = setTimeout(() => opened || close(), isResumable ? HANDSHAKE_MS : 4 * HANDSHAKE_MS);
     signal.addEventListener("abort", close);
     socket.addEventListener("open", () => (opened = true));
     socket.onclose = (event) => finish(event.wasClean);

@@ -10,6 +10,7 @@ import { LineReader, type LogLine, MAX_LINES, merge } from "./lines";
 export const MAX_STREAMS = 100;
 const REDRAW_MS = 200;
 const RETRY_MS = 2000;
+const MAX_RETRY_MS = 30_000;
 
 /** One run of a container. */
 export interface Run {
@@ -100,16 +101,18 @@ export class Streams {
       const { opened, clean } = await untilClosed(log, signal);
       if (clean) take(reader.read());
       if (clean && !run().running) return;
-      if (!opened) {
-        // A browser does not say why a WebSocket was refused; the same request without the upgrade does.
+      await sleep(RETRY_MS, signal);
+      // A browser does not say why a WebSocket was refused, and one that hangs holds up the others. A plain request does neither.
+      for (let pause = RETRY_MS; !opened && !signal.aborted; pause = Math.min(2 * pause, MAX_RETRY_MS)) {
         const error = await send(path, { query: { ...which, limitBytes: "1" }, signal }).then(
           () => undefined,
           asApiError,
         );
-        if (!signal.aborted) this.onError(error);
-        if (error?.status === 403) return;
+        if (!error || signal.aborted) break;
+        this.onError(error);
+        if (error.status === 403) return;
+        await sleep(pause, signal);
       }
-      await sleep(RETRY_MS, signal);
     }
   }
 

@@ -7,6 +7,8 @@ import { untilClosed } from "../api/session";
 import { routeStyles } from "./styles";
 
 const [STDIN, STDOUT, STATUS, RESIZE] = [0, 1, 3, 4];
+/** Bytes. A browser cannot slow a WebSocket down. */
+const MAX_PENDING = 2 << 20;
 const COMMAND = ["sh", "-c", "export TERM=xterm-256color; command -v bash > /dev/null && exec bash; exec sh"];
 
 /** Resolves with why the shell ended. Its screen stays until `signal` aborts. */
@@ -53,13 +55,23 @@ export async function runShell(
     resize();
     terminal.focus();
   };
+  let [pending, isDropping] = [0, false];
+  const show = (bytes: Uint8Array) => {
+    if (pending > MAX_PENDING) {
+      if (!isDropping) terminal.write("\r\n[output dropped: it came faster than it can be shown]\r\n");
+      isDropping = true;
+      return;
+    }
+    [pending, isDropping] = [pending + bytes.length, false];
+    terminal.write(bytes, () => (pending -= bytes.length));
+  };
   exec.onmessage = ({ data }: MessageEvent<ArrayBuffer>) => {
     const [channel, bytes] = [new Uint8Array(data)[0], new Uint8Array(data).subarray(1)];
-    if (channel === STDOUT) terminal.write(bytes);
+    if (channel === STDOUT) show(bytes);
     if (channel === STATUS && bytes.length > 0)
       why = (JSON.parse(new TextDecoder().decode(bytes)) as { message?: string }).message ?? "The shell exited.";
   };
-  if ((await untilClosed(exec, signal)).opened) return why;
+  if ((await untilClosed(exec, signal, false)).opened) return why;
   // A browser does not say why a WebSocket was refused; the same request without the upgrade does.
   return send(path, { query, signal }).then(
     () => why,

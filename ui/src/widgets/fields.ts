@@ -29,8 +29,13 @@ const nameOf = (row: Row) => row.object.metadata?.name ?? "";
 const namespaceOf = (row: Row) => row.object.metadata?.namespace ?? "";
 const created = (row: Row) => row.object.metadata?.creationTimestamp ?? "";
 
-export const lastSeen = (it: Event): string =>
-  it.series?.lastObservedTime ?? it.lastTimestamp ?? it.eventTime ?? it.metadata.creationTimestamp ?? "";
+export const lastSeen = (it: Event & { deprecatedLastTimestamp?: string }): string =>
+  it.series?.lastObservedTime ??
+  it.lastTimestamp ??
+  it.deprecatedLastTimestamp ??
+  it.eventTime ??
+  it.metadata.creationTimestamp ??
+  "";
 
 export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boolean): Field[] {
   const fields: Omit<Field, "width">[] = [];
@@ -39,7 +44,7 @@ export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boo
     const cell = (row: Row) => row.cells[index];
     if (format === "name") fields.push({ name, description, role: "link", value: nameOf });
     else if (name === "Age") fields.push({ name, description, role: "age", value: created });
-    else if (name === LAST_SEEN)
+    else if (name === LAST_SEEN && rows[0]?.object.kind === "Event")
       fields.push({ name, description, role: "age", value: (row) => lastSeen(row.object as Event) });
     else
       fields.push({ name, description, role: /^(Status|Phase|Type)$/.test(name) ? "status" : undefined, value: cell });
@@ -68,7 +73,7 @@ export function select(rows: Row[], fields: Field[], filter: string, sort?: Sort
     const labels = () => Object.entries(row.object.metadata?.labels ?? {}).map((it) => it.join("=").toLowerCase());
     return words.every((word) => text.includes(word) || (word.includes("=") && labels().includes(word)));
   };
-  const field = fields.find((it) => it.name === (sort?.name ?? LAST_SEEN));
+  const field = fields.find((it) => (sort ? it.name === sort.name : it.name === LAST_SEEN && it.role === "age"));
   const sign = (sort?.direction === "descending" ? -1 : 1) * (field?.role === "age" ? -1 : 1);
   const key = (row: Row) => (field ? cellText(field.value(row)) : "");
   const compare = (a: string, b: string) => (a === b ? 0 : collator.compare(a, b));

@@ -2,7 +2,9 @@
 
 import { useState } from "preact/hooks";
 import { asApiError, request } from "../api/client";
+import { credentials } from "../api/credentials";
 import { type KubeObject, pathTo, type Resource } from "../api/resources";
+import { session } from "../api/session";
 import { printable } from "../format";
 import { Problem } from "../widgets/Problem";
 import { difference, editablePart, hasUnsafeInteger, toYaml, withResourceVersion } from "./manifest";
@@ -13,10 +15,23 @@ interface Draft {
   preview?: { lines: string[]; warnings: string[] };
 }
 
+/** By UID. They outlast a visit to another page. */
+const drafts = new Map<string, Draft>();
+addEventListener("beforeunload", (event) => {
+  if ([...drafts.values()].some((it) => it.text !== toYaml(it.original))) event.preventDefault();
+});
+session.subscribe(() => session.value.state === "out" && !credentials.value && drafts.clear());
+
 const LINE_CLASS: Record<string, string> = { "+": "added", "-": "removed", "@": "muted" };
 
 export function Editor({ resource, object }: { resource: Resource; object: KubeObject }) {
-  const [draft, setDraft] = useState<Draft>();
+  const uid = object.metadata?.uid ?? "";
+  const [draft, showDraft] = useState(drafts.get(uid));
+  const setDraft = (it: Draft | undefined) => {
+    if (it) drafts.set(uid, it);
+    else drafts.delete(uid);
+    showDraft(it);
+  };
   const [error, setError] = useState<Error>();
   const [busy, setBusy] = useState(false);
   const editable = (it: KubeObject) => editablePart(it, resource.subresources.includes("status"));

@@ -95,7 +95,9 @@ await browse([new URL(env("LINK")).origin], {
     await sees(region(page, "Changes"), /^\+ +revisionHistoryLimit: 7/);
     assert.equal(web(".spec.revisionHistoryLimit"), "10");
   },
-  "the edit is applied": async (page) => {
+  "the edit outlasts another view, and is applied": async (page) => {
+    await page.getByRole("link", { name: "Summary" }).click();
+    await page.getByRole("link", { name: "YAML" }).click();
     await press(page, "Apply");
     await until("it is stored", () => web(".spec.revisionHistoryLimit") === "7");
   },

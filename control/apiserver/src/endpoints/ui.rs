@@ -102,8 +102,14 @@ pub(crate) fn isolate(ask: &Ask, response: &mut Response<Body>) {
             .is_some_and(|it| it.starts_with("Mozilla/"));
     // Through `kubectl proxy`, pages need their storage, and the UI has no credentials there. A navigation cannot set this header.
     let has_own_origin = ask.headers.contains_key("x-forwarded-for") && !ask.user.is_anonymous();
-    if (is_browser || ask.info.subresource == "proxy") && !has_own_origin {
-        let headers = response.headers_mut();
+    if !is_browser && ask.info.subresource != "proxy" {
+        return;
+    }
+    let headers = response.headers_mut();
+    if has_own_origin {
+        // No cache may answer a navigation with this.
+        headers.append(header::VARY, HeaderValue::from_static("X-Forwarded-For"));
+    } else {
         // A browser enforces every policy, so the page's own cannot loosen this one.
         headers.append(
             header::CONTENT_SECURITY_POLICY,
