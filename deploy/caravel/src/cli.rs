@@ -3,18 +3,22 @@
 mod certificate;
 mod doctor;
 mod install;
+mod kubeconfig;
 mod lab;
 mod quorum;
 mod resident;
+mod ui;
 mod upgrade;
 
-pub use upgrade::UpgradeCommand;
 pub use certificate::CertificateCommand;
 pub use doctor::DoctorArgs;
 pub use install::{InstallArgs, Part, UninstallArgs};
+pub use kubeconfig::KubeconfigArgs;
 pub use lab::{IpFamily, LabCommand, LabDir, LabImageCommand};
 pub use quorum::{MemberCommand, SnapshotCommand, TokenCommand, TokenRole};
 pub use resident::{BalancerArgs, DnsArgs, IngressArgs};
+pub use ui::UiArgs;
+pub use upgrade::UpgradeCommand;
 
 use caravel_store::Timing;
 use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
@@ -86,13 +90,13 @@ pub enum Command {
     #[command(subcommand)]
     Certificate(CertificateCommand),
     /// Open the web UI in a browser, signed in with a kubeconfig.
-    Ui(crate::ui::UiArgs),
+    Ui(UiArgs),
     /// Diagnose the cluster and suggest fixes. Exits non-zero if it finds a problem.
     Doctor(DoctorArgs),
     /// Explain, for each node, why a Pending pod cannot be scheduled there and what would help.
     ExplainPending(ExplainPendingArgs),
     /// Print the admin kubeconfig, or create one for a user.
-    Kubeconfig(crate::kubeconfig::KubeconfigArgs),
+    Kubeconfig(KubeconfigArgs),
     /// Prepare an upgrade to this version.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),

@@ -1,9 +1,8 @@
 //! `caravel kubeconfig`: the admin kubeconfig, or a user's with a client certificate from a CertificateSigningRequest.
 
-use crate::cli::AdminArgs;
+use crate::cli::KubeconfigArgs;
 use anyhow::{Context as _, anyhow, bail};
 use caravel_client::{Api, Credential, Kubeconfig};
-use clap::builder::NonEmptyStringValueParser;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestSpec,
@@ -14,31 +13,6 @@ use std::time::Duration;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
-
-#[derive(clap::Args, Debug)]
-pub struct KubeconfigArgs {
-    #[command(flatten)]
-    pub admin: AdminArgs,
-    /// API server URL to put in the printed kubeconfig. Default: unchanged.
-    #[arg(long)]
-    pub server: Option<String>,
-    /// Print a kubeconfig for this user, with a new client certificate. It cannot be revoked, except by removing its RBAC bindings.
-    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
-    pub user: Option<String>,
-    /// Group of the user. May be repeated.
-    #[arg(long, requires = "user", value_parser = NonEmptyStringValueParser::new())]
-    pub group: Vec<String>,
-    /// Lifetime of the user's certificate, from 10m to 8760h.
-    #[arg(long, requires = "user", value_name = "DURATION", default_value = "8h", value_parser = lifetime)]
-    pub ttl: i32,
-}
-
-/// Seconds.
-fn lifetime(text: &str) -> Result<i32, String> {
-    let seconds = i32::try_from(crate::autoscaler::duration(text)?.as_secs()).ok();
-    let seconds = seconds.filter(|seconds| (600..=365 * 24 * 3600).contains(seconds));
-    seconds.ok_or_else(|| "must be between 10m and 8760h".to_owned())
-}
 
 pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
     let path = &args.admin.kubeconfig;

@@ -6,7 +6,7 @@ pub mod embedded;
 mod relay;
 mod tasks;
 
-use crate::cli::AdminArgs;
+use crate::cli::UiArgs;
 use crate::member;
 use anyhow::{Context as _, Result, bail};
 use caravel_client::connect::{self, Credential};
@@ -16,18 +16,6 @@ use std::process::Stdio;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-
-#[derive(clap::Args, Debug)]
-pub struct UiArgs {
-    #[command(flatten)]
-    pub admin: AdminArgs,
-    /// Port to listen on, at 127.0.0.1. Default: a free one.
-    #[arg(long)]
-    pub port: Option<u16>,
-    /// Print the link without opening a browser.
-    #[arg(long)]
-    pub no_browser: bool,
-}
 
 pub async fn run(args: UiArgs) -> Result<()> {
     let kubeconfig = member::kubeconfig(&args.admin)?;

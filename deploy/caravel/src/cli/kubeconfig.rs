@@ -1,0 +1,29 @@
+//! The arguments of `caravel kubeconfig`.
+
+use super::AdminArgs;
+use clap::builder::NonEmptyStringValueParser;
+
+#[derive(clap::Args, Debug)]
+pub struct KubeconfigArgs {
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    /// API server URL to put in the printed kubeconfig. Default: unchanged.
+    #[arg(long)]
+    pub server: Option<String>,
+    /// Print a kubeconfig for this user, with a new client certificate. It cannot be revoked, except by removing its RBAC bindings.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub user: Option<String>,
+    /// Group of the user. May be repeated.
+    #[arg(long, requires = "user", value_parser = NonEmptyStringValueParser::new())]
+    pub group: Vec<String>,
+    /// Lifetime of the user's certificate, from 10m to 8760h.
+    #[arg(long, requires = "user", value_name = "DURATION", default_value = "8h", value_parser = lifetime)]
+    pub ttl: i32,
+}
+
+/// Seconds.
+fn lifetime(text: &str) -> Result<i32, String> {
+    let seconds = i32::try_from(crate::autoscaler::duration(text)?.as_secs()).ok();
+    let seconds = seconds.filter(|seconds| (600..=365 * 24 * 3600).contains(seconds));
+    seconds.ok_or_else(|| "must be between 10m and 8760h".to_owned())
+}
