@@ -88,6 +88,7 @@ conformance: build
 bench: build images
 	@tests/bench/run
 	@tests/bench/definitions
+	@tests/bench/ui
 
 chaos: build images
 	cargo build $(TEST_BUILD) --bin caravel-chaos
