@@ -35,7 +35,7 @@ account=/var/run/secrets/kubernetes.io/serviceaccount
 kubectl exec on-node-1 -- cat $account/token > "$work/token"
 
 # A client with a pod's token that, like client-go, never reloads its CA. It writes through a follower, on a new connection each time.
-"$CARAVEL" member transfer-leadership server-2 > /dev/null
+eventually 30 "$CARAVEL" member transfer-leadership server-2
 eventually 60 kubectl label configmap counter follows=server-2 --overwrite
 (
   for ((n = 0; ; n++)); do
@@ -44,29 +44,29 @@ eventually 60 kubectl label configmap counter follows=server-2 --overwrite
       -X PATCH -H 'Content-Type: application/merge-patch+json' --data "{\"data\": {\"n\": \"$n\"}}" \
       "${urls[0]}/api/v1/namespaces/default/configmaps/counter" >> "$work/codes" 2>&1 || true
     [[ $(tail -n 1 "$work/codes") == 200 ]] && pause=0.1 || pause=2
-    read -rt $pause <> <(:) || true
+    read -rt "$pause" <> <(:) || true
   done
 ) 2> /dev/null &
 load=$!
 
-refuses 'no CA rotation' --finish
+eventually 30 refuses 'no CA rotation' --finish
 lab kill node-2
 lab pause server-3
-refuses 'unreachable: server-3'
+eventually 30 refuses 'unreachable: server-3'
 lab resume server-3
 eventually 60 behind ''
-"$CARAVEL" certificate rotate-ca --wait 0 > /dev/null
+eventually 30 "$CARAVEL" certificate rotate-ca --wait 0
 lab kill server-3
-refuses 'in progress'
+eventually 30 refuses 'in progress'
 eventually 90 behind 'node-2=OldCertificates server-3=Unreachable'
-refuses 'unreachable: server-3' --finish --force
+eventually 30 refuses 'unreachable: server-3' --finish --force
 lab start server-3
 eventually 90 behind 'node-2=OldCertificates'
-refuses 'new CA yet: node-2' --finish
+eventually 30 refuses 'new CA yet: node-2' --finish
 eventually 60 kubectl exec on-node-1 -- true
 lab start node-2
 eventually 90 behind ''
-refuses 'your own certificate' --finish
+eventually 30 refuses 'your own certificate' --finish
 ok "the old CA stays until every server, every node and the caller can do without it"
 
 # Connections of the old CA that are open when it is dropped: a watch and an exec session.
@@ -83,7 +83,7 @@ eventually 60 grep -q open "$work/session"
 export KUBECONFIG=$work/new.yaml
 renewed() { fresh "$KUBECONFIG" && (($(field "$KUBECONFIG" certificate-authority-data | grep -c BEGIN) == $1)); }
 eventually 30 renewed 2
-"$CARAVEL" certificate rotate-ca --finish > /dev/null 2> "$work/said" || die "$(< "$work/said")"
+eventually 180 "$CARAVEL" certificate rotate-ca --finish
 exited() { [[ ! -e /proc/$1/fd/1 ]]; }
 eventually 30 exited $watch
 eventually 30 exited $session

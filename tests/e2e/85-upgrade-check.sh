@@ -46,20 +46,22 @@ echo "ok   what earlier releases stored is valid"
 rm -rf "${work:?}"/{data,etc}
 start "$CARAVEL"
 workload
-for n in {1..250}; do printf -- '---\n{apiVersion: v1, kind: ConfigMap, metadata: {name: c%s}}\n' "$n"; done | inside kubectl create -f - > /dev/null
 check 0
+few=$(awk '/^Objects/ { print $2 }' "$work/said")
 says '^Warning +no-recent-backup'
 says '^Warning +api-downtime'
 never '^Change'
 inside "$CARAVEL" snapshot save "$work/now.snapshot" > /dev/null 2>&1
 inside "$CARAVEL" certificate rotate-ca > /dev/null 2>&1
 node old 0.2.0
+# More than a page.
+for n in {1..130}; do printf -- '---\n{apiVersion: v1, kind: ConfigMap, metadata: {name: c%s}}\n' "$n"; done | inside kubectl create --validate=false -f - > /dev/null
 check 0 --output json
-python3 - "$work/said" << 'END'
+python3 - "$work/said" "$few" << 'END'
 import json, sys
 report = json.load(open(sys.argv[1]))
 found = {(it["code"], it["subject"]) for it in report["findings"]}
-assert report["canUpgrade"] and report["objects"] > 250 and report["nodes"] == {"0.2.0": 1}, report
+assert report["canUpgrade"] and report["objects"] >= int(sys.argv[2]) + 130 and report["nodes"] == {"0.2.0": 1}, report
 assert {it for it in found if it[0] == "behaviour"} == {("behaviour", "Deployment default/isolated")}, found
 assert {("ca-rotation", "cluster"), ("node-not-ready", "Node old")} <= found, found
 assert ("no-recent-backup", "cluster") not in found, found
