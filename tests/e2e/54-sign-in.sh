@@ -13,6 +13,7 @@ serve() { # shellcheck disable=SC2016 # for the shell on that host
 }
 provider init "$issuer"
 IDP=two provider init "$second"
+echo 3600 | tee "$dir"/{one,two}/lifetime > /dev/null
 cat > "$dir/policy.yaml" << 'END'
 apiVersion: audit.k8s.io/v1
 kind: Policy
@@ -23,7 +24,7 @@ rules:
   - {level: Metadata, resources: [{resources: [secrets]}]}
   - {level: RequestResponse, resources: [{resources: [configmaps]}]}
   - {level: Request, userGroups: [ops]}
-  - {level: Metadata, nonResourceURLs: ['/ui/*']}
+  - {level: Metadata, nonResourceURLs: ['/ui/*', '/caravel.*', '/grpc.*']}
 END
 
 start() { # MESSAGE FLAGS...
@@ -175,6 +176,8 @@ eventually 30 shows "('Request', 'joe', {'by': 'joe'}, False)" audited patch she
 is "$(audited create hidden 'it["level"], "requestObject" in it')" "('Metadata', False)"
 is "$(audited create shown 'it["requestObject"]["data"], it["responseObject"]["data"], "managedFields" in str(it)')" "({'color': 'blue'}, {'color': 'blue'}, False)"
 is "$(audited create large 'it["annotations"]["audit.k8s.io/truncated"], "requestObject" in it')" "('true', False)"
+grep -q '"requestURI":"/caravel.cluster.v1.Join/SignNode"' "$dir/audit.log" || die "the node's join is not audited"
+grep -q 'ServerReflectionInfo.*"code":401' "$dir/audit.log" || die "a refused gRPC call is not audited with its code"
 for absent in system:node: RequestReceived\" "$refresh" "$verifier" "$(printf hunter2 | base64)"; do
   if grep -qF -- "$absent" "$dir/audit.log"; then die "the audit log has $absent"; fi
 done

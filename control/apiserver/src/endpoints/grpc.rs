@@ -30,7 +30,8 @@ use tonic_health::pb::health_server::HealthServer;
 use tower::ServiceExt as _;
 
 /// Services that need no user.
-const OPEN: &[&str] = &["/caravel.cluster.v1.Join/", "/grpc.health.v1.Health/"];
+const JOIN: &str = "/caravel.cluster.v1.Join/";
+const HEALTH: &str = "/grpc.health.v1.Health/";
 /// Whose calls are let in one by one, as what they become.
 const OBJECTS: &str = "/caravel.cluster.v1.Objects/";
 /// Everything that is told of, by health and by reflection.
@@ -76,7 +77,17 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
     if path.starts_with(OBJECTS) {
         let caller = Caller::of(&request);
         request.extensions_mut().insert(caller);
-    } else if !OPEN.iter().any(|service| path.starts_with(service)) {
+    } else if path.starts_with(JOIN) {
+        // Who has a credential may be known by it: a node that renews its certificates shows the old one.
+        let mut ask = Ask::new(&api.store, &request);
+        let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
+        let known = stack::authenticate(api, &mut ask, request.extensions()).await;
+        trail.authenticated(&ask).await;
+        trail.began().await;
+        if known.is_ok() {
+            request.extensions_mut().insert(ask.user);
+        }
+    } else if !path.starts_with(HEALTH) {
         let mut ask = Ask::new(&api.store, &request);
         let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
         let admitted = stack::admit(api, &mut ask, &mut trail, &mut request).await;
@@ -87,13 +98,6 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
         }
         trail.began().await;
         request.extensions_mut().insert(ask.user);
-    } else {
-        // Who has a credential may be known by it: a node that renews its certificates shows the old one.
-        let mut ask = Ask::new(&api.store, &request);
-        let known = stack::authenticate(api, &mut ask, request.extensions()).await;
-        if known.is_ok() {
-            request.extensions_mut().insert(ask.user);
-        }
     }
     let request = request.map(tonic::body::Body::new);
     match routes.oneshot(request).await {

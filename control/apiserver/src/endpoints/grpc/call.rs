@@ -6,11 +6,16 @@ use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_rpc::cluster::v1::Resource;
 use http::{HeaderMap, HeaderName, Method, StatusCode, header};
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use serde::Deserialize;
 use std::fmt::Write as _;
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::{Code, Request, Status};
+
+/// Limits of a response that is read whole.
+const MAX_RESPONSE: usize = 256 << 20;
+const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Who makes a call, as it shows itself.
 #[derive(Clone)]
@@ -105,10 +110,15 @@ impl Call {
 }
 
 async fn whole(body: Body) -> Result<Bytes, Status> {
-    let collected = body.collect().await;
-    Ok(collected
-        .map_err(|error| Status::internal(error.to_string()))?
-        .to_bytes())
+    let body: Body = Limited::new(body, MAX_RESPONSE).boxed_unsync();
+    match tokio::time::timeout(DEADLINE, body.collect()).await {
+        Ok(Ok(collected)) => Ok(collected.to_bytes()),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(Status::resource_exhausted(
+            format!("the response is larger than {MAX_RESPONSE} bytes; list in pages"),
+        )),
+        Ok(Err(error)) => Err(Status::internal(error.to_string())),
+        Err(_) => Err(Status::deadline_exceeded("the response did not end")),
+    }
 }
 
 /// The message of a `Status` object.
@@ -146,6 +156,13 @@ pub(super) fn path(
     name: &str,
 ) -> Result<String, Status> {
     let resource = resource.ok_or_else(|| Status::invalid_argument("resource: required"))?;
+    // At the start of a path, these are verbs.
+    if namespace.is_empty() && matches!(&*resource.resource, "watch" | "proxy") {
+        let verb = &resource.resource;
+        return Err(Status::invalid_argument(format!(
+            "resource.resource: {verb:?} is not a resource"
+        )));
+    }
     let mut path = match resource.group.as_str() {
         "" => "/api".to_owned(),
         group => format!("/apis/{}", part("resource.group", group)?),
@@ -253,6 +270,8 @@ mod tests {
             (resource("", "v1", "pods"), "a", ".."),
             (resource("", "v1", "pods"), "a", "%2e"),
             (resource("", "v1", ""), "", ""),
+            (resource("", "v1", "watch"), "", "pods"),
+            (resource("", "v1", "proxy"), "", "pods"),
         ] {
             let refused = path(Some(&resource), namespace, name).unwrap_err();
             assert_eq!(refused.code(), Code::InvalidArgument, "{namespace} {name}");

@@ -14,12 +14,12 @@ use serde_json::value::RawValue;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The largest body that is recorded, in bytes, as sent and as JSON.
+/// The largest body that is recorded, in bytes of compact JSON. A request is copied in full first, so that padding cannot hide it.
 const MAX_BODY: usize = 256 * 1024;
 /// How long a response is held back for its copy. Only a body from another server takes any time.
 const READ_AHEAD: Duration = Duration::from_secs(1);
 
-/// A body that the record lacks.
+/// A body that the record lacks: it is too large, or cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Truncated;
 
@@ -30,10 +30,10 @@ pub(super) struct Captured {
     bytes: Arc<Mutex<Bounded>>,
 }
 
-fn append(copy: &Mutex<Bounded>, frame: &Frame<Bytes>) {
+fn append(copy: &Mutex<Bounded>, frame: &Frame<Bytes>, limit: usize) {
     let (mut copy, data) = (copy.lock(), frame.data_ref().map_or(&[][..], |it| it));
     match &mut *copy {
-        Ok(bytes) if bytes.len() + data.len() <= MAX_BODY => bytes.extend_from_slice(data),
+        Ok(bytes) if bytes.len() + data.len() <= limit => bytes.extend_from_slice(data),
         _ => *copy = Err(Truncated),
     }
 }
@@ -67,7 +67,10 @@ impl Captured {
         let (mut body, mut read) = (std::mem::take(response.body_mut()), Vec::new());
         let whole = async {
             while let Some(frame) = body.frame().await {
-                let copied = frame.as_ref().map(|it| append(&captured.bytes, it)).is_ok();
+                let copied = frame
+                    .as_ref()
+                    .map(|it| append(&captured.bytes, it, MAX_BODY))
+                    .is_ok();
                 read.push(frame);
                 if !copied || captured.bytes.lock().is_err() {
                     return false;
@@ -87,27 +90,36 @@ impl Captured {
         captured
     }
 
-    /// `None` if it is empty or cannot be decoded.
+    /// `None` if it is empty.
     pub(super) fn json(self, omit_managed: bool) -> Result<Option<Box<RawValue>>, Truncated> {
         let bytes = std::mem::replace(&mut *self.bytes.lock(), Err(Truncated))?;
         let json = match self.media_type.trim() {
-            _ if bytes.is_empty() => None,
+            _ if bytes.is_empty() => return Ok(None),
             caravel_protobuf::MEDIA_TYPE => caravel_protobuf::to_json(&bytes, 4 * MAX_BODY).ok(),
             yaml if yaml.ends_with("yaml") => caravel_yaml::to_json(&bytes, &|_| false).ok(),
-            _ => Some(bytes),
+            _ => compact(bytes),
         };
-        if json.as_ref().is_some_and(|json| json.len() > MAX_BODY) {
-            return Err(Truncated);
-        }
-        // Decoding validates it and removes the line breaks that would split the record.
-        let Some(mut value) = json.and_then(|json| serde_json::from_slice(&json).ok()) else {
-            return Ok(None);
-        };
+        let json = json
+            .filter(|json| json.len() <= MAX_BODY)
+            .ok_or(Truncated)?;
+        let mut value = serde_json::from_slice(&json).map_err(|_| Truncated)?;
         if omit_managed {
             remove_managed_fields(&mut value);
         }
         Ok(serde_json::value::to_raw_value(&value).ok())
     }
+}
+
+/// Valid JSON without its whitespace. Unlike decoding, this takes no more memory than the text.
+fn compact(mut json: Vec<u8>) -> Option<Vec<u8>> {
+    serde_json::from_slice::<serde::de::IgnoredAny>(&json).ok()?;
+    let (mut quoted, mut escaped) = (false, false);
+    json.retain(|byte| {
+        quoted ^= *byte == b'"' && !escaped;
+        escaped = *byte == b'\\' && !escaped;
+        quoted || !byte.is_ascii_whitespace()
+    });
+    Some(json)
 }
 
 /// From an object, the items of a list, or the rows of a table.
@@ -141,7 +153,7 @@ impl http_body::Body for Copying {
     ) -> std::task::Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let polled = std::pin::Pin::new(&mut self.body).poll_frame(context);
         if let std::task::Poll::Ready(Some(Ok(frame))) = &polled {
-            append(&self.copy, frame);
+            append(&self.copy, frame, body::MAX_BODY);
         }
         polled
     }
@@ -167,6 +179,16 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn padding_does_not_hide_a_request() {
+        let json = r#"{"a \" b\\":" "}"#;
+        let padded = format!("{json}{}", " ".repeat(2 * MAX_BODY));
+        let mut request = http::Request::new(streamed(&padded));
+        let captured = Captured::of_request(&mut request);
+        request.into_body().collect().await.unwrap();
+        assert_eq!(captured.json(false).unwrap().unwrap().get(), json);
+    }
+
+    #[tokio::test]
     async fn a_body_passes_unchanged_and_is_recorded_as_one_line_of_json() {
         let long = format!("\"{}\"", "x".repeat(MAX_BODY));
         let managed = r#"{"metadata":{"managedFields":[]}}"#;
@@ -178,7 +200,7 @@ mod tests {
             ("application/apply-patch+yaml; charset=utf-8", "a: 1\n", Ok(Some(r#"{"a":1}"#))),
             ("application/json", managed, Ok(Some(r#"{"metadata":{}}"#))),
             ("application/json", &list, Ok(Some(bare))),
-            ("application/json", "{}\n{\"forged\": 1}", Ok(None)),
+            ("application/json", "{}\n{\"forged\": 1}", Err(&Truncated)),
             ("application/yaml", "", Ok(None)),
             ("application/json", &long, Err(&Truncated)),
         ];

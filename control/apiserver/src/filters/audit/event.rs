@@ -170,6 +170,8 @@ impl Event {
             ..Answer::default()
         };
         if let Outcome::Failed(error) = outcome {
+            // Over gRPC, the HTTP status of a failure is 200.
+            answer.code = error.code;
             answer.status = Some("Failure");
             answer.message = Some(cut(&error.message));
             answer.reason = Some(error.reason.to_string());
