@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # A server's manifests directory: applied at start and on change, pruned, broken files reported, and servers with different copies.
-# seconds: 50
+# seconds: 75
 # tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/own-lab.bash"
@@ -49,12 +49,17 @@ ok 'broken files are named with their line, and admission applies'
 
 eventually 60 kubectl annotate configmap d caravel.io/manifest-
 eventually 60 kubectl label --overwrite configmap c original=true
-map c 2 | save "$one/broken.yaml"
+{ map c 2 && echo 'a: b: c'; } | save "$one/broken.yaml"
 map a 2 | sed 's/name: a/&, namespace: default/' | save "$one/apps/web.yaml"
-rm "$one/typo.yaml"
-eventually 120 holds a=2 c=2 d=1 e=1
+rm "$one"/{typo,pod}.yaml
+save "$one/shop.yaml" <<< '{apiVersion: v1, kind: Namespace, metadata: {name: shop}}'
+eventually 120 shows 'not deleted until broken.yaml is fixed' events apps/web.yaml
+eventually 60 holds a=2 b=1 c=1 d=1 e=1
+map c 2 | save "$one/broken.yaml"
+eventually 200 holds a=2 c=2 d=1 e=1
+eventually 120 shows 'Namespace "shop" is also in z-crd.yml' events shop.yaml
 eventually 60 shows original=true kubectl get configmap c --show-labels
-ok 'an object that left its file is deleted, unless it moved or was released; a deleted file deletes nothing'
+ok 'an object that left its file is deleted, unless it moved, may have, or was released; a deleted file deletes nothing'
 
 : > "$one/broken.yaml"
 map a 3 | { mkdir "$two/apps" && save "$two/apps/web.yaml"; }

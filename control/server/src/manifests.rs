@@ -11,10 +11,10 @@ mod scan;
 use crate::config::ServerConfig;
 use crate::event::Recorder;
 use caravel_apiserver::ApiServer;
-use deploy::{Deploy, Failure, Outcome};
+use deploy::{Deploy, Failure, Outcome, Progress};
 use scan::{Found, Listing};
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,8 @@ const POLL: Duration = Duration::from_secs(1);
 const IDLE_POLL: Duration = Duration::from_secs(5);
 /// Scans for which a directory that keeps changing delays deletions.
 const MAX_UNSETTLED: u32 = 30;
+/// How long a file must stay unchanged before objects are deleted: a half-written one may parse.
+const PRUNE_AFTER: Duration = Duration::from_secs(15);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// A transient failure is reported from this attempt on.
 const REPORT_FROM: u32 = 3;
@@ -34,7 +36,12 @@ struct Tracked {
     found: Found,
     /// `None`: there is nothing left to do.
     due: Option<Instant>,
-    applied: BTreeSet<usize>,
+    since: Instant,
+    progress: Progress,
+    /// The checksum of its content, once all objects are applied and only pruning is left.
+    applied: Option<String>,
+    /// It cannot be read or parsed.
+    broken: bool,
     failures: u32,
     reported: Option<(String, Instant)>,
 }
@@ -78,7 +85,10 @@ pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
                 MAX_UNSETTLED.min(unsettled + 1)
             };
             let may_prune = settled || unsettled == MAX_UNSETTLED;
-            Box::pin(watcher.deploy_due(may_prune)).await;
+            Box::pin(watcher.apply_due()).await;
+            if may_prune {
+                Box::pin(watcher.prune_due()).await;
+            }
         }
         previous = listing.unwrap_or_default();
         tokio::time::sleep(if previous.is_empty() { IDLE_POLL } else { POLL }).await;
@@ -95,7 +105,10 @@ impl Watcher {
                 let file = Tracked {
                     found: found.clone(),
                     due: Some(Instant::now()),
-                    applied: BTreeSet::new(),
+                    since: Instant::now(),
+                    progress: Progress::default(),
+                    applied: None,
+                    broken: false,
                     failures: 0,
                     reported: None,
                 };
@@ -112,64 +125,92 @@ impl Watcher {
             .filter(|(_, found)| matches!(found, Found::Unreadable(_)));
         let unreadable: Vec<&String> = unreadable.map(|(name, _)| name).collect();
         for stored in inventory::all(&store.snapshot())? {
-            let path = std::path::Path::new(&stored.path);
+            let path = Path::new(&stored.path);
             let hidden = |name: &&String| *name == "." || path.starts_with(name);
             if listing.contains_key(&stored.path) || unreadable.iter().any(hidden) {
                 continue;
             }
             let members = caravel_peers::roster::living(&store.snapshot())?;
-            let stays = |name: &String| name != server && members.iter().any(|it| it.name == *name);
-            let leave = |it: &mut inventory::Inventory| it.servers.retain(|name, _| stays(name));
+            let leave = |it: &mut inventory::Inventory| {
+                it.keep_members(&members);
+                it.servers.remove(server);
+            };
             inventory::update(store, &stored.path, leave).await?;
         }
         Ok(())
     }
 
-    /// Applies all files that are due before it prunes any.
-    async fn deploy_due(&mut self, may_prune: bool) {
+    async fn apply_due(&mut self) {
         let (events, now) = (&self.events, Instant::now());
-        let mut applied = Vec::new();
+        let (api, server) = (&events.api, events.server.as_str());
         for (name, file) in &mut self.files {
-            if file.due.is_none_or(|due| due > now) {
+            if file.applied.is_some() || file.due.is_none_or(|due| due > now) {
                 continue;
             }
-            let (api, server) = (&events.api, events.server.as_str());
             let deploy = Deploy { api, server, name };
             let outcome = match &file.found {
-                Found::File(path, stamp) => deploy.apply(path, *stamp, &mut file.applied).await,
+                Found::File(path, stamp) => deploy.apply(path, *stamp, &mut file.progress).await,
                 Found::Skipped => Ok(Outcome::Incomplete),
                 Found::Unreadable(why) => Err(Failure::unreadable(why)),
             };
-            let place = format!("{} on {server}", self.dir.join(name).display());
+            file.broken = outcome.as_ref().is_err_and(Failure::hides_objects);
+            let place = place(&self.dir, name, server);
             match outcome {
-                Ok(Outcome::Applied(checksum)) => applied.push((deploy, checksum, file, place)),
+                Ok(Outcome::Applied(checksum)) => {
+                    (file.applied, file.failures) = (Some(checksum), 0);
+                    file.due = Some(file.since + PRUNE_AFTER);
+                    let message = format!("Applied {place}");
+                    events.normal(name, "AppliedManifest", &message).await;
+                }
                 Ok(Outcome::Incomplete) => file.due = None,
-                Ok(Outcome::Superseded) => {
+                Err(failure) => file.failed(events, name, &place, &failure).await,
+            }
+        }
+    }
+
+    async fn prune_due(&mut self) {
+        let (events, now) = (&self.events, Instant::now());
+        let (api, server) = (&events.api, events.server.as_str());
+        let broken = self.files.iter().find(|(_, file)| file.broken);
+        let broken = broken.map(|(name, _)| name.clone());
+        let mut finished = Vec::new();
+        for (name, file) in &mut self.files {
+            let is_due = file.due.is_some_and(|due| due <= now);
+            let Some(checksum) = file.applied.as_deref().filter(|_| is_due) else {
+                continue;
+            };
+            let (deploy, place) = (Deploy { api, server, name }, place(&self.dir, name, server));
+            match deploy
+                .prune(checksum, broken.as_deref(), &mut file.progress)
+                .await
+            {
+                Ok(()) => {
                     file.due = None;
-                    let message = format!(
-                        "{place} is not applied: another server has a different copy that changed later. Use the same file on all servers"
-                    );
-                    events.warning(name, "ManifestSuperseded", &message).await;
+                    finished.push((name, place));
                 }
                 Err(failure) => file.failed(events, name, &place, &failure).await,
             }
         }
-        if !may_prune {
+        if finished.is_empty() {
             return;
         }
-        for (deploy, checksum, file, place) in applied {
-            match deploy.prune(&checksum).await {
-                Ok(()) => {
-                    file.due = None;
-                    let message = format!("Applied {place}");
-                    events
-                        .normal(deploy.name, "AppliedManifest", &message)
-                        .await;
-                }
-                Err(failure) => file.failed(events, deploy.name, &place, &failure).await,
+        // Only now, when an object that moved has left its old file.
+        let all = inventory::all(&api.store().snapshot()).unwrap_or_default();
+        let shared = inventory::shared(&all);
+        for (name, place) in finished {
+            if let Some((object, other)) = shared.get(name.as_str()) {
+                let message = format!(
+                    "{place}: {} {:?} is also in {other}; the file that is applied last replaces the other's fields",
+                    object.kind, object.name
+                );
+                events.warning(name, "DuplicateObject", &message).await;
             }
         }
     }
+}
+
+fn place(dir: &Path, name: &str, server: &str) -> String {
+    format!("{} on {server}", dir.join(name).display())
 }
 
 impl Tracked {

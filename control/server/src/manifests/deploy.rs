@@ -35,6 +35,17 @@ impl Failure {
         Self::new("ReadManifestFailed", why)
     }
 
+    fn superseded() -> Self {
+        let why =
+            "not applied, since another server has a newer copy. Use the same file on all servers";
+        Self::new("ManifestSuperseded", why)
+    }
+
+    /// Whether the file's objects are unknown.
+    pub(super) fn hides_objects(&self) -> bool {
+        matches!(self.reason, "ReadManifestFailed" | "ParseManifestFailed")
+    }
+
     fn refused(context: &str, object: &Reference, error: &ApiError) -> Self {
         let Reference { kind, name, .. } = object;
         let why = format!("{context} {kind} {name:?}: {}", error.message);
@@ -57,10 +68,27 @@ impl From<anyhow::Error> for Failure {
 pub(super) enum Outcome {
     /// All objects of the content with this checksum are applied.
     Applied(String),
-    /// Another server's copy changed later.
-    Superseded,
     /// The file is empty or has just changed: it is being written.
     Incomplete,
+}
+
+/// What earlier attempts at one version of a file achieved.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// Positions of the applied objects: a retry writes only the rest.
+    applied: BTreeSet<usize>,
+    /// Where the next attempt starts, so that a slow object does not starve those after it.
+    next: usize,
+}
+
+impl Progress {
+    /// The items with their positions, from `next` on and around.
+    fn resume<T>(&mut self, items: impl IntoIterator<Item = T>) -> Vec<(usize, T)> {
+        let mut items: Vec<_> = items.into_iter().enumerate().collect();
+        let start = std::mem::take(&mut self.next).min(items.len());
+        items.rotate_left(start);
+        items
+    }
 }
 
 pub(super) struct Deploy<'a> {
@@ -71,12 +99,11 @@ pub(super) struct Deploy<'a> {
 }
 
 impl Deploy<'_> {
-    /// `done` holds the positions of the objects that earlier attempts applied, so that a retry writes only the rest.
     pub(super) async fn apply(
         &self,
         path: &Path,
         stamp: scan::Stamp,
-        done: &mut BTreeSet<usize>,
+        progress: &mut Progress,
     ) -> Result<Outcome, Failure> {
         let path = path.to_owned();
         let loaded = tokio::task::spawn_blocking(move || load(&path, stamp)).await;
@@ -85,22 +112,30 @@ impl Deploy<'_> {
         };
         let store = self.api.store();
         let references = all.iter().map(|it| it.reference.clone()).collect();
+        let members =
+            caravel_peers::roster::living(&store.snapshot()).map_err(anyhow::Error::from)?;
         // Recorded first, so that a crash never leaves an object that no inventory lists.
-        let offer = |it: &mut Inventory| it.offer(self.server, &checksum, &references);
+        let offer = |it: &mut Inventory| {
+            let own = it.servers.remove_entry(self.server);
+            it.keep_members(&members);
+            it.servers.extend(own);
+            it.offer(self.server, &checksum, &references);
+        };
         if inventory::update(store, self.name, offer).await?.checksum != checksum {
-            return Ok(Outcome::Superseded);
+            progress.applied.clear();
+            return Err(Failure::superseded());
         }
         let (started, mut failures) = (Instant::now(), Vec::new());
-        for (position, object) in all.into_iter().enumerate() {
-            if done.contains(&position) {
+        for (position, object) in progress.resume(all) {
+            if progress.applied.contains(&position) {
                 continue;
             }
             if !inventory::is_in_force(store, self.name, &checksum).await? {
-                return Ok(Outcome::Superseded);
+                return Err(Failure::superseded());
             }
             let (line, reference) = (object.line, object.reference.clone());
             let Err(error) = objects::apply(self.api, self.name, object).await else {
-                done.insert(position);
+                progress.applied.insert(position);
                 continue;
             };
             failures.push(Failure::refused(
@@ -109,22 +144,35 @@ impl Deploy<'_> {
                 &error,
             ));
             if started.elapsed() > PATIENCE {
+                progress.next = position + 1;
                 break;
             }
         }
         first_of(failures).map(|()| Outcome::Applied(checksum))
     }
 
-    /// Deletes the objects that were removed from the file, unless some file still lists them.
-    pub(super) async fn prune(&self, checksum: &str) -> Result<(), Failure> {
+    /// Deletes the objects that were removed from the file, unless some file still lists them, or may: `broken` is a file whose
+    /// objects are unknown.
+    pub(super) async fn prune(
+        &self,
+        checksum: &str,
+        broken: Option<&str>,
+        progress: &mut Progress,
+    ) -> Result<(), Failure> {
         let store = self.api.store();
         let own = inventory::update(store, self.name, |_| ()).await?;
         if own.checksum != checksum || own.removed.is_empty() {
             return Ok(());
         }
+        if let Some(broken) = broken {
+            let why = format!(
+                "objects removed from it are not deleted until {broken} is fixed, since they may have moved there"
+            );
+            return Err(Failure::new("PruneManifestPostponed", why));
+        }
         let all = inventory::all(&store.snapshot())?;
         let (started, mut done, mut failures) = (Instant::now(), BTreeSet::new(), Vec::new());
-        for object in &own.removed {
+        for (position, object) in progress.resume(&own.removed) {
             if !inventory::is_in_force(store, self.name, checksum).await? {
                 return Ok(());
             }
@@ -134,6 +182,7 @@ impl Deploy<'_> {
             };
             failures.push(Failure::refused("cannot delete", object, &error));
             if started.elapsed() > PATIENCE {
+                progress.next = position + 1;
                 break;
             }
         }

@@ -3,6 +3,7 @@
 use super::parse::Reference;
 use anyhow::{Context as _, Result};
 use caravel_api::{Encoded, Key, KeyRange};
+use caravel_peers::roster::Member;
 use caravel_store::{Change, CommitError, Expect, Snapshot, Store, Txn};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -13,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const PREFIX: &str = "/registry/caravel/manifests/";
 /// Servers that start together write the same records.
 const ATTEMPTS: usize = 8;
+const MAX_SUPERSEDED: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Inventory {
@@ -20,6 +22,8 @@ pub(super) struct Inventory {
     pub path: String,
     /// Of the content in force.
     pub checksum: String,
+    /// Checksums that were in force before, newest first.
+    pub superseded: Vec<String>,
     /// The checksum of each server's copy, by server name.
     pub servers: BTreeMap<String, String>,
     pub objects: BTreeSet<Reference>,
@@ -28,18 +32,50 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    /// Puts a server's copy in force if it differs from that server's previous one. A restart or a retry therefore never undoes
-    /// another server's newer copy.
+    /// Puts a server's copy in force if it was edited, if it is new to the cluster, or if no server has the copy in force. A
+    /// restart, a retry or a new server with an old copy therefore never undoes a newer one. Only an edit leads to deletions.
     pub(super) fn offer(&mut self, server: &str, checksum: &str, objects: &BTreeSet<Reference>) {
         let previous = self.servers.insert(server.into(), checksum.into());
-        if previous.as_deref() == Some(checksum) {
+        let edited = previous.as_ref().is_some_and(|it| it != checksum);
+        let new = previous.is_none() && !self.superseded.iter().any(|it| it == checksum);
+        let orphaned = !self.servers.values().any(|it| *it == self.checksum);
+        if self.checksum == checksum || !(edited || new || orphaned) {
             return;
         }
-        checksum.clone_into(&mut self.checksum);
-        self.removed.append(&mut self.objects);
+        let replaced = std::mem::replace(&mut self.checksum, checksum.into());
+        self.superseded.insert(0, replaced);
+        self.superseded
+            .retain(|it| !it.is_empty() && it != checksum);
+        self.superseded.truncate(MAX_SUPERSEDED);
+        if edited {
+            self.removed.append(&mut self.objects);
+        }
         self.removed.retain(|object| !objects.contains(object));
         self.objects.clone_from(objects);
     }
+
+    /// Forgets the copies of servers that left the cluster.
+    pub(super) fn keep_members(&mut self, members: &[Member]) {
+        self.servers
+            .retain(|name, _| members.iter().any(|it| it.name == *name));
+    }
+}
+
+/// For each file that shares an object with another: one such object, and the other file.
+pub(super) fn shared(all: &[Inventory]) -> BTreeMap<&str, (&Reference, &str)> {
+    let (mut first, mut shared) = (BTreeMap::new(), BTreeMap::new());
+    for inventory in all {
+        let path = inventory.path.as_str();
+        for it in &inventory.objects {
+            let id = (it.group(), &it.kind, &it.namespace, &it.name);
+            let other = *first.entry(id).or_insert(path);
+            if other != path {
+                shared.insert(path, (it, other));
+                shared.insert(other, (it, path));
+            }
+        }
+    }
+    shared
 }
 
 pub(super) fn checksum(bytes: &[u8]) -> String {
@@ -135,12 +171,18 @@ mod tests {
             ("one", "bc", "bc", "a"),
             ("two", "a", "a", "bc"),
             ("one", "bc", "a", "bc"),
+            ("replacement", "ab", "a", "bc"),
+            ("newcomer", "d", "d", "bc"),
         ] {
             inventory.offer(server, content, &objects(content));
             assert_eq!(inventory.checksum, in_force);
             assert_eq!(inventory.objects, objects(in_force));
             assert_eq!(inventory.removed, objects(removed));
         }
+        inventory.servers.remove("newcomer");
+        inventory.offer("one", "bc", &objects("bc"));
+        assert_eq!(inventory.checksum, "bc");
+        assert_eq!(inventory.removed, objects(""));
     }
 
     #[test]
