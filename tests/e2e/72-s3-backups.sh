@@ -15,12 +15,14 @@ id=test-access-key secret='not/a+real=secret'
 
 listens() { : > "/dev/tcp/127.0.0.1/$1"; }
 if command -v weed > /dev/null; then
+  echo "the store is SeaweedFS"
   mkdir "$work/weed"
   AWS_ACCESS_KEY_ID=$id AWS_SECRET_ACCESS_KEY=$secret weed server -dir "$work/weed" -ip 127.0.0.1 -s3 -s3.port 9000 \
     -master.volumeSizeLimitMB 64 &> "$work/store.log" &
   eventually 120 listens 9000
   eventually 120 shows 'reated bucket' sh -c 'echo s3.bucket.create -name backups | timeout 30 weed shell -master 127.0.0.1:9333'
 else
+  echo "the store is s3_store.py; put weed on PATH for SeaweedFS"
   python3 -B "$here/s3_store.py" store 9000 &> "$work/store.log" &
 fi
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s3 -addext subjectAltName=IP:127.0.0.1 \
@@ -99,6 +101,12 @@ relay pass
 eventually 200 keeps "$second" "$revision"
 has "$(stored)" "${manual##*/}"
 ok 'it is retried; retention then deletes the oldest scheduled backup only'
+
+truncate --size=-1 "$machine/data/snapshots/$file"
+stop
+start
+eventually 120 shows 'is not uploaded: it is damaged' event SnapshotUploadFailed
+ok 'a damaged local snapshot does not replace its copy'
 
 relay hang
 fails 'timed out after 1s (--s3-timeout)' list --s3 --s3-timeout 1s

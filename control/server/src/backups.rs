@@ -115,6 +115,11 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
 /// Saves the scheduled backups, and uploads them if there is a bucket. Never returns.
 pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
     if config.snapshot_hours == 0 {
+        if config.snapshot_s3.is_some() {
+            tracing::warn!(
+                "--snapshot-interval is 0, so this server uploads no snapshots to --s3-bucket"
+            );
+        }
         return std::future::pending().await;
     }
     let (store, dir) = (api.store().clone(), config.snapshots());

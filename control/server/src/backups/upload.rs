@@ -3,8 +3,10 @@
 use super::s3::{Name, Remote, S3Config};
 use super::{file_name, list};
 use crate::event::Recorder;
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
 use caravel_store::backup::BackupHead;
+use sha2::{Digest as _, Sha256};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -61,6 +63,9 @@ async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Re
         .iter()
         .any(|it| it.name == name && Some(it.bytes) == bytes)
     {
+        let checked = path.clone();
+        let checked = tokio::task::spawn_blocking(move || check(&checked)).await?;
+        checked.with_context(|| format!("{} is not uploaded", path.display()))?;
         remote.upload(&name, &path).await?;
         let message = format!("Uploaded {}", config.url(&name.to_string()));
         events
@@ -68,4 +73,15 @@ async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Re
             .await;
     }
     remote.expire(&name).await
+}
+
+/// A backup ends with the SHA-256 of all that precedes it. A damaged one must not replace a good one.
+fn check(path: &Path) -> Result<()> {
+    let file = std::fs::File::open(path)?;
+    let (mut sum, mut stored) = (Sha256::new(), Vec::new());
+    let length = file.metadata()?.len().saturating_sub(32);
+    std::io::copy(&mut (&file).take(length), &mut sum)?;
+    file.take(32).read_to_end(&mut stored)?;
+    ensure!(sum.finalize()[..] == stored, "it is damaged");
+    Ok(())
 }
