@@ -31,8 +31,9 @@ fetches() { [[ $(kubectl exec deployment/node-1 -- timeout 5 wget -qO- "http://$
 eventually 60 fetches web
 pids() { pgrep -fx "sleep $mark" | sort | xargs; }
 pods() { kubectl get pods --output 'jsonpath={range .items[*]}{.metadata.uid} {..containerID} {..restartCount} {.status.podIP};{end}'; }
+run() { is "$(pids | wc -w)" "$1" processes; }
+eventually 60 run 2
 processes=$(pids) before=$(pods)
-is "$(wc -w <<< "$processes")" 2 processes
 
 # What the manual says to keep elsewhere.
 "$CARAVEL" snapshot save "$work/saved.snapshot" > /dev/null 2>&1
@@ -68,8 +69,10 @@ for node in node-1 node-2; do
   lab stop "$node"
   lab start "$node"
 done
+add() { on server-1 "$CARAVEL" member add > "$work/command"; }
 for n in 2 3; do
-  read -r _ _ _ join _ token _ < <(on server-1 "$CARAVEL" member add 2> /dev/null)
+  eventually 60 add
+  read -r _ _ _ join _ token _ < "$work/command"
   on "server-$n" sh -c "printf 'join: $join\ntoken: $token\n' >> /etc/caravel/config.yaml"
   lab start "server-$n"
 done
@@ -90,8 +93,9 @@ for node in node-1 node-2; do eventually 60 knows_all "$node"; done
 lab stop server-1
 sed -i "s|$segment.191|$segment.192|" "$KUBECONFIG"
 eventually 60 kubectl scale deployments --all --replicas=2
-eventually 60 kubectl create service clusterip node-2 --tcp=80
+kubectl create service clusterip node-2 --tcp=80 --dry-run=client --output yaml > "$work/service.yaml"
+eventually 60 kubectl apply -f "$work/service.yaml"
 for node in node-1 node-2; do kubectl rollout status "deployment/$node" --timeout=120s > /dev/null; done
-is "$(pids | wc -w)" 4 processes
+eventually 60 run 4
 eventually 90 fetches node-2
 ok "new pods are scheduled, and a new Service resolves and is reached"

@@ -15,6 +15,9 @@ s = json.load(sys.stdin)
 print(*sorted(f"""{it["name"]}={it["state"]}""" for it in s["servers"] + s["nodes"] if it["state"] != "Current"), end=".")'; }
 behind() { [[ $(ca) == "$1." ]] || { ca; return 1; }; }
 refuses() { ! "$CARAVEL" certificate rotate-ca --wait 0 "${@:2}" > "$work/said" 2>&1 && has "$(< "$work/said")" "$1"; }
+step() { # WHAT-A-REPEAT-SAYS FLAGS...
+  "$CARAVEL" certificate rotate-ca "${@:2}" > "$work/said" 2>&1 || has "$(< "$work/said")" "$1"
+}
 old=$work/old.yaml
 fresh "$old"
 export KUBECONFIG=$old
@@ -32,15 +35,16 @@ containers() { kubectl get pods --output 'jsonpath={.items[*].status.containerSt
 before=$(containers)
 balancer=$(on node-1 cat /run/caravel/balancer.pid)
 account=/var/run/secrets/kubernetes.io/serviceaccount
-kubectl exec on-node-1 -- cat $account/token > "$work/token"
+token=$(kubectl exec on-node-1 -- cat $account/token)
+touch "$work/loading"
 
 # A client with a pod's token that, like client-go, never reloads its CA. It writes through a follower, on a new connection each time.
 eventually 30 "$CARAVEL" member transfer-leadership server-2
 eventually 60 kubectl label configmap counter follows=server-2 --overwrite
 (
   for ((n = 0; ; n++)); do
-    [[ -e $work/token ]] || exit 0
-    curl -sS --max-time 60 --output /dev/null --write-out '%{http_code}\n' --cacert "$work/certificate-authority" --oauth2-bearer "$(< "$work/token")" \
+    [[ -e $work/loading ]] || exit 0
+    curl -sS --max-time 60 --output /dev/null --write-out '%{http_code}\n' --cacert "$work/certificate-authority" --oauth2-bearer "$token" \
       -X PATCH -H 'Content-Type: application/merge-patch+json' --data "{\"data\": {\"n\": \"$n\"}}" \
       "${urls[0]}/api/v1/namespaces/default/configmaps/counter" >> "$work/codes" 2>&1 || true
     [[ $(tail -n 1 "$work/codes") == 200 ]] && pause=0.1 || pause=2
@@ -55,7 +59,7 @@ lab pause server-3
 eventually 30 refuses 'unreachable: server-3'
 lab resume server-3
 eventually 60 behind ''
-eventually 30 "$CARAVEL" certificate rotate-ca --wait 0
+eventually 30 step 'is in progress' --wait 0
 lab kill server-3
 eventually 30 refuses 'in progress'
 eventually 90 behind 'node-2=OldCertificates server-3=Unreachable'
@@ -83,7 +87,8 @@ eventually 60 grep -q open "$work/session"
 export KUBECONFIG=$work/new.yaml
 renewed() { fresh "$KUBECONFIG" && (($(field "$KUBECONFIG" certificate-authority-data | grep -c BEGIN) == $1)); }
 eventually 30 renewed 2
-eventually 180 "$CARAVEL" certificate rotate-ca --finish
+eventually 180 step 'no CA rotation' --finish
+eventually 90 behind ''
 exited() { [[ ! -e /proc/$1/fd/1 ]]; }
 eventually 30 exited $watch
 eventually 30 exited $session
@@ -97,7 +102,7 @@ for address in "$peer" "$node:10250"; do
 done
 ok "certificates of the old CA are refused by servers, peers and nodes, and their open connections are closed"
 
-mv "$work/token" "$work/pod-token"
+rm "$work/loading"
 wait $load
 # On a starved machine the quorum may stall for a moment, whatever the CA does.
 is "$(grep -v '^50[34]$' "$work/codes" | sort -u)" 200 'responses to the client that never reloads its CA'

@@ -49,7 +49,8 @@ pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<
     if let Some(token) = read(&path)?
         && is_good(tokens.stored(&token).as_ref(), &token, now)
     {
-        return Ok(());
+        // A restore may have brought another CA.
+        return pin(config, api.ca_hash());
     }
     tokens.forget(&path).await?;
     let (expires, why) = (now + join::TTL_HOURS * 3600, "made at a server's start");

@@ -13,8 +13,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// How often it is looked whether the list of servers or the CA is another one.
+/// How often it is looked whether the list of servers is another one.
 const LOOK: Duration = Duration::from_secs(1);
+/// How often the CA is read again. There is no hurry: the old CA still verifies the servers.
+const CA_PERIOD: Duration = Duration::from_secs(30);
 /// How long it goes on with the connections that it has, once a successor takes the new ones.
 pub const DRAIN: Duration = Duration::from_secs(60);
 
@@ -33,8 +35,8 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     crate::tasks::cancel_after(crate::tasks::terminated(), end.clone());
     tokio::select! {
         () = balance::run_with_changing_ca(listeners, list.subscribe(), ca.subscribe(), end.clone()) => {}
-        () = follow(|| servers::read(&args.servers), &list) => {}
-        () = follow(|| read_ca(&args.kubeconfig), &ca) => {}
+        () = follow(|| servers::read(&args.servers), &list, LOOK) => {}
+        () = follow(|| read_ca(&args.kubeconfig), &ca, CA_PERIOD) => {}
         () = async { end.cancelled().await; tokio::time::sleep(DRAIN).await } => {}
     }
     Ok(())
@@ -55,9 +57,13 @@ fn read_ca(kubeconfig: &Path) -> anyhow::Result<String> {
     Ok(Kubeconfig::parse(&text)?.ca)
 }
 
-async fn follow<T: PartialEq>(read: impl Fn() -> anyhow::Result<T>, value: &watch::Sender<T>) {
+async fn follow<T: PartialEq>(
+    read: impl Fn() -> anyhow::Result<T>,
+    value: &watch::Sender<T>,
+    period: Duration,
+) {
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(period).await;
         match read() {
             Ok(new) => {
                 value.send_if_modified(|old| {

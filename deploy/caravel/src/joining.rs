@@ -90,7 +90,8 @@ pub fn keep(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
         .with_context(|| format!("write {}", part.display()))?;
     out.write_all(&serde_json::to_vec_pretty(identity)?)?;
     out.sync_all()?;
-    fs::rename(&part, &file).with_context(|| format!("write {}", file.display()))
+    let renamed = fs::rename(&part, &file).and_then(|()| fs::File::open(dir)?.sync_all());
+    renamed.with_context(|| format!("write {}", file.display()))
 }
 
 /// Fails for a name that no Node can have.

@@ -11,9 +11,11 @@ use caravel_auth::Authority;
 use caravel_auth::certificate::hash_of_first;
 use caravel_peers::{GrpcTransport, PeerTls, PortCertificate};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const PERIOD: Duration = Duration::from_secs(1);
+/// How often the leader checks that nobody has changed the published CAs.
+const REPUBLISH: Duration = Duration::from_secs(60);
 
 pub(crate) struct CaFollower {
     pub api: Arc<ApiServer>,
@@ -25,25 +27,33 @@ pub(crate) struct CaFollower {
 
 impl CaFollower {
     pub async fn run(self) {
-        let mut adopted = None;
+        let (mut adopted, mut published) = (None, None);
         loop {
-            if let Err(error) = Box::pin(self.reconcile(&mut adopted)).await {
+            if let Err(error) = Box::pin(self.reconcile(&mut adopted, &mut published)).await {
                 tracing::warn!("follow the CA rotation: {error:#}");
             }
             tokio::time::sleep(PERIOD).await;
         }
     }
 
-    async fn reconcile(&self, adopted: &mut Option<Revision>) -> Result<()> {
+    async fn reconcile(
+        &self,
+        adopted: &mut Option<Revision>,
+        published: &mut Option<Instant>,
+    ) -> Result<()> {
         let store = self.api.store();
         let revision = authority::revision(&store.snapshot());
         if revision != *adopted {
             self.adopt().await?;
-            *adopted = revision;
+            (*adopted, *published) = (revision, None);
         }
         let leads = store.leadership().borrow().is_some();
-        if leads && self.authority.was_rotated() {
+        if leads
+            && self.authority.was_rotated()
+            && published.is_none_or(|at| at.elapsed() > REPUBLISH)
+        {
             bootstrap::publish_cas(&self.api, &self.authority).await?;
+            *published = Some(Instant::now());
         }
         Ok(())
     }

@@ -54,6 +54,7 @@ pub async fn report(client: kube::Client, identity: &Identity) {
         Patch::Merge(&patch),
         PatchParams::default(),
     );
+    let mut retry = RETRY;
     loop {
         let patched = nodes.patch(&identity.node, &params, &patch);
         let wait = match tokio::time::timeout(REPEAT, patched).await {
@@ -61,10 +62,11 @@ pub async fn report(client: kube::Client, identity: &Identity) {
             Ok(Ok(_)) => REPEAT,
             Ok(Err(error)) => {
                 tracing::debug!(%error, "report the node's CAs");
-                RETRY
+                retry
             }
-            Err(_) => RETRY,
+            Err(_) => retry,
         };
+        retry = (retry * 2).min(REPEAT);
         tokio::time::sleep(wait).await;
     }
 }
