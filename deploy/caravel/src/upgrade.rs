@@ -44,6 +44,11 @@ async fn check(kubeconfig: &Kubeconfig, report: &mut Report) -> anyhow::Result<(
     let nodes = objects::nodes(&client, report).await?;
     let oldest = facts.versions().chain(nodes).min();
     let releases = release::after(oldest, facts.lacks_calls, |row| served.has(row));
+    if oldest == Some(release::Version::own()) && !releases.is_empty() {
+        let why =
+            "it runs an earlier build of this release, so some of the changes may already apply";
+        report.add(Severity::Warning, "earlier-build", "cluster", why);
+    }
     discovery::removed(&client, &served, report).await?;
     objects::check(&client, &served, &releases, report).await
 }

@@ -16,12 +16,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(15);
+const SILENT_MS: u64 = 3000;
 const RECENT_BACKUP_HOURS: u64 = 24;
 
 #[derive(Debug, Default)]
 pub struct Facts {
     /// Each server by name, as it describes itself.
     servers: Vec<(String, Result<HealthResponse, String>)>,
+    /// Names of the servers that the leader is in contact with.
+    in_contact: BTreeSet<String>,
     rotates_key: bool,
     rotates_ca: bool,
     /// The servers lack a call that this program has.
@@ -47,9 +50,19 @@ async fn call<T>(
 
 pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
     let mut client = ClusterClient::new(grpc::channel(config).await?);
-    let members = call(client.members(MembersRequest {})).await?.members;
-    let servers = members.into_iter().filter(member::is_there);
+    let members = call(client.members(MembersRequest {})).await?;
+    let connected = call(client.health(HealthRequest {})).await?;
+    let mut in_contact = BTreeSet::new();
+    for it in &members.members {
+        if it.id == members.leader || it.silent_ms.is_some_and(|ms| ms < SILENT_MS) {
+            in_contact.insert(it.name.clone());
+        }
+    }
+    let servers = members.members.into_iter().filter(member::is_there);
     let servers = servers.map(async |member| {
+        if member.id == connected.id {
+            return (member.name, Ok(connected.clone()));
+        }
         let config = Config {
             servers: vec![member.api_url],
             ..config.clone()
@@ -67,6 +80,7 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
     let ca = ca.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("")));
     Ok(Facts {
         servers,
+        in_contact,
         rotates_key: keys.is_ok_and(|it| it.next > 0 || it.members.iter().any(|it| it.resealing)),
         lacks_calls: (ca.as_ref()).is_err_and(|it| it.code() == tonic::Code::Unimplemented),
         rotates_ca: ca.is_ok_and(|it| !it.get_ref().previous_ca.is_empty()),
@@ -77,6 +91,11 @@ pub fn judge(facts: &Facts, report: &mut Report) {
     for (name, health) in &facts.servers {
         let subject = format!("server {name}");
         match health {
+            Err(why) if facts.in_contact.contains(name) => {
+                let why =
+                    format!("it is in the quorum, but its version cannot be read from here: {why}");
+                report.add(Warning, "server-unreachable", subject, why);
+            }
             Err(why) => {
                 let why = format!("start or remove it before you restart another server: {why}");
                 report.add(Blocker, "server-unreachable", subject, why);
