@@ -42,7 +42,7 @@ fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if path.is_dir() {
-            if name != "target" && !name.starts_with('.') {
+            if !matches!(&*name, "target" | "node_modules") && !name.starts_with('.') {
                 sources(&path, into);
             }
         } else if name.ends_with(".rs") {

@@ -19,7 +19,7 @@ fn manifests(dir: &Path, found: &mut Vec<std::path::PathBuf>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        if path.is_dir() && name != "target" && !name.starts_with('.') {
+        if path.is_dir() && !matches!(&*name, "target" | "node_modules") && !name.starts_with('.') {
             manifests(&path, found);
         } else if name == "Cargo.toml" {
             found.push(path);
