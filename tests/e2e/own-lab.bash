@@ -10,11 +10,12 @@ own_lab() { # OPTIONS OF `caravel lab up`
   eventually 30 kubectl get serviceaccount default
 }
 leave_own_lab() { # EXIT-STATUS
-  if (($1)); then
+  # Without a kubeconfig, as when the lab did not start, kubectl would try localhost.
+  if (($1)) && [[ ${KUBECONFIG:-} == "$LAB"/* ]]; then
     kubectl get nodes,pods --output wide --request-timeout=10s || true
     kubectl get events --field-selector type=Warning --request-timeout=10s | tail -n 20 || true
-    tail -n 20 "$LAB"/logs/*.log || true
   fi
+  if (($1)); then tail -n 20 "$LAB"/logs/*.log || true; fi
   lab down > /dev/null && rm -rf "$work"
 }
 node_condition() { kubectl get node "$1" --output "jsonpath={.status.conditions[?(@.type==\"$2\")].$3}"; } # NODE TYPE FIELD
