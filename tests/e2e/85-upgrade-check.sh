@@ -73,6 +73,10 @@ for line in 'tls-sann: a' 'peer-port: many' 'max-pods: -' '[a'; do
   check 1 --config "$work/bad.yaml"
   says '^Blocker +configuration'
 done
+echo '{"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": [{"level": "none"}]}' > "$work/policy.yaml"
+printf 'audit-log-path: %s\naudit-policy-file: %s\n' "$work/audit.log" "$work/policy.yaml" > "$work/bad.yaml"
+check 1 --config "$work/bad.yaml"
+says '^Blocker +configuration.*audit policy'
 node new 99.0.0
 check 1
 says '^Blocker +downgrade +Node new'

@@ -1,9 +1,9 @@
 //! Whether this program's daemons accept the machine's configuration file.
 
-use crate::cli::Cli;
+use crate::cli::{Cli, Command, ServerArgs};
 use crate::file;
-use clap::CommandFactory as _;
 use clap::error::ErrorKind;
+use clap::{CommandFactory as _, FromArgMatches as _};
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -20,7 +20,14 @@ pub fn check(path: &Path) -> Result<(), String> {
         let merged = file::merge(args, &Cli::command(), &|_| false, &read);
         let merged = merged.map_err(|error| error.to_string())?;
         match Cli::command().try_get_matches_from(merged) {
-            Ok(_) => verdict = Ok(()),
+            Ok(matches) => {
+                if let Ok(Command::Server(args)) =
+                    Cli::from_arg_matches(&matches).map(|it| it.command)
+                {
+                    load_files(*args).map_err(|error| format!("{error:#}"))?;
+                }
+                verdict = Ok(());
+            }
             Err(error) => {
                 let text = error.to_string();
                 let first = text.split("\n\n").next().unwrap_or_default();
@@ -35,4 +42,13 @@ pub fn check(path: &Path) -> Result<(), String> {
         }
     }
     verdict
+}
+
+/// The files that the configuration names, and that a server reads at its start.
+fn load_files(args: ServerArgs) -> anyhow::Result<()> {
+    args.audit.into_log()?;
+    args.sign_in.into_settings()?;
+    args.s3.into_config()?;
+    caravel_scheduler::Config::load(args.scheduler_config.as_deref())?;
+    Ok(())
 }
