@@ -49,3 +49,20 @@ is "$(status /api/v1/secrets)" 401
 is "$(status /ui/../api/v1/secrets)" 401
 is "$(status /ui/ticket --request POST --header "Authorization: Bearer ${LINK##*=}")" 401 "a ticket is used once"
 ok "caravel ui relays only requests with its key"
+
+cp "$KUBECONFIG" "$dir/admin.yaml"
+token() { kubectl --kubeconfig "$dir/admin.yaml" config set-credentials viewer --token "$1" > /dev/null; }
+token "$(kubectl create token viewer)"
+kubectl --kubeconfig "$dir/admin.yaml" config set-context --current --user viewer > /dev/null
+"$CARAVEL" ui --no-browser --kubeconfig "$dir/admin.yaml" > "$dir/second" 2> "$dir/ui.log" &
+started+=($!)
+eventually 60 grep -q key= "$dir/second"
+LINK=$(< "$dir/second")
+pods() { status /api/v1/namespaces/default/pods --header "Authorization: Bearer ${LINK##*=}"; }
+is "$(pods)" 200
+kubectl delete serviceaccount viewer > /dev/null
+eventually 60 shows 503 pods
+kubectl create serviceaccount viewer > /dev/null
+token "$(kubectl create token viewer)"
+is "$(pods)" 200
+ok "caravel ui reads its kubeconfig again when the cluster refuses it"

@@ -10,6 +10,7 @@ export interface Revision {
   created?: string;
   cause: string;
   images: string;
+  template?: PodTemplateSpec;
   replicas?: number;
   rollback: { contentType: string; body: unknown };
 }
@@ -24,12 +25,14 @@ export function revisionOf(owner: KubeObject, child: KubeObject): Revision {
   const cause = annotations[CAUSE] ?? "";
   if (owner.kind !== "Deployment") {
     const { revision, data } = child as { revision: number; data?: StatefulSet };
-    const images = imagesOf(data?.spec?.template);
+    const template = { metadata: data?.spec?.template.metadata, spec: data?.spec?.template.spec };
+    const images = imagesOf(template);
     return {
       number: revision,
       created,
       cause,
       images,
+      template,
       rollback: { contentType: "application/strategic-merge-patch+json", body: data },
     };
   }
@@ -47,6 +50,7 @@ export function revisionOf(owner: KubeObject, child: KubeObject): Revision {
     created,
     cause,
     images: imagesOf(template),
+    template,
     replicas: status?.replicas ?? 0,
     rollback: { contentType: "application/json-patch+json", body },
   };

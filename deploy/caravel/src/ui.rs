@@ -31,11 +31,22 @@ pub async fn run(args: UiArgs) -> Result<()> {
     version.with_context(|| format!("connect to {}", kubeconfig.server))?;
 
     let balancer = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-    let client = connect::client(&config, &format!("https://{}", balancer.local_addr()?))?;
+    let server = format!("https://{}", balancer.local_addr()?);
+    let identity = (kubeconfig.user.clone(), kubeconfig.server.clone());
+    let connect = move || {
+        let now = member::kubeconfig(&args.admin)?;
+        if (&now.user, &now.server) != (&identity.0, &identity.1) {
+            bail!("the kubeconfig's context has changed; start `caravel ui` again");
+        }
+        Ok(connect::client(&now.config(), &server)?)
+    };
     let port = args.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.with_context(|| format!("listen on 127.0.0.1:{port}"))?;
-    let (address, relay) = (listener.local_addr()?, Arc::new(Relay::new(client)));
+    let (address, relay) = (
+        listener.local_addr()?,
+        Arc::new(Relay::new(Box::new(connect))?),
+    );
 
     println!("http://{address}/ui/#key={}", relay.key());
     eprintln!(

@@ -43,6 +43,10 @@ export function Details({ resource, row: { object, cells }, columns, catalog }: 
     else if (resource.id === "pods" && name === "Node") facts.push([name, link({ kind: "Node", name: text }, text)]);
     else facts.push([name, name === "Status" ? <Badge text={text} /> : text]);
   }
+  if (resource.id === "secrets" || resource.id === "configmaps") {
+    const { data, binaryData } = object as { data?: object; binaryData?: object };
+    facts.push(["Keys", Object.keys({ ...data, ...binaryData }).join(", ") || "–"]);
+  }
   facts.push(
     ["Age", <Age since={creationTimestamp} />],
     ...ownerReferences.map((it): [string, ComponentChildren] => ["Owner", link(it)]),

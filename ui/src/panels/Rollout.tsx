@@ -4,12 +4,14 @@ import { Confirm } from "../actions/Confirm";
 import { request } from "../api/client";
 import { type KubeObject, pathTo, type Resource } from "../api/resources";
 import { printable } from "../format";
-import { progressOf, revisionOf } from "../rollout";
+import { progressOf, type Revision, revisionOf } from "../rollout";
 import { Age } from "../widgets/Age";
 import { Badge } from "../widgets/Badge";
 import { Plain } from "../widgets/Plain";
 import { Problem } from "../widgets/Problem";
 import { Section } from "../widgets/Section";
+import { Changes } from "../yaml/Changes";
+import { difference, toYaml } from "../yaml/manifest";
 
 interface Props {
   resource: Resource;
@@ -20,16 +22,17 @@ interface Props {
 
 export function Rollout({ resource, object, revisions, error }: Props) {
   const sorted = revisions.map((it) => revisionOf(object, it)).sort((a, b) => b.number - a.number);
+  const hasCounts = object.kind === "Deployment";
   const isPaused = (object.spec as { paused?: boolean }).paused;
   return (
     <Section title="Rollout" note={<Badge {...progressOf(object)} />}>
       <Problem error={error} />
-      <Plain columns={["Revision", "Images", "Pods", "Age", "Change cause", "Action"]}>
+      <Plain columns={["Revision", "Images", ...(hasCounts ? ["Pods"] : []), "Age", "Change cause", "Action"]}>
         {sorted.map((it, index) => (
           <tr key={it.number}>
             <td>{it.number}</td>
             <td>{printable(it.images)}</td>
-            <td>{it.replicas ?? "–"}</td>
+            {hasCounts && <td>{it.replicas}</td>}
             <td>
               <Age since={it.created} />
             </td>
@@ -42,9 +45,8 @@ export function Rollout({ resource, object, revisions, error }: Props) {
                   title={`Roll back to revision ${it.number}`}
                   action={() => request(pathTo(resource, object), { method: "PATCH", ...it.rollback })}
                 >
-                  <p>
-                    The pods are replaced with those of revision {it.number}: {printable(it.images)}.
-                  </p>
+                  <p>The pods are replaced, with these changes:</p>
+                  <TemplateChanges from={sorted[0]} to={it} />
                 </Confirm>
               )}
             </td>
@@ -53,4 +55,8 @@ export function Rollout({ resource, object, revisions, error }: Props) {
       </Plain>
     </Section>
   );
+}
+
+function TemplateChanges({ from, to }: { from?: Revision; to: Revision }) {
+  return <Changes lines={difference(toYaml(from?.template ?? {}), toYaml(to.template ?? {}))} />;
 }

@@ -57,9 +57,11 @@ export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boo
   }
   if (namespaces) fields.unshift({ name: "Namespace", value: namespaceOf });
   const sample = rows.filter((_, index) => index % Math.ceil(rows.length / SAMPLE) === 0);
+  const isCrowded = fields.some((it) => it.name === "Message");
   return fields.map((field) => {
+    if (field.name === "Message") return { ...field, width: MAX_WIDTH };
     const lengths = field.role === "age" ? [6] : sample.map((row) => cellText(field.value(row)).length);
-    const most = field.role === "link" || field.name === "Message" ? MAX_WIDTH : MAX_WIDTH / 2;
+    const most = field.role === "link" && field.name === "Name" ? MAX_WIDTH : MAX_WIDTH / (isCrowded ? 3.5 : 2);
     const width = Math.min(most, Math.ceil(LETTER_WIDTH * Math.max(field.name.length + 1, ...lengths)));
     return { ...field, width: width + (field.role === "status" ? 5 : 3) };
   });

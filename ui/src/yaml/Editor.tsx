@@ -7,6 +7,7 @@ import { type KubeObject, pathTo, type Resource } from "../api/resources";
 import { session } from "../api/session";
 import { printable } from "../format";
 import { Problem } from "../widgets/Problem";
+import { Changes } from "./Changes";
 import { difference, editablePart, hasUnsafeInteger, toYaml, withResourceVersion } from "./manifest";
 
 interface Draft {
@@ -21,8 +22,6 @@ addEventListener("beforeunload", (event) => {
   if ([...drafts.values()].some((it) => it.text !== toYaml(it.original))) event.preventDefault();
 });
 session.subscribe(() => session.value.state === "out" && !credentials.value && drafts.clear());
-
-const LINE_CLASS: Record<string, string> = { "+": "added", "-": "removed", "@": "muted" };
 
 export function Editor({ resource, object }: { resource: Resource; object: KubeObject }) {
   const uid = object.metadata?.uid ?? "";
@@ -102,14 +101,7 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
         </p>
       ))}
       {preview ? (
-        <pre class="code" tabIndex={0} role="region" aria-label="Changes">
-          {preview.lines.length === 0 && "Nothing would change."}
-          {preview.lines.map((line, index) => (
-            <div key={index} class={LINE_CLASS[line.charAt(0)]}>
-              {printable(line)}
-            </div>
-          ))}
-        </pre>
+        <Changes lines={preview.lines} />
       ) : (
         <textarea
           class="code"

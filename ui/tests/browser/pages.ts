@@ -74,7 +74,7 @@ await browse([new URL(env("LINK")).origin], {
     await sees(region(page, "Rollout"), "Complete: 2 of 2");
     await confirm(page, "Restart");
     assert.match(web(".spec.template.metadata.annotations"), /restartedAt/);
-    await confirm(page, "Roll back");
+    await confirm(page, "Roll back", () => sees(region(page, "Changes"), /^-.*restartedAt/));
     assert.equal(web(".spec.template.metadata.annotations"), "");
     await region(page, "Rollout")
       .getByRole("row", { name: /^3 .*current/ })

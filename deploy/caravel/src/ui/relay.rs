@@ -12,6 +12,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use kube::client::Body;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::RwLock;
 
 const BEARER_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 /// More than the API accepts.
@@ -29,8 +30,12 @@ const RELAYED: [&str; 9] = [
     "sec-websocket-version",
 ];
 
+/// Makes a client from the kubeconfig as it is now.
+type Connect = Box<dyn Fn() -> anyhow::Result<kube::Client> + Send + Sync>;
+
 pub(super) struct Relay {
-    client: kube::Client,
+    connect: Connect,
+    client: RwLock<kube::Client>,
     key: String,
     /// Exchanged for the key, once: any user can read a browser's command line.
     ticket: String,
@@ -50,14 +55,15 @@ impl Tunnel {
 }
 
 impl Relay {
-    pub(super) fn new(client: kube::Client) -> Self {
+    pub(super) fn new(connect: Connect) -> anyhow::Result<Self> {
         let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 24]>());
-        Self {
-            client,
+        Ok(Self {
+            client: RwLock::new(connect()?),
+            connect,
             key: secret(),
             ticket: secret(),
             is_redeemed: AtomicBool::new(false),
-        }
+        })
     }
 
     pub(super) fn key(&self) -> &str {
@@ -88,7 +94,10 @@ impl Relay {
             return refused();
         }
         self.relay(request).await.unwrap_or_else(|error| {
-            let message = format!("no server answered: {error}");
+            let message = format!(
+                "`caravel ui` cannot use the cluster (see `caravel doctor`): {}",
+                error.root_cause()
+            );
             (failure(StatusCode::SERVICE_UNAVAILABLE, &message), None)
         })
     }
@@ -114,7 +123,20 @@ impl Relay {
         }
         let body = Limited::new(body, MAX_BODY).collect().await;
         let body = body.map_err(anyhow::Error::from_boxed)?.to_bytes();
-        let mut response = self.client.send(relayed.body(body.into())?).await?;
+        let relayed = relayed.body(body)?;
+        let client = self.client.read().await.clone();
+        let mut response = client.send(relayed.clone().map(Body::from)).await?;
+        if response.status() == StatusCode::UNAUTHORIZED {
+            // The file has a new certificate after a CA rotation, or a new token.
+            let client = (self.connect)()?;
+            *self.client.write().await = client.clone();
+            response = client.send(relayed.map(Body::from)).await?;
+            let is_refused = response.status() == StatusCode::UNAUTHORIZED;
+            anyhow::ensure!(
+                !is_refused,
+                "the cluster refuses the kubeconfig's credentials; they may have expired"
+            );
+        }
         let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         let tunnel = is_upgraded.then(|| Tunnel(browser, hyper::upgrade::on(&mut response)));
         Ok((response, tunnel))
