@@ -35,6 +35,22 @@ pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
     if let Some(server) = &args.server {
         kubeconfig.server.clone_from(server);
     }
+    let url = url::Url::parse(&kubeconfig.server).ok();
+    match url
+        .as_ref()
+        .filter(|it| it.scheme() == "https")
+        .and_then(url::Url::host_str)
+    {
+        None => eprintln!(
+            "warning: {:?} is not of the form https://HOST:PORT",
+            kubeconfig.server
+        ),
+        Some("127.0.0.1" | "[::1]" | "localhost") if args.server.is_none() => eprintln!(
+            "warning: {} works only on this machine; give another address with --server",
+            kubeconfig.server
+        ),
+        Some(_) => {}
+    }
     print!("{}", kubeconfig.to_yaml()?);
     Ok(())
 }

@@ -95,7 +95,7 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 println!("the store that was here is now {}", aside.display());
             }
             println!(
-                "start this server as before; the others: move their data directory away, and start them with --join URL --token TOKEN"
+                "start this server (on a new machine: `caravel install server`). For each other server, move its data directory away and run the command that `caravel member add` prints"
             );
         }
     }

@@ -370,7 +370,8 @@ fn spdy_frames() {
 #[test]
 fn id_tokens() {
     use caravel_apiserver::{IdToken, KeySet};
-    let token = "eyJhbGciOiJFUzI1NiIsImtpZCI6IjEifQ.eyJhdWQiOlsiYSJdLCJleHAiOiIyZTMiLCJuYmYiOjF9.AQAB";
+    let token =
+        "eyJhbGciOiJFUzI1NiIsImtpZCI6IjEifQ.eyJhdWQiOlsiYSJdLCJleHAiOiIyZTMiLCJuYmYiOjF9.AQAB";
     let keys = json!({"keys": [
         {"kty": "EC", "crv": "P-256", "kid": "1", "x": "AQAB", "y": "AAEB"},
         {"kty": "RSA", "use": "sig", "n": "AQAB", "e": "AQAB"},

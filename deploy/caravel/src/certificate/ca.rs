@@ -46,7 +46,10 @@ pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> 
             Ok(status) => pending(&status, finish),
             Err(error) => Some(format!("{error:#}")),
         };
-        let Some(now) = now else { return Ok(()) };
+        let Some(now) = now else {
+            eprintln!("no server or node is left to wait for");
+            return Ok(());
+        };
         if Instant::now() > deadline {
             bail!(
                 "still {now}. They follow when they can; `caravel certificate ca` shows the progress"

@@ -196,7 +196,12 @@ impl Client {
             false => "the connection broke",
         };
         let error = anyhow::Error::new(error.without_url());
-        Transient(format!("{what}: {}", error.root_cause())).into()
+        let cause = error.root_cause().to_string();
+        let hint = match cause.contains("InvalidContentType") {
+            true => "; if the store speaks plain HTTP, start --s3-endpoint with http://",
+            false => "",
+        };
+        Transient(format!("{what}: {cause}{hint}")).into()
     }
 }
 
