@@ -196,6 +196,14 @@ async fn again(deadline: Instant) -> Result<(), MembershipError> {
     Ok(())
 }
 
+/// A joining server exits when it is refused, so one that meets another server's join is told to retry.
+fn not_admitted(error: MemberError) -> MembershipError {
+    match error {
+        MemberError::Busy => MembershipError::Unreached(error.to_string()),
+        error => error.into(),
+    }
+}
+
 impl Here<'_> {
     fn leads(&self) -> Result<(), MembershipError> {
         let store = &self.0.store;
@@ -209,11 +217,19 @@ impl Here<'_> {
         self.leads()?;
         let store = &self.0.store;
         store.fits(member.id, member.supports())?;
-        roster::write(store, member).await?;
+        roster::write(store, member)
+            .await
+            .map_err(|error| match error {
+                RosterError::Busy | RosterError::NoQuorum(_) => {
+                    MembershipError::Unreached(error.to_string())
+                }
+                error => error.into(),
+            })?;
         let members = store.members();
         store
             .admit(member.id, &member.peer_address, member.supports())
-            .await?;
+            .await
+            .map_err(not_admitted)?;
         tracing::info!(server = member.id, name = %member.name, "admitted as a learner");
         match members.promote(member.id, Instant::now() + CATCH_UP).await {
             Ok(()) => {
@@ -221,7 +237,7 @@ impl Here<'_> {
                 Ok(Admission { voter: true })
             }
             Err(MemberError::Behind(_)) => Ok(Admission { voter: false }),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(not_admitted(error)),
         }
     }
 
