@@ -247,6 +247,9 @@ impl Authenticator {
     }
 }
 
+/// The prefix of the WebSocket subprotocol in which a browser sends its token.
+pub const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
+
 /// `Authorization: Bearer T`, or the sub-protocol by which browsers' WebSockets carry a token.
 pub fn bearer(headers: &HeaderMap) -> Result<Option<String>, AuthnError> {
     let header = headers.get(http::header::AUTHORIZATION);
@@ -259,10 +262,9 @@ pub fn bearer(headers: &HeaderMap) -> Result<Option<String>, AuthnError> {
         .get_all(http::header::SEC_WEBSOCKET_PROTOCOL)
         .iter()
         .filter_map(|v| v.to_str().ok());
-    let mut tokens = offered.flat_map(|v| v.split(',')).filter_map(|p| {
-        p.trim()
-            .strip_prefix("base64url.bearer.authorization.k8s.io.")
-    });
+    let mut tokens = offered
+        .flat_map(|v| v.split(','))
+        .filter_map(|p| p.trim().strip_prefix(TOKEN_PROTOCOL));
     let why = match (tokens.next(), tokens.next()) {
         (None, _) => return Ok(None),
         (_, Some(_)) => "multiple base64.bearer.authorization tokens specified",

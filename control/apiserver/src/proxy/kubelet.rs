@@ -19,8 +19,6 @@ use tokio::net::TcpStream;
 const CONNECT: Duration = Duration::from_secs(10);
 const HEAD: Duration = Duration::from_secs(30);
 const PORT: u16 = 10250;
-/// A browser sends its token as a WebSocket protocol that begins so.
-const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
 /// Why a node could not be asked.
 #[derive(Debug, thiserror::Error)]
@@ -142,7 +140,7 @@ pub(crate) fn passed_on(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
             .split(',')
             .map(str::trim);
         let rest: Vec<&str> = protocols
-            .filter(|one| !one.starts_with(TOKEN_PROTOCOL))
+            .filter(|one| !one.starts_with(caravel_auth::authn::TOKEN_PROTOCOL))
             .collect();
         if let Ok(rest) = HeaderValue::from_str(&rest.join(", "))
             && !rest.is_empty()

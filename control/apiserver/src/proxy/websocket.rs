@@ -8,6 +8,7 @@ use crate::proxy::kubelet::wants_upgrade;
 use base64::Engine as _;
 use bytes::{Bytes, BytesMut};
 use caravel_api::ApiError;
+use caravel_auth::authn::TOKEN_PROTOCOL;
 use futures::{SinkExt, StreamExt};
 use http::{Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
@@ -23,7 +24,6 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 const BINARY: &str = "binary.k8s.io";
 const BASE64: &str = "base64.binary.k8s.io";
-const BEARER: &str = "base64url.bearer.authorization.k8s.io.";
 /// For the opening and the closing handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 /// The client has nothing to say.
@@ -99,7 +99,7 @@ pub(crate) fn offer(
     let offered: Vec<_> = offered
         .flat_map(|list| list.to_str().unwrap_or_default().split(','))
         .map(str::trim)
-        .filter(|protocol| !protocol.is_empty() && !protocol.starts_with(BEARER))
+        .filter(|protocol| !protocol.is_empty() && !protocol.starts_with(TOKEN_PROTOCOL))
         .collect();
     let chosen = offered
         .iter()

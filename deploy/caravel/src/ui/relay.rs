@@ -5,6 +5,7 @@
 use super::embedded::FILES;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use caravel_auth::authn::{TOKEN_PROTOCOL, bearer};
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
@@ -14,7 +15,6 @@ use kube::client::Body;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::RwLock;
 
-const BEARER_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 /// More than the API accepts.
 const MAX_BODY: usize = 4 << 20;
 /// Everything else, such as cookies of other programs on 127.0.0.1, stays here.
@@ -116,7 +116,7 @@ impl Relay {
             }
         }
         let others: Vec<&str> = protocols(&head.headers)
-            .filter(|it| !it.starts_with(BEARER_PROTOCOL))
+            .filter(|it| !it.starts_with(TOKEN_PROTOCOL))
             .collect();
         if !others.is_empty() {
             relayed = relayed.header(header::SEC_WEBSOCKET_PROTOCOL, others.join(", "));
@@ -158,20 +158,14 @@ fn protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 }
 
 /// The bearer token of a request or a WebSocket handshake; empty if there is none.
-fn token(headers: &HeaderMap) -> Vec<u8> {
-    let bearer = headers
-        .get(header::AUTHORIZATION)
-        .and_then(|it| it.as_bytes().strip_prefix(b"Bearer "));
-    let encoded = protocols(headers).find_map(|it| it.strip_prefix(BEARER_PROTOCOL));
-    (bearer.map(<[u8]>::to_vec))
-        .or_else(|| URL_SAFE_NO_PAD.decode(encoded?).ok())
-        .unwrap_or_default()
+fn token(headers: &HeaderMap) -> String {
+    bearer(headers).ok().flatten().unwrap_or_default()
 }
 
 /// Takes the same time wherever they differ.
-fn is_same(given: &[u8], secret: &str) -> bool {
+fn is_same(given: &str, secret: &str) -> bool {
     let differences = given
-        .iter()
+        .bytes()
         .zip(secret.bytes())
         .fold(0, |all, (a, b)| all | (a ^ b));
     given.len() == secret.len() && std::hint::black_box(differences) == 0
