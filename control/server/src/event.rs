@@ -1,4 +1,6 @@
 //! Events in `kube-system` about what is not an API object: a manifest file, a backup.
+//!
+//! Every server records its own. The controllers' recorder writes only on the leader.
 
 use caravel_api::Kind;
 use caravel_apiserver::ApiServer;
@@ -37,8 +39,7 @@ impl Recorder {
         let hash = Sha256::digest(format!("{}\0{about}\0{reason}", self.server));
         let name = format!("{component}.{}", hex::encode(&hash[..8]));
         let message = &message[..message.floor_char_boundary(MAX_MESSAGE)];
-        let now = caravel_api::time::now();
-        let now = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+        let now = caravel_api::time::rfc3339(caravel_api::time::now());
         let verbs = self.api.internal(UserInfo::apiserver(), None);
         let id = caravel_api::ObjectName::new(NAMESPACE, name.as_str());
         let earlier = self.api.store().snapshot().get::<Event>(&id).ok().flatten();

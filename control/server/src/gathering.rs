@@ -53,10 +53,6 @@ impl Gathering {
         self.timelines.clone()
     }
 
-    pub(crate) fn ui(&self, config: &crate::config::ServerConfig) -> caravel_apiserver::ui::Ui {
-        crate::ui::new(config, self.store.clone(), self.timelines())
-    }
-
     /// The API groups that answer from what is gathered.
     pub(crate) fn apis(&self) -> Vec<Arc<dyn AnsweredApi>> {
         let custom = |group| CustomMetrics {

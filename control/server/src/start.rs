@@ -253,7 +253,7 @@ fn make_api(
         answered: gathering.apis(),
         admission: config.admission,
         authentication: config.authentication.clone(),
-        ui: gathering.ui(config),
+        ui: crate::ui::new(config, store.clone(), gathering.timelines()),
         leader: Leader {
             who: leader(store.clone()),
             tls: authority::proxy_client(authority)?,
