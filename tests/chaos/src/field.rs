@@ -391,13 +391,14 @@ impl<'a> Field<'a> {
     async fn resume(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let wake = async {
-            sleep(AGAIN).await;
             let woken = self.load.now();
             self.lab.lab("resume", &[&name]).await?;
             self.load.mark(format!("woke {name}"), false);
             anyhow::Ok(woken)
         };
-        let ((), woken) = tokio::join!(self.load.send_to_paused(&self.clients[&name]), wake);
+        // In this order, so that both requests begin before `woken`.
+        let send = self.load.send_to_paused(&self.clients[&name]);
+        let ((), woken) = tokio::join!(biased; send, wake);
         let woken = woken?;
         let paused = self.paused;
         let waited = move |one: &Operation| {
