@@ -55,6 +55,8 @@ pub(crate) struct Admission<'a> {
     pub annotations: Option<&'a Annotations>,
     pub target: &'a Target,
     pub operation: Operation,
+    /// The same for every attempt to commit: with a new timestamp, a retry would be a new object to webhooks.
+    pub now: jiff::Timestamp,
     /// What the transaction must carry besides the object.
     pub changes: Vec<Change>,
     pub warnings: Vec<String>,

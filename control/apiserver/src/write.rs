@@ -27,6 +27,7 @@ use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_schema::managed::{Writer as ManagedWriter, track_update};
 use caravel_store::{CommitError, Committed, Epoch, NoQuorum, Snapshot, Txn};
+use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
 use serde::Deserialize;
 use serde_json::Value;
@@ -148,6 +149,7 @@ impl Writer<'_> {
         target: &Target,
         object: &mut dyn Object,
         old: Option<&dyn Object>,
+        now: Timestamp,
     ) -> Result<Value, ApiError> {
         let mut new = object.to_value();
         let old = old.map(Object::to_value);
@@ -156,7 +158,7 @@ impl Writer<'_> {
             api_version: &target.row.api_version(),
             subresource: target.subresource,
             status_apart: target.row.subresource("status").is_some(),
-            now: caravel_api::time::now(),
+            now,
         };
         track_update(
             old.as_ref(),
@@ -168,17 +170,17 @@ impl Writer<'_> {
         Ok(new)
     }
 
-    /// Notes the writer in managedFields if `tracked`, and gives the bytes to store. A custom resource that a webhook converts
-    /// stays in its own version until the commit.
+    /// Notes the writer in managedFields if there is a time `tracked_at`, and gives the bytes to store. A custom resource that
+    /// a webhook converts stays in its own version until the commit.
     pub(crate) fn finish(
         &self,
         target: &Target,
         object: &mut dyn Object,
         old: Option<&dyn Object>,
-        tracked: bool,
+        tracked_at: Option<Timestamp>,
     ) -> Result<Encoded, ApiError> {
-        let value = tracked
-            .then(|| self.track(target, object, old))
+        let value = tracked_at
+            .map(|now| self.track(target, object, old, now))
             .transpose()?;
         let json = match value {
             Some(value) if target.row.is_storage_version() => {

@@ -92,7 +92,7 @@ impl Writer<'_> {
             target.name = object.meta().name.clone().unwrap_or_default();
             // The writer does not own what a mutation adds.
             if std::mem::take(&mut tracked) {
-                self.track(&target, &mut *object, None)?;
+                self.track(&target, &mut *object, None, time::now())?;
             }
             let meta = object.meta_mut();
             let stamped = (meta.uid.take(), meta.creation_timestamp.take());
@@ -123,7 +123,8 @@ impl Writer<'_> {
                 if !errors.is_empty() {
                     return Err(ApiError::invalid(&target.row, &target.name, &errors));
                 }
-                let encoded = self.finish(&target, &mut *object, None, tracked)?;
+                let tracked_at = tracked.then_some(admission.now);
+                let encoded = self.finish(&target, &mut *object, None, tracked_at)?;
                 admission.candidate = Some(object);
                 let object = stored.insert(encoded).clone();
                 Ok(Some(Change::Put {

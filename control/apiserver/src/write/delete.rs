@@ -246,7 +246,7 @@ impl Writer<'_> {
                 return Ok(Ok(written(entry.json.clone(), entry.revision, false)));
             }
             Fate::Keep => {
-                let object = self.finish(target, &mut *new, Some(&*old), false)?;
+                let object = self.finish(target, &mut *new, Some(&*old), None)?;
                 Change::Put {
                     key: key.clone(),
                     expect: Expect::At(entry.revision),

@@ -27,6 +27,7 @@ impl Writer<'_> {
             snapshot: snapshot.clone(),
             target,
             operation,
+            now: caravel_api::time::now(),
             changes: Vec::new(),
             warnings: Vec::new(),
             candidate: None,

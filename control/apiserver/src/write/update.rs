@@ -127,7 +127,7 @@ impl Writer<'_> {
         if let Some(review) = review.filter(|review| review.mutates(Some(&*new), Some(&*old))) {
             // The writer does not own what a mutation adds.
             if !std::mem::replace(&mut tracked, true) && part != Part::Raw {
-                self.track(target, &mut *new, Some(&*old))?;
+                self.track(target, &mut *new, Some(&*old), caravel_api::time::now())?;
             }
             let edited = (part == Part::Raw).then(|| new.clone_object());
             Box::pin(self.mutate(review, snapshot, target, &mut new, Some(&*old))).await?;
@@ -201,13 +201,9 @@ impl Writer<'_> {
                 if !errors.is_empty() {
                     return Err(ApiError::invalid(row, &target.name, &errors));
                 }
+                let tracked_at = (!tracked && part != Part::Raw).then_some(admission.now);
                 let object = stored
-                    .insert(self.finish(
-                        target,
-                        &mut *new,
-                        Some(&*old),
-                        !tracked && part != Part::Raw,
-                    )?)
+                    .insert(self.finish(target, &mut *new, Some(&*old), tracked_at)?)
                     .clone();
                 let only_checked = |change: &Change| matches!(change, Change::Check { .. });
                 let unchanged = !migrates && resource.same(&*new, &*old);

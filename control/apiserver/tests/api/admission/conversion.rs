@@ -204,7 +204,7 @@ async fn an_unchanged_write_moves_an_object_to_the_storage_version() {
 }
 
 #[tokio::test]
-async fn quota_conflicts_do_not_convert_again() {
+async fn quota_conflicts_do_not_call_webhooks_again() {
     let (api, server) = cluster().await;
     let (quotas, count) = (
         "/api/v1/namespaces/default/resourcequotas",
@@ -224,11 +224,18 @@ async fn quota_conflicts_do_not_convert_again() {
         &status.to_string(),
     )
     .await;
+    let only_v2 = json!({"rules": [rule_for("v2")]});
+    super::webhooks::configure(&api, &server, "validating", &[("allow", only_v2)]).await;
+    server.slow.store(true, Ordering::SeqCst);
     let creates = (0..20).map(|n| create(&api, V2, site(&format!("s{n}"), "1")));
     futures::future::join_all(creates).await;
     let requests = server.requests();
-    let to_storage = requests
-        .iter()
-        .filter(|it| it["desiredAPIVersion"] == "example.com/v1");
-    assert_eq!(to_storage.count(), 20);
+    let calls = |field: &str, value: &str| requests.iter().filter(|it| it[field] == value).count();
+    assert_eq!(
+        (
+            calls("desiredAPIVersion", "example.com/v1"),
+            calls("operation", "CREATE")
+        ),
+        (20, 20)
+    );
 }

@@ -22,6 +22,8 @@ pub struct WebhookServer {
     pub connections: AtomicUsize,
     /// While set, every response is a 500.
     pub broken: AtomicBool,
+    /// While set, every response takes more than a second, so that the API's timestamps move on.
+    pub slow: AtomicBool,
     requests: Mutex<Vec<Value>>,
 }
 
@@ -86,6 +88,9 @@ impl WebhookServer {
             serde_json::from_slice(&request.into_body().collect().await?.to_bytes())?;
         let request = &review["request"];
         self.requests.lock().push(request.clone());
+        if self.slow.load(Ordering::SeqCst) {
+            tokio::time::sleep(Duration::from_millis(1100)).await;
+        }
         let patch = |patch: Value| json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(patch.to_string())});
         let add =
             |path: &str, value: Value| patch(json!([{"op": "add", "path": path, "value": value}]));
