@@ -131,6 +131,12 @@ impl Source {
             _ => {}
         }
         object.remove("x-kubernetes-int-or-string");
+        if let Some(Value::Array(required)) = object.get_mut("required") {
+            required.retain(|field| !is_optional(name, field));
+            if required.is_empty() {
+                object.remove("required");
+            }
+        }
         if let Some(properties) = object.get_mut("properties").and_then(Value::as_object_mut) {
             for (field, property) in properties.iter_mut() {
                 *property = written(property, dialect);
@@ -141,6 +147,24 @@ impl Source {
             object.insert("x-kubernetes-map-type".into(), "atomic".into());
         }
         definition
+    }
+}
+
+/// Fields that `k8s-openapi` requires, to spare its users an `Option`, and that Kubernetes does not.
+fn is_optional(definition: &str, field: &Value) -> bool {
+    match definition.strip_prefix("io.k8s.api.core.v1.") {
+        Some("Event") => false,
+        Some(
+            "ConfigMapEnvSource"
+            | "ConfigMapKeySelector"
+            | "ConfigMapProjection"
+            | "ConfigMapVolumeSource"
+            | "LocalObjectReference"
+            | "SecretEnvSource"
+            | "SecretKeySelector"
+            | "SecretProjection",
+        ) => field == "name",
+        _ => field == "metadata",
     }
 }
 

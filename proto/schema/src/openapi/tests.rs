@@ -54,6 +54,31 @@ fn explain_finds_a_kind_and_its_fields() {
 }
 
 #[test]
+fn only_what_kubernetes_requires_is_required() {
+    let cases = [
+        ("api/v1", "core.v1.Pod", "null"),
+        (
+            "api/v1",
+            "core.v1.Event",
+            r#"["involvedObject","metadata"]"#,
+        ),
+        ("api/v1", "core.v1.LocalObjectReference", "null"),
+        ("api/v1", "core.v1.SecretKeySelector", r#"["key"]"#),
+        ("api/v1", "core.v1.Container", r#"["name"]"#),
+        (
+            "apis/authentication.k8s.io/v1",
+            "authentication.v1.TokenReview",
+            r#"["spec"]"#,
+        ),
+    ];
+    for (path, name, expected) in cases {
+        let definition = &v3(path)["components"]["schemas"][format!("io.k8s.api.{name}")];
+        assert!(definition.is_object(), "{name}");
+        assert_eq!(definition["required"].to_string(), expected, "{name}");
+    }
+}
+
+#[test]
 fn every_patch_takes_validation_dry_run_and_strategic_merge() {
     for (path, item) in v3("apis/apps/v1")["paths"].as_object().unwrap() {
         let Some(patch) = item.get("patch") else {
