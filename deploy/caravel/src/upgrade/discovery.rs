@@ -106,40 +106,97 @@ pub async fn removed(
         let mut rows = kinds::KINDS.iter().copied();
         rows.find(|row| row.kind == kind && served.has(row))
     };
-    // Names of the CRDs that stay, and of the APIServices with a server of their own.
-    let mut extensions = BTreeSet::new();
+    let mut extensions = Extensions::default();
     if let Some(row) = row("CustomResourceDefinition") {
-        let visit = |crd: Value| {
-            let name = text(&crd, "/metadata/name");
-            if kinds::KINDS.iter().any(|row| row.group_resource() == name) {
-                let why = "this kind is built in now: the CRD is no longer served, and its objects take effect";
-                let subject = format!("CustomResourceDefinition {name}");
-                report.add(Severity::Change, "built-in-kind", subject, why);
-            } else {
-                extensions.insert(name.to_owned());
-            }
-        };
-        each(client, row, visit).await?;
+        each(client, row, |crd| extensions.add_crd(&crd, report)).await?;
     }
     if let Some(row) = row("APIService") {
-        let visit = |service: Value| {
-            if !text(&service, "/spec/service/name").is_empty() {
-                extensions.insert(text(&service, "/metadata/name").to_owned());
-            }
-        };
-        each(client, row, visit).await?;
+        each(client, row, |service| extensions.add_service(&service)).await?;
     }
-    for (api_version, plural) in &served.0 {
-        let (group, version) = kinds::split_api_version(api_version);
-        let stays = kinds::by_resource(group, version, plural).is_some()
-            || extensions.contains(&format!("{plural}.{group}"))
-            || extensions.contains(&format!("{version}.{group}"));
-        if !stays {
-            let why =
-                "this program does not serve it: update the manifests and clients that use it";
-            let subject = format!("{api_version} {plural}");
-            report.add(Severity::Warning, "removed-api", subject, why);
+    extensions.report_removed(served, report);
+    Ok(())
+}
+
+/// Names of the CRDs that stay, and of the APIServices with a server of their own.
+#[derive(Default)]
+struct Extensions(BTreeSet<String>);
+
+impl Extensions {
+    fn add_crd(&mut self, crd: &Value, report: &mut Report) {
+        let name = text(crd, "/metadata/name");
+        if kinds::KINDS.iter().any(|row| row.group_resource() == name) {
+            let why = "this kind is built in now: the CRD is no longer served, and its objects take effect";
+            let subject = format!("CustomResourceDefinition {name}");
+            report.add(Severity::Change, "built-in-kind", subject, why);
+        } else {
+            self.0.insert(name.to_owned());
         }
     }
-    Ok(())
+
+    fn add_service(&mut self, service: &Value) {
+        if !text(service, "/spec/service/name").is_empty() {
+            self.0.insert(text(service, "/metadata/name").to_owned());
+        }
+    }
+
+    fn report_removed(&self, served: &Served, report: &mut Report) {
+        for (api_version, plural) in &served.0 {
+            let (group, version) = kinds::split_api_version(api_version);
+            let stays = kinds::by_resource(group, version, plural).is_some()
+                || self.0.contains(&format!("{plural}.{group}"))
+                || self.0.contains(&format!("{version}.{group}"));
+            if !stays {
+                let why =
+                    "this program does not serve it: update the manifests and clients that use it";
+                let subject = format!("{api_version} {plural}");
+                report.add(Severity::Warning, "removed-api", subject, why);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_resource_stays_if_the_program_or_an_extension_serves_it() {
+        // What the cluster serves, the CRD or APIService behind it, and the findings.
+        let cases: [(_, _, _, &[&str]); 7] = [
+            ("apps/v1", "deployments", "", &[]),
+            ("apps/v0", "deployments", "", &["removed-api"]),
+            ("a.example/v1", "sites", "crd", &[]),
+            ("a.example/v1", "sites", "aggregated", &[]),
+            ("a.example/v1", "sites", "local", &["removed-api"]),
+            (
+                "resource.k8s.io/v1",
+                "deviceclasses",
+                "crd",
+                &["built-in-kind"],
+            ),
+            (
+                "resource.k8s.io/v0",
+                "deviceclasses",
+                "crd",
+                &["removed-api", "built-in-kind"],
+            ),
+        ];
+        for (api_version, plural, behind, expected) in cases {
+            let (group, version) = kinds::split_api_version(api_version);
+            let (mut extensions, mut report) = (Extensions::default(), Report::default());
+            let service = |service: Value| json!({"metadata": {"name": format!("{version}.{group}")}, "spec": {"service": service}});
+            let crd = json!({"metadata": {"name": format!("{plural}.{group}")}});
+            match behind {
+                "crd" => extensions.add_crd(&crd, &mut report),
+                "aggregated" => extensions.add_service(&service(json!({"name": "api"}))),
+                "local" => extensions.add_service(&service(Value::Null)),
+                _ => {}
+            }
+            let served = Served([(api_version.to_owned(), plural.to_owned())].into());
+            extensions.report_removed(&served, &mut report);
+            let codes: Vec<_> = report.findings.iter().map(|it| it.code).collect();
+            assert_eq!(codes, expected, "{api_version} {plural} {behind}");
+        }
+    }
 }
