@@ -61,7 +61,8 @@ impl Backend {
     ) -> Result<Response<Incoming>, Unavailable> {
         let mut last = String::new();
         for address in self.addresses(&server.store.snapshot())?.iter().take(TRIES) {
-            let key = (address.host_port.clone(), self.tls.clone());
+            let cas = (self.tls.front_proxy).then(|| server.authority.cas().front_proxy.bundle());
+            let key = (address.host_port.clone(), self.tls.clone(), cas);
             if let Some(mut sender) = server.connections.take(&key) {
                 let copy = replay.clone().map(|body| copy(&request, body));
                 match sender.try_send_request(request).await {

@@ -13,8 +13,9 @@ use tokio::time::Instant;
 const MAX_PER_ADDRESS: usize = 128;
 const MAX_IDLE: Duration = Duration::from_secs(60);
 
-/// `host:port`, and how the connection was verified.
-pub(super) type Key = (String, Tls);
+/// `host:port`, how the connection was verified, and the front proxy's CA bundle if it presents that certificate.
+/// An aggregated API server verifies the certificate for every request, so each step of a CA rotation needs new connections.
+pub(super) type Key = (String, Tls, Option<String>);
 /// The least recently used first.
 type Connections = VecDeque<(SendRequest<Body>, Instant)>;
 

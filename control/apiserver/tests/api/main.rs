@@ -1,6 +1,7 @@
 //! Tests over a whole API server, in one program so that it is linked once.
 
 mod admission;
+mod aggregation;
 mod answered;
 mod ask;
 mod audit;
