@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Backups in S3, through a relay that breaks connections: upload, retention, and a restore on an empty machine.
-# The store is SeaweedFS if `weed` is on PATH, and s3_store.py otherwise. Everything runs in a network namespace of its own.
+# The store is SeaweedFS if it is installed, and s3_store.py otherwise. Everything runs in a network namespace of its own.
 # seconds: 40
 # tags: own-lab
 [[ ${OWN_NETWORK:-} ]] || OWN_NETWORK=1 exec unshare --net bash "$0"
@@ -14,6 +14,7 @@ trap '(($? == 0)) || tail -n 15 "$work"/*.log || true; { jobs -p | xargs -r kill
 id=test-access-key secret='not/a+real=secret'
 
 listens() { : > "/dev/tcp/127.0.0.1/$1"; }
+PATH+=:/var/lib/caravel-tests/seaweedfs/bin
 if command -v weed > /dev/null; then
   echo "the store is SeaweedFS"
   mkdir "$work/weed"
