@@ -37,6 +37,9 @@ sha256sum --check --quiet SHA256SUMS
 [[ $(find . -type f ! -name SHA256SUMS | wc -l) == $(wc -l < SHA256SUMS) ]]
 [[ $(find . -type f ! -perm 644) == ./caravel ]]
 ls docs/{install,air-gap}.md man/caravel.1 completions/caravel.bash systemd/caravel{,-server,-node}.service licenses/NOTICE > /dev/null
+for page in README.md docs/*.md; do
+  { grep -oP '\]\(\K[^):#]+(?=[)#])' "$page" || true; } | (cd "$(dirname "$page")" && xargs -r ls -d > /dev/null)
+done
 [[ $(./caravel --config "$work/config.yaml" install up --dry-run) == *'to /usr/local/bin/caravel'* ]]
 ./caravel image import --node-data-dir "$work/node" images/busybox.tar > /dev/null
 echo >> images/busybox.tar
