@@ -63,7 +63,7 @@ kubectl run shell --image=busybox:1.36 -- sleep 3600
 
 token=$(provider token)
 rejected "$token" 'oidc: authenticator not initialized'
-is "$(http /ui/oidc/providers)" '[]'
+is "$(http /ui/oidc/providers | json it)" "[{'issuer': '$issuer'}]"
 serve one
 eventually 60 whoami "$token"
 is "$(whoami "$token")" "$issuer#1001 "'["oidc:dev","system:authenticated"]'
@@ -121,8 +121,8 @@ shows "PERMISSION_DENIED: pods \"a\" is forbidden: User \"$issuer#1001\"" grpc "
 shows UNAUTHENTICATED grpc "$(provider token '{"exp": 1000}')" delete kube-system a
 ok "TokenReview, WebSockets and gRPC know the same user"
 
-is "$(http /ui/oidc/providers | json 'it[0]["clientID"], it[0]["authorizationEndpoint"], it[0]["scopes"]')" \
-  "('caravel', '$issuer/authorize', ['openid', 'email', 'groups', 'offline_access'])"
+is "$(http /ui/oidc/providers | json 'it[0]["clientID"], it[0]["authorizationEndpoint"], it[0]["scopes"], it[0]["promptConsent"]')" \
+  "('caravel', '$issuer/authorize', ['openid', 'email', 'groups', 'offline_access'], False)"
 verifier=$(openssl rand -hex 32)
 authorize() {
   local challenge

@@ -7,7 +7,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/own-lab.bash"
 here=$(realpath "$(dirname "${BASH_SOURCE[0]}")")
 ui=$here/../../ui dir=$(mktemp -d) started=()
 echo '{"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration"}' > "$dir/authentication.yaml"
-own_lab --server-config "authentication-config: $dir/authentication.yaml"
+own_lab --server-config "authentication-config: $dir/authentication.yaml" --server-config 'ui-oidc-prompt-consent: true'
 clean() { # EXIT-STATUS
   kill "${started[@]}" 2> /dev/null || true
   leave_own_lab "$1"
@@ -31,6 +31,9 @@ python3 "$here/oidc_provider.py" init "$dir/provider" "$ISSUER"
 echo 40 > "$dir/provider/lifetime"
 python3 "$here/oidc_provider.py" serve "$dir/provider" > "$dir/provider.log" 2>&1 &
 started+=($!)
+# A second provider, which is down.
+down='{"issuer": {"url": "https://127.0.0.1:9", "audiences": ["a"]}, "claimMappings": {"username": {"claim": "sub", "prefix": "a:"}}}'
+sed -i "s|\"jwt\": \[|&$down,|" "$dir/provider/authentication.yaml"
 mv "$dir/provider/authentication.yaml" "$dir/authentication.yaml"
 
 # shellcheck disable=SC2016 # for that script

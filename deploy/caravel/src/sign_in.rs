@@ -23,6 +23,9 @@ pub struct SignInArgs {
         value_delimiter = ','
     )]
     ui_oidc_scopes: Vec<String>,
+    /// Send prompt=consent at the web UI's sign-in. Some providers issue a refresh token only then.
+    #[arg(long, env = "CARAVEL_UI_OIDC_PROMPT_CONSENT")]
+    ui_oidc_prompt_consent: bool,
 }
 
 #[derive(clap::Args, Debug, Clone, Default, PartialEq)]
@@ -88,6 +91,7 @@ impl SignInArgs {
             (None, false) => AuthenticationSettings::default(),
         };
         settings.scopes = self.ui_oidc_scopes;
+        settings.prompt_consent = self.ui_oidc_prompt_consent;
         for given in &self.ui_oidc_client_secret_file {
             let (issuer, file) = match given.split_once('=') {
                 Some((issuer, file)) if issuer.starts_with("https://") => (Some(issuer), file),

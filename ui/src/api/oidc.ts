@@ -8,7 +8,11 @@ export interface Provider {
   clientID: string;
   authorizationEndpoint: string;
   scopes: string[];
+  promptConsent: boolean;
 }
+
+/** The server has not reached this provider yet. */
+export type Unreachable = Pick<Provider, "issuer">;
 
 interface Pending {
   issuer: string;
@@ -18,11 +22,19 @@ interface Pending {
 }
 
 const KEY = "caravel.oidc";
+/** In localStorage, so that it outlives the tab. */
+const SIGNED_OUT = "caravel.signed-out";
 /** A provider may issue tokens that the cluster keeps refusing. */
 const MIN_REFRESH_MS = 5000;
 let refreshed = 0;
 const redirectURI = location.origin + location.pathname;
 const random = () => base64url(crypto.getRandomValues(new Uint8Array(32)));
+
+/** The provider's own session goes on, so the next sign-in asks it to authenticate again. */
+export function signOut(): void {
+  setCredentials(null);
+  localStorage.setItem(SIGNED_OUT, "true");
+}
 
 export async function beginSignIn(provider: Provider): Promise<void> {
   const pending: Pending = { issuer: provider.issuer, state: random(), codeVerifier: random(), hash: location.hash };
@@ -39,6 +51,8 @@ export async function beginSignIn(provider: Provider): Promise<void> {
     code_challenge_method: "S256",
   };
   for (const [name, value] of Object.entries(query)) target.searchParams.set(name, value);
+  const prompts = [localStorage.getItem(SIGNED_OUT) && "login", provider.promptConsent && "consent"].filter(Boolean);
+  if (prompts.length > 0) target.searchParams.set("prompt", prompts.join(" "));
   sessionStorage.setItem(KEY, JSON.stringify(pending));
   location.assign(target);
 }
@@ -54,6 +68,7 @@ export async function finishSignIn(): Promise<void> {
   const code = query.get("code");
   if (!code) throw new Error(`The provider refused: ${query.get("error_description") ?? query.get("error")}`);
   await exchange(pending.issuer, { code, codeVerifier: pending.codeVerifier, redirectURI });
+  localStorage.removeItem(SIGNED_OUT);
 }
 
 /** Whether there is a new token. Throws if the provider cannot be reached. */

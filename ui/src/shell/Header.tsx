@@ -1,6 +1,7 @@
 // The top bar: search, theme, and who is signed in.
 
-import { credentials, setCredentials } from "../api/credentials";
+import { credentials } from "../api/credentials";
+import { signOut } from "../api/oidc";
 import { useStore } from "../store";
 import { theme, THEMES } from "../theme";
 
@@ -27,7 +28,7 @@ export function Header({ user, onSearch }: { user: string; onSearch: () => void 
       <span class="user" title="Signed in as">
         {user}
       </span>
-      {credentials.value && <button onClick={() => setCredentials(null)}>Sign out</button>}
+      {credentials.value && <button onClick={signOut}>Sign out</button>}
     </header>
   );
 }

@@ -2,14 +2,14 @@
 
 import { useState } from "preact/hooks";
 import { setCredentials } from "../api/credentials";
-import { beginSignIn, type Provider } from "../api/oidc";
+import { beginSignIn, type Provider, type Unreachable } from "../api/oidc";
 import { request } from "../api/client";
 import { usePolled } from "../api/poll";
 import { Problem } from "../widgets/Problem";
 
 export function SignIn({ why }: { why?: string }) {
   const providers = usePolled("providers", 10, (signal) =>
-    request<Provider[]>("/ui/oidc/providers", { token: "", signal }),
+    request<(Provider | Unreachable)[]>("/ui/oidc/providers", { token: "", signal }),
   );
   const [token, setToken] = useState("");
   const [error, setError] = useState<Error>();
@@ -25,11 +25,17 @@ export function SignIn({ why }: { why?: string }) {
         <img src="icon.svg" alt="" width={32} height={32} /> Sign in to Caravel
       </h1>
       <Problem error={error ?? (why ? new Error(why) : undefined)} />
-      {providers.data?.map((it) => (
-        <button key={it.issuer} class="primary" onClick={() => void beginSignIn(it).catch(setError)}>
-          Sign in with {it.issuer.replace("https://", "")}
-        </button>
-      ))}
+      {providers.data?.map((it) =>
+        "authorizationEndpoint" in it ? (
+          <button key={it.issuer} class="primary" onClick={() => void beginSignIn(it).catch(setError)}>
+            Sign in with {it.issuer.replace("https://", "")}
+          </button>
+        ) : (
+          <p key={it.issuer} class="problem" role="status">
+            The server cannot reach the provider {it.issuer}. It keeps trying, and logs the reason.
+          </p>
+        ),
+      )}
       <form onSubmit={submit}>
         <label>
           Bearer token

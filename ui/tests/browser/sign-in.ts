@@ -12,6 +12,14 @@ async function signIn(page: Page, token: string) {
   await press(page, "Sign in with the token");
 }
 
+/** Returns the `prompt` that the provider is sent. */
+async function signInAtProvider(page: Page) {
+  const sent = page.waitForRequest((it) => it.url().startsWith(`${env("ISSUER")}/authorize`));
+  await page.getByRole("button", { name: `Sign in with ${new URL(env("ISSUER")).host}` }).click();
+  await sees(page, "jane@example.com");
+  return new URL((await sent).url()).searchParams.get("prompt");
+}
+
 await browse([SERVER, env("ISSUER")], {
   "a wrong token is refused": async (page) => {
     await page.goto(`${SERVER}/ui`);
@@ -37,10 +45,17 @@ await browse([SERVER, env("ISSUER")], {
     await press(page, "Sign out");
     assert.equal(await stored(page), "null");
   },
+  "a provider that is down is named": async (page) => {
+    await sees(page, "cannot reach the provider https://127.0.0.1:9");
+  },
+  "only the sign-in after a sign-out authenticates again": async (page) => {
+    assert.equal(await signInAtProvider(page), "login consent");
+    await page.evaluate(() => sessionStorage.clear());
+    await page.reload();
+  },
   "OIDC signs in and returns to the page": async (page) => {
     await open(page, "#/pods?ns=default");
-    await page.getByRole("button", { name: `Sign in with ${new URL(env("ISSUER")).host}` }).click();
-    await sees(page, "jane@example.com");
+    assert.equal(await signInAtProvider(page), "consent");
     await page.getByRole("link", { name: "greedy" }).waitFor();
     assert.equal(page.url(), `${SERVER}/ui/#/pods?ns=default`);
   },

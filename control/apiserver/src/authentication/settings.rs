@@ -30,6 +30,9 @@ pub struct AuthenticationSettings {
     pub(crate) client_secrets: BTreeMap<String, String>,
     /// The scopes that the web UI requests. Empty: the usual ones that the provider supports.
     pub scopes: Vec<String>,
+    /// Whether the web UI sends `prompt=consent`. OIDC Core, section 11, asks for it with `offline_access`, but it locks users out
+    /// of Entra ID tenants where only administrators may consent.
+    pub prompt_consent: bool,
 }
 
 impl std::fmt::Debug for AuthenticationSettings {

@@ -60,9 +60,11 @@ pub(crate) async fn serve(
     Ok(response)
 }
 
-/// What the UI needs to send the browser to a provider.
+/// What the UI needs to send the browser to a provider; only the issuer if it has not been reached.
 fn offer(api: &ApiServer, provider: &Provider) -> Option<Value> {
-    let discovery = provider.cache.borrow().discovery.clone()?;
+    let Some(discovery) = provider.cache.borrow().discovery.clone() else {
+        return Some(json!({ "issuer": provider.issuer.url }));
+    };
     let endpoint = https::parse(discovery.authorization_endpoint.as_ref()?).ok()?;
     let mut scopes = api.authentication.settings.scopes.clone();
     if scopes.is_empty() {
@@ -77,6 +79,7 @@ fn offer(api: &ApiServer, provider: &Provider) -> Option<Value> {
         "clientID": provider.issuer.audiences.first()?,
         "authorizationEndpoint": endpoint.as_str(),
         "scopes": scopes,
+        "promptConsent": api.authentication.settings.prompt_consent,
     }))
 }
 
