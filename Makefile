@@ -12,7 +12,7 @@ no_sabotage = ! grep -q CARAVEL_SABOTAGE $(1) || { echo "$(1) was built with the
 .PHONY: help build up down test test-release sim fuzz lint conformance bench chaos soak vm deps images package ui
 
 help:
-	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer"
+	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer; LAB_FLAGS=--isolated for no outside access"
 	@echo "make down   stop that cluster and remove every trace of it"
 	@echo "make test   everything that is tested, on a debug build; PARTS=e2e ONLY='4*' for less, LABS=N at a time"
 	@echo "make test-release  the tests on real clusters, with the release program"
