@@ -7,8 +7,10 @@ mod family;
 pub mod node;
 mod pool;
 mod port;
+mod resolv;
 
 pub use cidrs::{Cidrs, nth};
 pub use family::{Family, host_port, number};
 pub use pool::Pool;
 pub use port::Port;
+pub use resolv::{Nameserver, ResolvConf};

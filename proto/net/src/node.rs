@@ -16,6 +16,12 @@ pub const SEGMENTS: &str = "network.caravel.io/segments";
 pub const OVERLAY: &str = "network.caravel.io/overlay";
 /// The ports of load balancers and Ingresses that programs or host ports on the machine use.
 pub const PORTS_IN_USE: &str = "network.caravel.io/ports-in-use";
+/// The IP family in which cluster DNS answers on the node's bridge address. Absent on nodes of release 0.3.0.
+pub const SERVES_DNS: &str = "network.caravel.io/serves-dns";
+
+/// The ports of cluster DNS, as its clients see them.
+pub const DNS_PORT: u16 = 53;
+pub const DNS_METRICS_PORT: u16 = 9153;
 
 pub const MAX_SEGMENTS: usize = 16;
 pub const MAX_PORTS: usize = 1024;
@@ -75,6 +81,12 @@ pub fn pod_ranges(node: &Node) -> Option<Cidrs> {
     };
     let ranges = written.iter().filter_map(|it| it.parse::<IpNet>().ok());
     Cidrs::new(&Vec::from_iter(ranges.map(|it| it.trunc()))).ok()
+}
+
+/// The node's endpoint of `kube-dns`.
+pub fn dns_address(node: &Node, family: Family) -> Option<IpAddr> {
+    let range = pod_ranges(node)?.of(family)?;
+    (annotation(node, SERVES_DNS)? == family.name()).then(|| crate::nth(range, 1))
 }
 
 /// What decides how two nodes reach each other's pods.
