@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # What a released program stored opens whole in this one: its data directory and its backup, under its configuration file.
 # So do the disks of its node (tests/upgrade/open-node). Then this program is used as that one was (tests/upgrade/drive).
-# seconds: 30
+# seconds: 45
 # tags: own-lab
 # shellcheck disable=SC2154 # lib.bash sets $work
 set -Eeuo pipefail
@@ -14,6 +14,10 @@ same() { # WHAT: the objects are those that the release had
   everything > "$work/everything.json"
   python3 whole.py <(xz -dc "${release%.tar.xz}/everything.json.xz") "$work/everything.json"
 }
+# Beside the rest, since a node mostly waits.
+(for machines in */machines.tar.xz; do ./open-node "$machines"; done) &
+nodes=$!
+trap 'wait "$nodes" || true; leave' EXIT
 for release in *.tar.xz; do
   rm -rf "${work:?}"/{data,etc}
   tar -C "$work" -xJf "$release"
@@ -33,7 +37,7 @@ for release in *.tar.xz; do
   same "the backup of $release restored"
   stop
   echo "ok   ${release%.tar.xz}: its data and its backup open whole, and are written on"
-  [[ ! -f ${release%.tar.xz}/machines.tar.xz ]] || ./open-node "${release%.tar.xz}/machines.tar.xz"
   ./drive "${release%.tar.xz}"
 done
 ./rotating-ca open "$CARAVEL"
+wait "$nodes"

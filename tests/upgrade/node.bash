@@ -13,6 +13,13 @@ hosts=$work/lab/hosts
 lab() { "$CARAVEL" lab "$1" --dir "$work/lab" "${@:2}"; }
 trap '(($? == 0)) || tail -n 15 "$work"/lab/logs/*.log || true; lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
 k() { lab exec server-1 -- kubectl --kubeconfig /etc/caravel/kubeconfig.yaml "$@"; }
+eventually() {
+  for _ in {1..450}; do
+    "$@" > /dev/null 2>&1 && return
+    read -rt 0.2 <> <(:) || true
+  done
+  "$@"
+}
 # What the two machines keep over a reboot.
 # shellcheck disable=SC2034 # for the scripts that source this
 kept=(server-1/{lib,etc/keys,etc/peer} node-1/{lib,kubelet,pods,containers})
