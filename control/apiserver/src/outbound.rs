@@ -1,7 +1,6 @@
 //! HTTPS requests from the API server to webhooks and aggregated API servers, over pooled connections.
 
 pub(crate) mod backend;
-pub(crate) mod p521;
 pub(crate) mod pool;
 pub(crate) mod tls;
 pub(crate) mod webhook;

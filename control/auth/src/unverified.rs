@@ -1,4 +1,4 @@
-//! Takes any server certificate: for probes of pods, and where an APIService asks for it.
+//! Takes any server certificate: for probes of pods.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;

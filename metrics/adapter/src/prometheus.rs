@@ -2,16 +2,17 @@
 //!
 //! Every request ends in time and every answer is bounded. Upstream: pkg/client/api.go.
 
+mod client;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_scrape::NAME;
 use caravel_scrape::wire::Family;
-use http::{Request, Uri, header};
 use http_body_util::{BodyExt, Limited};
-use kube::client::Body;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
@@ -37,8 +38,10 @@ pub struct PrometheusConfig {
 pub enum PrometheusError {
     #[error("--prometheus-url {0:?} is no address such as http://prometheus:9090")]
     Url(String),
-    #[error("set up the client for Prometheus: {0}")]
-    Client(#[source] Box<kube::Error>),
+    #[error("read {0}: {1}")]
+    File(PathBuf, #[source] std::io::Error),
+    #[error("--prometheus-ca-file: {0}")]
+    Tls(#[from] caravel_http::TlsError),
     #[error("ask Prometheus: {0}")]
     Asked(String),
     #[error("Prometheus refuses: {0}")]
@@ -48,7 +51,7 @@ pub enum PrometheusError {
 }
 
 #[derive(Clone)]
-pub struct Prometheus(kube::Client);
+pub struct Prometheus(Arc<client::Client>);
 
 impl Prometheus {
     /// Asks nothing yet.
@@ -56,27 +59,7 @@ impl Prometheus {
     /// # Errors
     /// An address that is none, or files that cannot be read.
     pub fn new(config: &PrometheusConfig) -> Result<Self, PrometheusError> {
-        let bad = || PrometheusError::Url(config.url.clone());
-        let url: Uri = config.url.parse().map_err(|_| bad())?;
-        let scheme = url
-            .scheme_str()
-            .filter(|scheme| ["http", "https"].contains(scheme));
-        if scheme.is_none() || url.query().is_some() {
-            return Err(bad());
-        }
-        let mut client = kube::Config::new(url);
-        client.root_cert_file.clone_from(&config.ca_file);
-        let token = config
-            .token_file
-            .as_ref()
-            .map(|file| file.display().to_string());
-        client.auth_info.token_file = token;
-        client.connect_timeout = Some(QUERY / 2);
-        caravel_client::connect::install_crypto();
-        let client = kube::Client::try_from(client);
-        Ok(Self(client.map_err(|error| {
-            PrometheusError::Client(Box::new(error))
-        })?))
+        Ok(Self(Arc::new(client::Client::new(config)?)))
     }
 
     /// What a query comes to now.
@@ -141,14 +124,12 @@ impl Prometheus {
         let form = form_urlencoded::Serializer::new(String::new())
             .extend_pairs(parameters)
             .finish();
-        let request = Request::post(format!("/{path}"))
-            .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
-            .body(Body::from(form.into_bytes()))
-            .map_err(|error| asked(&error))?;
         let exchange = async {
-            let response = self.0.send(request).await.map_err(|error| asked(&error))?;
+            let response = Box::pin(self.0.post(path, &form)).await?;
             let status = response.status();
-            let body = Limited::new(response.into_body(), MOST).collect().await;
+            let body = Limited::new(reqwest::Body::from(response), MOST)
+                .collect()
+                .await;
             let body = body.map_err(|error| asked(&error))?.to_bytes();
             // What is wrong with a query comes with 400 or 422, and as JSON.
             match serde_json::from_slice::<Reply<T>>(&body) {

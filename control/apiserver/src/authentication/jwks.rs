@@ -51,7 +51,10 @@ impl KeySet {
         let document: Document<'_> = serde_json::from_slice(json)
             .map_err(|error| format!("failed to decode keys: {error}"))?;
         let keys = document.keys.iter().filter_map(|text| {
-            let jwk: Jwk = serde_json::from_str(text.get()).ok()?;
+            // Go reads null as an absent member.
+            let mut members: serde_json::Map<_, _> = serde_json::from_str(text.get()).ok()?;
+            members.retain(|_, value| !value.is_null());
+            let jwk = Jwk::deserialize(members).ok()?;
             let key = Key::of(&jwk)?;
             Some((jwk.kid, key))
         });

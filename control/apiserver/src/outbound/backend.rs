@@ -14,10 +14,8 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Service;
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio_util::either::Either;
 
-/// Endpoints that are tried for one request, and the time for each.
+/// Endpoints that are tried for one request, and the time for each. A host outside the cluster gets longer.
 const TRIES: usize = 3;
 const CONNECT: Duration = Duration::from_secs(4);
 
@@ -25,7 +23,7 @@ const CONNECT: Duration = Duration::from_secs(4);
 pub(crate) type Unavailable = (&'static str, String);
 pub(crate) const NO_RESPONSE: &str = "FailedDiscoveryCheck";
 
-type Stream = tokio_rustls::client::TlsStream<Either<TokioIo<hyper::upgrade::Upgraded>, TcpStream>>;
+type Stream = tokio_rustls::client::TlsStream<Box<dyn caravel_http::Stream>>;
 
 pub(crate) enum Location {
     Service(ObjectName, i32),
@@ -102,24 +100,30 @@ impl Backend {
     async fn dial(&self, server: &ApiServer, to: &Address) -> Result<Stream, BoxError> {
         let dial = Box::pin(async {
             let connector = tokio_rustls::TlsConnector::from(self.tls.config(&server.leader.tls)?);
-            let stream = match &to.node {
-                Some(node) => {
-                    Either::Left(pod_network::through(server, node, &to.host_port).await?)
+            let unreachable = |error| format!("dial tcp {}: {error}", to.host_port);
+            let stream: Box<dyn caravel_http::Stream> = match (&to.node, &self.location) {
+                (Some(node), _) => {
+                    Box::new(pod_network::through(server, node, &to.host_port).await?)
                 }
-                None => {
-                    let stream = TcpStream::connect(&to.host_port).await;
-                    let stream =
-                        stream.map_err(|error| format!("dial tcp {}: {error}", to.host_port))?;
-                    stream.set_nodelay(true)?;
-                    Either::Right(stream)
-                }
+                (None, Location::Host(_)) => caravel_http::connect(&to.host_port)
+                    .await
+                    .map_err(unreachable)?,
+                // A Service's name is in the cluster's domain, which no proxy serves.
+                (None, Location::Service(..)) => caravel_http::connect_directly(&to.host_port)
+                    .await
+                    .map_err(unreachable)?,
             };
             let stream = connector
                 .connect(self.tls.server_name.clone().try_into()?, stream)
                 .await;
             Ok::<_, BoxError>(stream.map_err(|error| format!("tls: {error}"))?)
         });
-        let dialled = tokio::time::timeout(CONNECT, dial).await;
+        let is_address = to.host_port.parse::<std::net::SocketAddr>().is_ok();
+        let limit = match self.location {
+            Location::Service(..) if is_address => CONNECT,
+            _ => caravel_http::CONNECT_TIMEOUT,
+        };
+        let dialled = tokio::time::timeout(limit, dial).await;
         dialled.map_err(|_| format!("dial tcp {}: i/o timeout", to.host_port))?
     }
 

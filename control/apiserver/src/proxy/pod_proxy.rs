@@ -13,7 +13,6 @@ use crate::request::ask::Ask;
 use crate::request::target::Target;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind, ObjectName};
-use caravel_auth::{tls, unverified};
 use caravel_store::Snapshot;
 use http::uri::Authority;
 use http::{HeaderValue, Request, Response, header};
@@ -169,13 +168,11 @@ async fn send(
         return Ok(kubelet::forward_over(stream, &to, path, request).await?);
     }
     // As upstream: no authority vouches for a pod's address.
-    let config = rustls::ClientConfig::builder_with_provider(tls::provider())
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(unverified::Anybody(
-            crate::outbound::p521::provider(),
-        )))
-        .with_no_client_auth();
+    let config = caravel_http::Tls {
+        skip_verify: true,
+        ..Default::default()
+    }
+    .config()?;
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let stream = timeout(HANDSHAKE, connector.connect(address.ip().into(), stream)).await??;
     Ok(kubelet::forward_over(stream, &to, path, request).await?)

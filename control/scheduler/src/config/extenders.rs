@@ -4,8 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use caravel_http::Roots;
 use k8s_openapi::ByteString;
-use reqwest::{Certificate, Client, Identity, Url, redirect};
+use reqwest::{Client, Url, redirect};
 use serde::Deserialize;
 
 use super::check::{unique, within};
@@ -105,7 +106,7 @@ impl ExtenderSpec {
             weight: within("weight", self.weight, least..=i64::from(i32::MAX))?,
             client: self
                 .tls_config
-                .client(https, self.timeout()?)
+                .client(self.timeout()?)
                 .context("tlsConfig")?,
             url: self.url_prefix.trim_end_matches('/').to_owned(),
             filter_verb: self.filter_verb.clone(),
@@ -136,34 +137,29 @@ impl ExtenderSpec {
 }
 
 impl Tls {
-    fn client(&self, https: bool, timeout: Duration) -> Result<Client> {
-        // The program has installed one already; a test may not have.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let mut builder = Client::builder()
-            .no_proxy()
-            .redirect(redirect::Policy::none())
-            .timeout(timeout)
-            .tls_danger_accept_invalid_certs(self.insecure);
-        if let Some(ca) = pem(&self.ca_data, &self.ca_file)? {
-            ensure!(!self.insecure, "insecure: not allowed with a CA");
-            let roots = Certificate::from_pem_bundle(&ca)?;
-            ensure!(!roots.is_empty(), "the CA holds no PEM certificate");
-            builder = builder.tls_certs_only(roots);
-        } else if !https {
-            // Plain HTTP must work on a machine without system certificates.
-            builder = builder.tls_certs_only([]);
-        }
-        match (
+    fn client(&self, timeout: Duration) -> Result<Client> {
+        let ca = pem(&self.ca_data, &self.ca_file)?;
+        ensure!(
+            ca.is_none() || !self.insecure,
+            "insecure: not allowed with a CA"
+        );
+        let identity = match (
             pem(&self.cert_data, &self.cert_file)?,
             pem(&self.key_data, &self.key_file)?,
         ) {
-            (Some(cert), Some(key)) => {
-                builder = builder.identity(Identity::from_pem(&[cert, key].join(&b'\n'))?)
-            }
-            (None, None) => {}
+            (Some(cert), Some(key)) => Some([cert, key].join(&b'\n')),
+            (None, None) => None,
             _ => bail!("a client certificate and its key must be given together"),
-        }
-        Ok(builder.build()?)
+        };
+        let tls = caravel_http::Tls {
+            roots: ca.map_or(Roots::System, Roots::Only),
+            identity,
+            skip_verify: self.insecure,
+        };
+        let builder = caravel_http::client(&tls)?
+            .no_proxy()
+            .redirect(redirect::Policy::none());
+        Ok(builder.read_timeout(timeout).timeout(timeout).build()?)
     }
 }
 

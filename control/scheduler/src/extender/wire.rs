@@ -1,7 +1,5 @@
 //! One call to an extender. Answers are read as Go reads them: names in any case, `null` for anything empty.
 
-use std::error::Error;
-
 use serde_json::Value;
 
 /// An answer may repeat every node that was sent.
@@ -35,12 +33,7 @@ pub async fn post(client: &reqwest::Client, url: &str, arguments: Value) -> Resu
 }
 
 fn causes(error: reqwest::Error) -> String {
-    let error: &dyn Error = &error.without_url();
-    let chain = std::iter::successors(Some(error), |error| (*error).source());
-    chain
-        .map(ToString::to_string)
-        .collect::<Vec<_>>()
-        .join(": ")
+    caravel_http::describe(&error.without_url())
 }
 
 pub fn shortened(text: &str) -> String {

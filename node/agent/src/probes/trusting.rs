@@ -12,7 +12,6 @@ use rustls::{ClientConfig, SignatureScheme};
 use tokio_rustls::TlsConnector;
 
 mod cbc;
-mod secp521r1;
 
 /// Signature schemes to offer. No signature is verified, so none needs an algorithm.
 const SCHEMES: &[(SignatureScheme, &[&dyn SignatureVerificationAlgorithm])] = &[
@@ -29,9 +28,8 @@ const SCHEMES: &[(SignatureScheme, &[&dyn SignatureVerificationAlgorithm])] = &[
 ];
 
 static CONFIG: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = Arc::unwrap_or_clone(caravel_http::tls::provider());
     provider.cipher_suites.extend(cbc::suites());
-    provider.kx_groups.push(&secp521r1::Group);
     provider.signature_verification_algorithms = WebPkiSupportedAlgorithms {
         all: &[],
         mapping: SCHEMES,

@@ -5,8 +5,9 @@
 use super::config::S3Config;
 use super::credentials::Credentials;
 use anyhow::{Context as _, Result, anyhow, ensure};
+use caravel_http::{Retry, Roots, Tls};
 use futures::TryStreamExt as _;
-use reqwest::{Certificate, RequestBuilder, Response, header, redirect};
+use reqwest::{RequestBuilder, Response, header, redirect};
 use rusty_s3::Method;
 use std::path::Path;
 use std::time::Duration;
@@ -14,9 +15,6 @@ use tokio::io::AsyncWriteExt as _;
 use tokio_util::io::ReaderStream;
 use url::Url;
 
-const ATTEMPTS: u32 = 3;
-const PAUSE: Duration = Duration::from_millis(500);
-const CONNECT: Duration = Duration::from_secs(15);
 /// How long a signature is valid; S3 allows as much clock skew.
 const VALID_SECONDS: u64 = 900;
 const CHUNK: usize = 256 << 10;
@@ -24,10 +22,10 @@ const MAX_XML: usize = 4 << 20;
 const MAX_PAGES: usize = 100;
 const MAX_OBJECTS: usize = 100_000;
 
-/// A failure that the next attempt may not have.
+/// A failure that the next attempt may not have, and the pause that the store requests.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Transient(String);
+struct Transient(String, Option<Duration>);
 
 pub(super) struct Client {
     http: reqwest::Client,
@@ -40,26 +38,23 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn new(config: &S3Config) -> Result<Self> {
         let credentials = Credentials::load(config.credentials_file.as_deref())?;
-        let mut builder = reqwest::Client::builder()
-            .user_agent("caravel")
-            .redirect(redirect::Policy::none())
-            .connect_timeout(CONNECT)
-            .timeout(config.timeout)
-            .tls_danger_accept_invalid_certs(config.skip_verify);
+        let mut tls = Tls {
+            skip_verify: config.skip_verify,
+            ..Tls::default()
+        };
         if let Some(file) = &config.ca_file {
-            let context = || format!("read --s3-endpoint-ca {}", file.display());
-            let pem = caravel_yaml::read_file(file).with_context(context)?;
-            let roots = Certificate::from_pem_bundle(pem.as_bytes()).with_context(context)?;
-            ensure!(!roots.is_empty(), "{}: no PEM certificate", context());
-            builder = builder.tls_certs_only(roots);
-        } else if config.endpoint.scheme() == "http" {
-            // Plain HTTP must work on a machine without system certificates.
-            builder = builder.tls_certs_only([]);
+            let pem = caravel_yaml::read_file(file)
+                .with_context(|| format!("read --s3-endpoint-ca {}", file.display()))?;
+            tls.roots = Roots::Only(pem.into());
         }
+        let builder = caravel_http::client(&tls)
+            .context("read --s3-endpoint-ca")?
+            .redirect(redirect::Policy::none())
+            // The response to an upload begins only when the upload is complete.
+            .read_timeout(config.timeout)
+            .timeout(config.timeout);
         Ok(Self {
-            http: builder
-                .build()
-                .context("set up TLS for S3; see --s3-endpoint-ca")?,
+            http: builder.build().context("set up the client for S3")?,
             bucket: config.bucket_url()?,
             region: config.region.clone(),
             credentials,
@@ -157,6 +152,7 @@ impl Client {
         if status.is_success() {
             return Ok(response);
         }
+        let retry_after = caravel_http::retry_after(response.headers());
         let xml = self.text(response).await.unwrap_or_default();
         let mut why = status.to_string();
         if let Ok(document) = roxmltree::Document::parse(&xml) {
@@ -172,10 +168,10 @@ impl Client {
         if status.is_redirection() {
             why += "; check --s3-region and --s3-endpoint";
         }
-        match status.is_server_error() || status.as_u16() == 429 {
-            true => Err(Transient(why).into()),
-            false => Err(anyhow!(why)),
+        if caravel_http::is_transient(status) {
+            return Err(Transient(why, retry_after).into());
         }
+        Err(anyhow!(why))
     }
 
     async fn text(&self, mut response: Response) -> Result<String> {
@@ -201,19 +197,22 @@ impl Client {
             true => "; if the store speaks plain HTTP, start --s3-endpoint with http://",
             false => "",
         };
-        Transient(format!("{what}: {cause}{hint}")).into()
+        Transient(format!("{what}: {cause}{hint}"), None).into()
     }
 }
 
 async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
-    for attempt in 1..ATTEMPTS {
-        match request().await {
-            Err(error) if error.is::<Transient>() => {}
-            result => return result,
+    let mut retry = Retry::new();
+    loop {
+        let error = match request().await {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+        match error.downcast_ref() {
+            Some(Transient(_, delay)) if retry.wait(*delay).await => {}
+            _ => return Err(error),
         }
-        tokio::time::sleep(PAUSE * attempt).await;
     }
-    request().await
 }
 
 /// Adds the objects of one page, and returns the token of the next.

@@ -140,7 +140,8 @@ fn files(directory: &Path) -> io::Result<BTreeMap<String, Content>> {
 async fn fetch(url: &url::Url) -> Content {
     // The URL may hold a password, and the error goes into an event.
     let told = |error: reqwest::Error| format!("{:#}", anyhow::Error::new(error.without_url()));
-    let client = reqwest::Client::builder()
+    let client = caravel_http::client(&caravel_http::Tls::default())
+        .map_err(|error| error.to_string())?
         .timeout(URL_WITHIN)
         .build()
         .map_err(told)?;

@@ -1,0 +1,138 @@
+//! Posts forms to Prometheus. The CA and token files are read for each request, so they can be replaced while the server runs.
+
+use std::path::Path;
+use std::sync::OnceLock;
+
+use caravel_http::{Proxies, Roots, Route, Tls, describe};
+use http::{StatusCode, header};
+use parking_lot::Mutex;
+use reqwest::{Response, Url, redirect};
+
+use super::{PrometheusConfig, PrometheusError};
+
+pub(super) struct Client {
+    config: PrometheusConfig,
+    uses_proxy: bool,
+    /// The route that worked first.
+    route: OnceLock<Route>,
+    pools: Mutex<Pools>,
+}
+
+#[derive(Clone)]
+struct Pools {
+    roots: Roots,
+    proxied: reqwest::Client,
+    direct: reqwest::Client,
+}
+
+impl Pools {
+    fn new(roots: Roots) -> Result<Self, PrometheusError> {
+        let tls = Tls {
+            roots,
+            ..Tls::default()
+        };
+        let builder =
+            || caravel_http::client(&tls).map(|builder| builder.redirect(redirect::Policy::none()));
+        Ok(Self {
+            proxied: builder()?.build().map_err(failed)?,
+            direct: builder()?.no_proxy().build().map_err(failed)?,
+            roots: tls.roots,
+        })
+    }
+}
+
+impl Client {
+    pub(super) fn new(config: &PrometheusConfig) -> Result<Self, PrometheusError> {
+        let url = Url::parse(&config.url).ok();
+        let url =
+            url.filter(|url| matches!(url.scheme(), "http" | "https") && url.query().is_none());
+        let url = url.ok_or_else(|| PrometheusError::Url(config.url.clone()))?;
+        let read = |path: &Path| {
+            std::fs::read(path).map_err(|error| PrometheusError::File(path.into(), error))
+        };
+        config.token_file.as_deref().map(read).transpose()?;
+        let bundle = config.ca_file.as_deref().map(read).transpose()?;
+        Ok(Self {
+            config: config.clone(),
+            uses_proxy: Proxies::of_process().select(&url).is_some(),
+            route: OnceLock::new(),
+            pools: Mutex::new(Pools::new(bundle.map_or(Roots::System, Roots::Only))?),
+        })
+    }
+
+    pub(super) async fn post(&self, path: &str, form: &str) -> Result<Response, PrometheusError> {
+        let pools = self.pools().await?;
+        let token = read(self.config.token_file.as_deref()).await?;
+        let url = format!("{}/{path}", self.config.url.trim_end_matches('/'));
+        let request = |client: &reqwest::Client| {
+            let request = client
+                .post(&url)
+                .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
+            match &token {
+                Some(token) => request.bearer_auth(String::from_utf8_lossy(token).trim()),
+                None => request,
+            }
+            .body(form.to_owned())
+        };
+        let direct = async {
+            caravel_http::send(|| request(&pools.direct))
+                .await
+                .map_err(failed)
+        };
+        if !self.uses_proxy || self.route.get() == Some(&Route::Direct) {
+            return direct.await;
+        }
+        let proxied = async {
+            caravel_http::send(|| request(&pools.proxied))
+                .await
+                .map_err(failed)
+        };
+        if self.route.get().is_some() {
+            return proxied.await;
+        }
+        let proxied = async {
+            match proxied.await? {
+                response
+                    if response.status().is_success()
+                        || response.status() == StatusCode::BAD_REQUEST =>
+                {
+                    Ok(response)
+                }
+                response => Err(PrometheusError::Refused(format!(
+                    "{}, through the proxy",
+                    response.status()
+                ))),
+            }
+        };
+        let (route, response) = caravel_http::proxy_or_direct(proxied, direct).await?;
+        if response.status().is_success() {
+            self.route.get_or_init(|| route);
+        }
+        Ok(response)
+    }
+
+    async fn pools(&self) -> Result<Pools, PrometheusError> {
+        let roots = read(self.config.ca_file.as_deref())
+            .await?
+            .map_or(Roots::System, Roots::Only);
+        let mut pools = self.pools.lock();
+        if pools.roots != roots {
+            *pools = Pools::new(roots)?;
+        }
+        Ok(pools.clone())
+    }
+}
+
+async fn read(path: Option<&Path>) -> Result<Option<Vec<u8>>, PrometheusError> {
+    let Some(path) = path else {
+        return Ok(None);
+    };
+    let content = tokio::fs::read(path).await;
+    content
+        .map(Some)
+        .map_err(|error| PrometheusError::File(path.into(), error))
+}
+
+fn failed(error: reqwest::Error) -> PrometheusError {
+    PrometheusError::Asked(describe(&error.without_url()))
+}

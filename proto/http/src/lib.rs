@@ -1,0 +1,47 @@
+//! The outgoing HTTP client, for registries, S3, OIDC providers, webhooks and Prometheus. See docs/outbound.md.
+//!
+//! Certificates are verified, proxies chosen and requests retried here and nowhere else, by the rules of Go's standard library.
+//! Connections among the cluster's own machines do not use it: they trust only the cluster's CA, and never pass a proxy.
+
+mod connect;
+mod proxy;
+mod retry;
+pub mod tls;
+
+use std::time::Duration;
+
+pub use connect::{Route, Stream, connect, connect_directly, proxy_or_direct};
+pub use proxy::{Proxies, VARIABLES as PROXY_VARIABLES};
+pub use retry::{Retry, is_transient, retry_after, send};
+pub use tls::{Roots, Tls, TlsError};
+
+/// For name resolution, TCP and TLS together. A silent nameserver alone costs 5 s.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest wait for a response's head, or for the next bytes of its body.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A client with the program's TLS, proxy and time-out rules. No limit applies to a whole transfer unless the caller sets one.
+///
+/// # Errors
+/// A CA bundle or client certificate that cannot be used.
+pub fn client(tls: &Tls) -> Result<reqwest::ClientBuilder, TlsError> {
+    let proxy = reqwest::Proxy::custom(|url| Proxies::of_process().select(url).cloned());
+    Ok(reqwest::Client::builder()
+        .user_agent("caravel")
+        .tls_backend_preconfigured(tls.config()?)
+        .proxy(proxy)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(STALL_TIMEOUT))
+}
+
+/// An error followed by its causes, each once. Call `without_url` first if the URL may hold a secret.
+pub fn describe(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| cause.source()) {
+        let cause = cause.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}

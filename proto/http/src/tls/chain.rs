@@ -1,0 +1,185 @@
+//! Certificate chains by the rules of Go's crypto/x509 (verify.go), for those that webpki refuses.
+//!
+//! Go also accepts a leaf that is itself trusted or is marked as a CA, `anyExtendedKeyUsage`, critical policies, and wildcards such as
+//! `*.local`. A CA with name or policy constraints never passes here: only webpki evaluates those.
+
+use std::net::IpAddr;
+
+use rustls::CertificateError;
+use rustls::pki_types::{
+    CertificateDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime,
+};
+use x509_parser::prelude::{
+    FromDer as _, GeneralName, ParsedExtension, X509Certificate, X509Version,
+};
+
+const MAX_SIGNATURE_CHECKS: u32 = 16;
+
+pub(super) fn verify(
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    roots: &[CertificateDer<'_>],
+    name: &ServerName<'_>,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
+    let parsed = parse(leaf)?;
+    check_usable(&parsed, now)?;
+    if !roots.iter().any(|root| root.as_ref() == leaf.as_ref()) {
+        let roots: Vec<_> = roots.iter().flat_map(parse).collect();
+        let intermediates: Vec<_> = intermediates.iter().flat_map(parse).collect();
+        let issuers = Issuers {
+            roots: &roots,
+            intermediates: &intermediates,
+            now,
+        };
+        let mut budget = MAX_SIGNATURE_CHECKS;
+        if !issuers.lead_to_root(&parsed, 0, &mut budget) {
+            return Err(CertificateError::UnknownIssuer);
+        }
+    }
+    let names = parsed.subject_alternative_name().ok().flatten();
+    let mut names = names
+        .iter()
+        .flat_map(|extension| &extension.value.general_names);
+    if !names.any(|presented| name_matches(presented, name)) {
+        return Err(CertificateError::NotValidForName);
+    }
+    Ok(())
+}
+
+struct Issuers<'a> {
+    roots: &'a [X509Certificate<'a>],
+    intermediates: &'a [X509Certificate<'a>],
+    now: UnixTime,
+}
+
+impl Issuers<'_> {
+    /// `depth` counts the intermediates up to and including `child`.
+    fn lead_to_root(&self, child: &X509Certificate<'_>, depth: u32, budget: &mut u32) -> bool {
+        let roots = self.roots.iter().map(|root| (root, true));
+        let intermediates = self.intermediates.iter().map(|issuer| (issuer, false));
+        for (issuer, is_root) in roots.chain(intermediates) {
+            let is_candidate = issuer.subject().as_raw() == child.issuer().as_raw()
+                && issuer.tbs_certificate.as_ref() != child.tbs_certificate.as_ref()
+                && may_issue(issuer, is_root, depth)
+                && check_usable(issuer, self.now).is_ok();
+            if !is_candidate || *budget == 0 {
+                continue;
+            }
+            *budget -= 1;
+            let algorithms = super::provider().signature_verification_algorithms.all;
+            let key = SubjectPublicKeyInfoDer::from(issuer.public_key().raw);
+            if is_signed_by(
+                &key,
+                algorithms,
+                child.tbs_certificate.as_ref(),
+                &child.signature_value.data,
+            ) && (is_root || self.lead_to_root(issuer, depth + 1, budget))
+            {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+fn may_issue(issuer: &X509Certificate<'_>, is_root: bool, depth: u32) -> bool {
+    let mut is_ca = is_root && issuer.version() != X509Version::V3;
+    for extension in issuer.extensions() {
+        match extension.parsed_extension() {
+            ParsedExtension::BasicConstraints(constraints) => {
+                is_ca = constraints.ca
+                    && constraints
+                        .path_len_constraint
+                        .is_none_or(|limit| depth <= limit);
+            }
+            ParsedExtension::KeyUsage(usage) if !usage.key_cert_sign() => return false,
+            ParsedExtension::NameConstraints(_) | ParsedExtension::PolicyConstraints(_) => {
+                return false;
+            }
+            _ => {}
+        }
+    }
+    is_ca
+}
+
+/// What every certificate of a chain must satisfy.
+fn check_usable(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), CertificateError> {
+    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+    if now < certificate.validity().not_before.timestamp() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > certificate.validity().not_after.timestamp() {
+        return Err(CertificateError::Expired);
+    }
+    // Fails for an extension that occurs twice.
+    certificate
+        .extensions_map()
+        .or(Err(CertificateError::BadEncoding))?;
+    for extension in certificate.extensions() {
+        match extension.parsed_extension() {
+            ParsedExtension::ExtendedKeyUsage(usage) if !usage.server_auth && !usage.any => {
+                return Err(CertificateError::InvalidPurpose);
+            }
+            ParsedExtension::ParseError { .. } => return Err(CertificateError::BadEncoding),
+            ParsedExtension::BasicConstraints(_)
+            | ParsedExtension::CertificatePolicies(_)
+            | ParsedExtension::CRLDistributionPoints(_)
+            | ParsedExtension::ExtendedKeyUsage(_)
+            | ParsedExtension::KeyUsage(_)
+            | ParsedExtension::SubjectAlternativeName(_) => {}
+            _ if extension.critical => return Err(CertificateError::UnhandledCriticalExtension),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn name_matches(presented: &GeneralName<'_>, name: &ServerName<'_>) -> bool {
+    match (presented, name) {
+        (GeneralName::IPAddress(bytes), ServerName::IpAddress(address)) => {
+            match IpAddr::from(*address) {
+                IpAddr::V4(address) => {
+                    *bytes == address.octets() || *bytes == address.to_ipv6_mapped().octets()
+                }
+                IpAddr::V6(address) => *bytes == address.octets(),
+            }
+        }
+        (GeneralName::DNSName(pattern), ServerName::DnsName(host)) => {
+            let host: &str = host.as_ref();
+            let host = host.strip_suffix('.').unwrap_or(host);
+            match (pattern.strip_prefix("*."), host.split_once('.')) {
+                (Some(domain), Some((_, parent))) => domain.eq_ignore_ascii_case(parent),
+                _ => pattern.eq_ignore_ascii_case(host),
+            }
+        }
+        _ => false,
+    }
+}
+
+fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
+    match X509Certificate::from_der(der) {
+        Ok(([], certificate)) => Ok(certificate),
+        _ => Err(CertificateError::BadEncoding),
+    }
+}
+
+pub(super) fn public_key(
+    der: &CertificateDer<'_>,
+) -> Result<SubjectPublicKeyInfoDer<'static>, CertificateError> {
+    Ok(parse(der)?.public_key().raw.to_vec().into())
+}
+
+/// Algorithms for another kind of key are skipped without any arithmetic.
+pub(super) fn is_signed_by(
+    key: &SubjectPublicKeyInfoDer<'_>,
+    algorithms: &[&dyn SignatureVerificationAlgorithm],
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    webpki::RawPublicKeyEntity::try_from(key).is_ok_and(|key| {
+        algorithms
+            .iter()
+            .any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
+    })
+}

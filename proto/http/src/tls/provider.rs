@@ -1,0 +1,114 @@
+//! ring's cryptography, with the ECDSA variants that Go has and ring lacks: P-521 with any hash, and SHA-512 with any curve.
+//!
+//! Only for outgoing connections: these are too slow to offer to unauthenticated clients.
+
+use std::sync::{Arc, LazyLock};
+
+use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
+use ring::digest;
+use rustls::SignatureScheme;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{
+    AlgorithmIdentifier, InvalidSignature, SignatureVerificationAlgorithm, alg_id,
+};
+
+#[derive(Debug)]
+enum Curve {
+    P256,
+    P384,
+    P521,
+}
+
+#[derive(Debug)]
+enum Hash {
+    Sha256,
+    Sha384,
+    Sha512,
+}
+
+#[derive(Debug)]
+struct Ecdsa(Curve, Hash);
+
+/// TLS 1.3 accepts only a scheme's first algorithm; TLS 1.2 accepts its hash on any curve.
+const SHA512: &[&dyn SignatureVerificationAlgorithm] = &[
+    &Ecdsa(Curve::P521, Hash::Sha512),
+    &Ecdsa(Curve::P384, Hash::Sha512),
+    &Ecdsa(Curve::P256, Hash::Sha512),
+];
+const P521_SHA256: &dyn SignatureVerificationAlgorithm = &Ecdsa(Curve::P521, Hash::Sha256);
+const P521_SHA384: &dyn SignatureVerificationAlgorithm = &Ecdsa(Curve::P521, Hash::Sha384);
+
+impl Ecdsa {
+    fn verify(&self, key: &[u8], hash: &[u8], signature: &[u8]) -> Result<(), p521::ecdsa::Error> {
+        match self.0 {
+            Curve::P256 => p256::ecdsa::VerifyingKey::from_sec1_bytes(key)?
+                .verify_prehash(hash, &p256::ecdsa::Signature::from_der(signature)?),
+            Curve::P384 => p384::ecdsa::VerifyingKey::from_sec1_bytes(key)?
+                .verify_prehash(hash, &p384::ecdsa::Signature::from_der(signature)?),
+            Curve::P521 => {
+                // The crate refuses a hash of less than half the field's size.
+                let mut padded = [0; 66];
+                padded[66 - hash.len()..].copy_from_slice(hash);
+                p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?
+                    .verify_prehash(&padded, &p521::ecdsa::Signature::from_der(signature)?)
+            }
+        }
+    }
+}
+
+impl SignatureVerificationAlgorithm for Ecdsa {
+    fn verify_signature(
+        &self,
+        key: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), InvalidSignature> {
+        let algorithm = match self.1 {
+            Hash::Sha256 => &digest::SHA256,
+            Hash::Sha384 => &digest::SHA384,
+            Hash::Sha512 => &digest::SHA512,
+        };
+        self.verify(key, digest::digest(algorithm, message).as_ref(), signature)
+            .or(Err(InvalidSignature))
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        match self.0 {
+            Curve::P256 => alg_id::ECDSA_P256,
+            Curve::P384 => alg_id::ECDSA_P384,
+            Curve::P521 => alg_id::ECDSA_P521,
+        }
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        match self.1 {
+            Hash::Sha256 => alg_id::ECDSA_SHA256,
+            Hash::Sha384 => alg_id::ECDSA_SHA384,
+            Hash::Sha512 => alg_id::ECDSA_SHA512,
+        }
+    }
+}
+
+pub fn provider() -> Arc<CryptoProvider> {
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+        let mut provider = rustls::crypto::ring::default_provider();
+        provider.kx_groups.push(&super::secp521r1::Group);
+        let algorithms = &mut provider.signature_verification_algorithms;
+        let mut mapping = algorithms.mapping.to_vec();
+        for (scheme, known) in &mut mapping {
+            let more = match scheme {
+                SignatureScheme::ECDSA_NISTP256_SHA256 => P521_SHA256,
+                SignatureScheme::ECDSA_NISTP384_SHA384 => P521_SHA384,
+                _ => continue,
+            };
+            *known = [*known, &[more]].concat().leak();
+        }
+        mapping.push((SignatureScheme::ECDSA_NISTP521_SHA512, SHA512));
+        algorithms.mapping = mapping.leak();
+        algorithms.all = [algorithms.all, SHA512, &[P521_SHA256, P521_SHA384]]
+            .concat()
+            .leak();
+        Arc::new(provider)
+    });
+    PROVIDER.clone()
+}

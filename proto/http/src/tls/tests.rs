@@ -1,0 +1,206 @@
+//! Handshakes with `openssl s_server`, whose certificates are made as the usual guides make them.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::*;
+
+const P256: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
+const P521: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-521";
+const NAME: &str = "-addext subjectAltName=DNS:host.test";
+const LEAF: &str = "-addext basicConstraints=CA:FALSE";
+
+/// Each entry has the options of `openssl req -x509` for one certificate, which the previous one signs. The first is trusted.
+/// Without `basicConstraints`, openssl marks a certificate as a CA.
+fn handshake(chain: &[&str], server_options: &str, trusted: Option<&str>) -> Result<(), String> {
+    let dir = tempfile::tempdir().unwrap();
+    let read = |name: &str| std::fs::read(dir.path().join(name)).unwrap();
+    for (index, options) in chain.iter().enumerate() {
+        let issuer = index
+            .checked_sub(1)
+            .map(|parent| format!("-CA {parent}.crt -CAkey {parent}.key"));
+        issue(
+            dir.path(),
+            &index.to_string(),
+            &format!("-subj /CN={index} {options} {}", issuer.unwrap_or_default()),
+        );
+    }
+    let last = chain.len() - 1;
+    let intermediates: Vec<u8> = (0..last.max(1))
+        .flat_map(|index| read(&format!("{index}.crt")))
+        .collect();
+    std::fs::write(dir.path().join("chain"), intermediates).unwrap();
+    if let Some(options) = trusted {
+        issue(dir.path(), "other", &format!("-subj /CN=0 {options}"));
+    }
+    let roots = Roots::Only(read(if trusted.is_some() {
+        "other.crt"
+    } else {
+        "0.crt"
+    }));
+    let config = Tls {
+        roots,
+        ..Tls::default()
+    }
+    .config()
+    .unwrap();
+
+    let arguments = format!(
+        "s_server -accept 127.0.0.1:0 -naccept 1 -cert {last}.crt -key {last}.key -cert_chain chain {server_options}"
+    );
+    let mut server = openssl(dir.path(), &arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(server.stdout.take().unwrap()).lines();
+    let address = lines.find_map(|line| Some(line.ok()?.strip_prefix("ACCEPT ")?.to_owned()));
+    let mut client =
+        rustls::ClientConnection::new(config.into(), "host.test".try_into().unwrap()).unwrap();
+    let result = client.complete_io(&mut TcpStream::connect(address.unwrap()).unwrap());
+    server.kill().unwrap();
+    server.wait().unwrap();
+    result.map(drop).map_err(|error| error.to_string())
+}
+
+fn openssl(dir: &Path, arguments: &str) -> Command {
+    let mut command = Command::new("openssl");
+    command
+        .current_dir(dir)
+        .args(arguments.split_whitespace())
+        .stderr(Stdio::null());
+    command
+}
+
+fn issue(dir: &Path, name: &str, options: &str) {
+    let key = if options.contains("-newkey") {
+        ""
+    } else {
+        P256
+    };
+    let arguments =
+        format!("req -x509 -nodes -days 2 -out {name}.crt -keyout {name}.key {key} {options}");
+    assert!(
+        openssl(dir, &arguments).status().unwrap().success(),
+        "{arguments}"
+    );
+}
+
+#[test]
+fn what_go_accepts_is_accepted() {
+    let leaf = &format!("{NAME} {LEAF}");
+    for (chain, server_options) in [
+        (&[NAME][..], ""),
+        (&["", leaf], ""),
+        (&["", "", NAME], "-tls1_2"),
+        (&["-newkey ed25519", NAME], ""),
+        (&[P521, leaf], ""),
+        (&[P521, &format!("{NAME} -sha384")], ""),
+        (&["", &format!("{leaf} -sha512")], ""),
+        (&[&format!("{NAME} {P521}")], ""),
+        (&[&format!("{NAME} {P521}")], "-tls1_2"),
+        (&["", "-addext subjectAltName=DNS:*.TEST"], ""),
+        (
+            &[
+                "",
+                &format!("{leaf} -addext extendedKeyUsage=anyExtendedKeyUsage"),
+            ],
+            "",
+        ),
+        (
+            &[
+                "",
+                &format!("{leaf} -addext 2.5.29.32=critical,DER:3006300406022a03"),
+            ],
+            "-tls1_2",
+        ),
+        (&["-addext nameConstraints=permitted;DNS:test", leaf], ""),
+    ] {
+        assert_eq!(
+            handshake(chain, server_options, None),
+            Ok(()),
+            "{chain:?} {server_options}"
+        );
+    }
+}
+
+#[test]
+fn what_go_refuses_is_refused() {
+    for (chain, trusted, expected) in [
+        (&[NAME][..], Some(NAME), "UnknownIssuer"),
+        (&["", NAME], Some(""), "UnknownIssuer"),
+        (
+            &["-addext subjectAltName=DNS:other.test"],
+            None,
+            "NotValidForName",
+        ),
+        (
+            &["-addext subjectAltName=DNS:*.host.test,DNS:*,DNS:h*.test"],
+            None,
+            "NotValidForName",
+        ),
+        (&["-subj /CN=host.test"], None, "NotValidForName"),
+        (&["", LEAF, NAME], None, "UnknownIssuer"),
+        (&[LEAF, NAME], None, "UnknownIssuer"),
+        (
+            &["", "-addext keyUsage=digitalSignature", NAME],
+            None,
+            "UnknownIssuer",
+        ),
+        (
+            &["-addext basicConstraints=CA:TRUE,pathlen:0", "", NAME],
+            None,
+            "UnknownIssuer",
+        ),
+        (
+            &["-addext nameConstraints=permitted;DNS:corp", NAME],
+            None,
+            "UnknownIssuer",
+        ),
+        (
+            &["", "-addext extendedKeyUsage=clientAuth", NAME],
+            None,
+            "UnknownIssuer",
+        ),
+        (
+            &[&format!("{NAME} -addext extendedKeyUsage=clientAuth")],
+            None,
+            "InvalidPurpose",
+        ),
+        (
+            &[&format!("{NAME} -addext 1.2.3.4=critical,DER:0500")],
+            None,
+            "UnhandledCriticalExtension",
+        ),
+    ] {
+        let error = handshake(chain, "", trusted).expect_err(&format!("{chain:?}"));
+        assert!(error.contains(expected), "{chain:?}: {error}");
+    }
+}
+
+#[test]
+fn a_trusted_leaf_expires_and_bundles_are_read_leniently() {
+    let dir = tempfile::tempdir().unwrap();
+    issue(dir.path(), "own", &format!("-subj /CN=own {NAME}"));
+    let pem = std::fs::read_to_string(dir.path().join("own.crt")).unwrap();
+    let joined = format!("\u{feff}{}{}\n# end", pem.trim(), pem.replace('\n', "\r\n"));
+    let found = certificates(joined.as_bytes());
+    assert_eq!(found.len(), 2);
+    let tls = Tls {
+        roots: Roots::Only(joined.into()),
+        ..Tls::default()
+    };
+    let is_valid_in = |days: u64| {
+        let now = rustls::pki_types::UnixTime::now().as_secs();
+        let then = rustls::pki_types::UnixTime::since_unix_epoch(std::time::Duration::from_secs(
+            now + days * 86400,
+        ));
+        tls.verifier()
+            .unwrap()
+            .verify_server_cert(&found[0], &[], &"host.test".try_into().unwrap(), &[], then)
+            .is_ok()
+    };
+    assert!(is_valid_in(1) && !is_valid_in(3));
+}
