@@ -189,6 +189,10 @@ impl Writer<'_> {
             _ if conversion::applies(&target.row) => object.to_vec(),
             _ => target.resource().encode_stored(object),
         };
+        let json = match target.row.made {
+            None => caravel_protobuf::complete_for_storage(json),
+            Some(_) => json,
+        };
         Encoded::new(json).map_err(ApiError::internal)
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A line `@API_VERSION<tab>PACKAGE` names the package of a group version. A line `PACKAGE.Message<tab>FIELD;FIELD` describes a
 //! message. A field is `NUMBER JSON_NAME` and two letters: its [`Form`] and its [`Type`]. After `m` comes the message's name;
-//! a leading dot means the same package. `tests/round_trip.rs` fails when a served kind has a field that is missing here.
+//! a leading dot means the same package. A last word says what Go writes in JSON if the field is [`Unset`].
+//! `tests/round_trip.rs` fails when a served kind has a field that is missing here.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -59,11 +60,22 @@ pub(crate) enum Form {
     Map,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unset {
+    /// No word: `omitzero`, or `omitempty` on anything but a struct.
+    Omitted,
+    /// `null`: a time, a raw value, or a pointer, list or map without `omitempty`.
+    Null,
+    /// `zero`: any other struct, or a scalar without `omitempty`.
+    Zero,
+}
+
 pub(crate) struct Field {
     pub number: u32,
     pub name: &'static str,
     pub form: Form,
     pub ty: Type,
+    pub unset: Unset,
 }
 
 struct Table {
@@ -135,7 +147,14 @@ fn parse(text: &'static str, package: &str, names: &HashMap<&str, Message>) -> O
             full => names.get(full)?,
         }),
     };
+    let unset = match parts.next() {
+        None => Unset::Omitted,
+        Some("null") => Unset::Null,
+        Some("zero") => Unset::Zero,
+        Some(_) => return None,
+    };
     Some(Field {
+        unset,
         number,
         name,
         form,

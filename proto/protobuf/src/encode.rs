@@ -36,7 +36,7 @@ struct Slot<'a> {
 }
 
 #[derive(Deserialize)]
-struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
+pub(crate) struct Key<'a>(#[serde(borrow)] pub Cow<'a, str>);
 
 impl<'a> Slot<'a> {
     fn single(out: &'a mut Writer, number: u32, ty: Type) -> Self {

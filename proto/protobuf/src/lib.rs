@@ -1,7 +1,9 @@
 //! Kubernetes' protobuf encoding, transcoded to and from JSON by descriptors. No Rust type is involved, so a kind costs no code.
+//! The same descriptors complete JSON with the keys that Go always writes.
 //!
 //! Upstream: apimachinery/pkg/runtime/serializer/protobuf. See `docs/adr/017-*`.
 
+mod complete;
 mod decode;
 mod descriptor;
 mod encode;
@@ -9,6 +11,7 @@ mod envelope;
 mod error;
 mod wire;
 
+pub use complete::{complete, complete_for_storage, is_complete};
 pub use envelope::{List, from_json, is_known, to_json, watch_frame};
 pub use error::Error;
 

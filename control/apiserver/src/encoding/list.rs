@@ -61,7 +61,7 @@ impl List<'_> {
         parts.push(Bytes::from(head));
         let type_meta = self
             .built_in
-            .map(|kind| format!(r#"{{"apiVersion":"{api_version}","kind":"{kind}","#));
+            .map(|kind| format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}","#));
         for (index, item) in self.items.into_iter().enumerate() {
             let comma = usize::from(index == 0);
             match &type_meta {

@@ -125,10 +125,23 @@ pub(crate) fn one(
     }
 }
 
-/// An object that was written at some revision, in the version of `row`; bytes pass through where they say it already.
+/// Whether a stored object can be served byte for byte in the version of `row`.
+pub(crate) fn is_served_as_stored(row: &Row, json: &[u8], written: Revision) -> bool {
+    row.shows_as_it_lies(written) && (row.made.is_some() || caravel_protobuf::is_complete(json))
+}
+
+/// A built-in object with the keys that Go always writes. Anything else is returned as it is.
+pub(crate) fn completed(json: Bytes) -> Bytes {
+    caravel_protobuf::complete(&json).map_or(json, Bytes::from)
+}
+
+/// An object that was written at some revision, in the version of `row`.
 pub(crate) fn versioned(row: &Row, json: Bytes, written: Revision) -> Result<Bytes, ApiError> {
-    if row.shows_as_it_lies(written) {
+    if is_served_as_stored(row, &json, written) {
         return Ok(json);
+    }
+    if row.shows_as_it_lies(written) {
+        return Ok(completed(json));
     }
     if let Some(rules) = caravel_registry::extension::custom::rules(row) {
         return rules
@@ -137,10 +150,24 @@ pub(crate) fn versioned(row: &Row, json: Bytes, written: Revision) -> Result<Byt
             .map_err(ApiError::internal);
     }
     let mut value: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
+    // A conversion would carry the stored version's nulls into fields where Go omits them.
+    remove_nulls(&mut value);
     caravel_api::versions::from_storage(row, &mut value);
-    serde_json::to_vec(&value)
-        .map(Bytes::from)
-        .map_err(ApiError::internal)
+    let json = serde_json::to_vec(&value).map_err(ApiError::internal)?;
+    Ok(completed(json.into()))
+}
+
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        Value::Object(members) => {
+            members.retain(|_, member| !member.is_null());
+            // A ControllerRevision's data is its owner's own JSON.
+            let typed = members.iter_mut().filter(|(name, _)| *name != "data");
+            typed.for_each(|(_, member)| remove_nulls(member));
+        }
+        _ => {}
+    }
 }
 
 /// `metadata.resourceVersion` of an object.

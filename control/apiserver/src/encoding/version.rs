@@ -4,6 +4,7 @@
 
 use caravel_api::{Row, versions};
 use caravel_registry::{DecodeError, Object};
+use caravel_schema::patch::{PatchError, json};
 use serde_json::Value;
 
 /// A client's JSON as an object.
@@ -72,4 +73,17 @@ pub(crate) fn shown(version: &Row, object: &dyn Object) -> Value {
         versions::from_storage(version, &mut value);
     }
     value
+}
+
+/// A built-in object as clients see it, with the keys that Go always writes.
+pub(crate) fn completed(object: &Value) -> Option<Value> {
+    serde_json::from_slice(&caravel_protobuf::complete(object.to_string().as_bytes())?).ok()
+}
+
+/// Applies a JSON Patch that was written against the completed object. The added keys stay out of the result unless it needs them.
+pub(crate) fn json_patched(object: &Value, patch: &[u8]) -> Result<Value, PatchError> {
+    json::apply(object, patch).or_else(|error| match completed(object) {
+        Some(completed) => json::apply(&completed, patch),
+        None => Err(error),
+    })
 }

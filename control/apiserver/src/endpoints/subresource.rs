@@ -69,7 +69,8 @@ pub(crate) fn shown(
     let accepted = negotiate::accept_if(&ask.headers, ask.accepted.pretty, has)
         .ok_or_else(|| ApiError::not_acceptable(respond::OFFERED))?;
     let json = serde_json::to_vec(object).map_err(ApiError::internal)?;
-    Ok(respond::document(status, Bytes::from(json), accepted))
+    let json = crate::encoding::shape::completed(json.into());
+    Ok(respond::document(status, json, accepted))
 }
 
 fn success(ask: &Ask, status: StatusCode) -> Response<Body> {

@@ -6,10 +6,11 @@ mod response;
 use super::cel::{self, Scope};
 use super::configuration::Webhook;
 use super::request::{Identity, Objects, Request};
+use crate::encoding::version;
 use crate::outbound::webhook::{Client, review_version};
 use bytes::Bytes;
 use caravel_api::ApiError;
-use caravel_schema::patch::{PatchError, json};
+use caravel_schema::patch::PatchError;
 use response::Response;
 use serde::Serialize;
 use serde_json::Value;
@@ -140,7 +141,7 @@ fn decide(
             "attempted to modify the object, which is not supported for this operation",
         )));
     }
-    let patched = match json::apply(&objects.new, &patch) {
+    let patched = match version::json_patched(&objects.new, &patch) {
         Err(PatchError::Malformed(why)) => {
             return Err(format!(
                 "received undecodable patch in webhook response: {}",
@@ -172,10 +173,12 @@ async fn response(
         object: &'a Value,
         old_object: &'a Value,
     }
+    let object = version::completed(&objects.new);
+    let old_object = version::completed(&objects.old);
     let review = AdmissionRequest {
         attributes: request.attributes(objects),
-        object: &objects.new,
-        old_object: &objects.old,
+        object: object.as_ref().unwrap_or(&objects.new),
+        old_object: old_object.as_ref().unwrap_or(&objects.old),
     };
     // JSON values always serialize.
     let review = Bytes::from(serde_json::to_vec(&review).unwrap_or_default());

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, Row};
 use caravel_registry::Object;
 use caravel_schema::managed::{self, ApplyError};
-use caravel_schema::patch::{PatchError, json, merge, strategic};
+use caravel_schema::patch::{PatchError, merge, strategic};
 use http::{Response, header};
 use serde_json::Value;
 
@@ -92,7 +92,7 @@ impl Patch {
         ty: caravel_schema::TypeRef<'_>,
     ) -> Result<Value, ApiError> {
         match self.form {
-            Form::Json => json::apply(old, &self.bytes).map_err(refused),
+            Form::Json => version::json_patched(old, &self.bytes).map_err(refused),
             Form::Merge => Ok(merge::apply(old, &self.value)),
             Form::Strategic => strategic::apply(old, &self.value, ty).map_err(refused),
             Form::Apply => Err(ApiError::internal("server-side apply is not a plain patch")),

@@ -254,7 +254,9 @@ impl Form {
     /// The frame of an event that is shown as it happened; shared by all watchers where the form allows.
     fn shared(&mut self, event: &Event) -> Result<Bytes, ApiError> {
         let written = event.entry.revision;
-        if self.shape == Shape::Object && self.row.shows_as_it_lies(written) {
+        if self.shape == Shape::Object
+            && shape::is_served_as_stored(&self.row, &event.entry.json, written)
+        {
             return frame::shared(self.encoding, event);
         }
         self.frame(event.kind, &event.entry.json, written)

@@ -1,0 +1,235 @@
+//! Adds the keys that Go writes even when they are unset: fields without `omitempty`, and structs, which `omitempty` never drops.
+//!
+//! Clients that index raw JSON rely on them. A complete document begins with `kind`, as Go's do, and an incomplete one with
+//! `apiVersion`, so a read can tell them apart without parsing. See `docs/adr/037-*`.
+
+use std::fmt;
+
+use caravel_codec::splice;
+use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+
+use crate::descriptor::{Field, Form, Message, Type, Unset};
+use crate::encode::Key;
+
+/// Whether a document of a built-in kind came from [`complete`] or needs nothing from it.
+pub fn is_complete(json: &[u8]) -> bool {
+    json.starts_with(br#"{"kind":"#)
+}
+
+/// The document with every key that Go would write. `None` unless it is a built-in kind.
+pub fn complete(json: &[u8]) -> Option<Vec<u8>> {
+    Output::of(json).map(|output| output.json)
+}
+
+/// The complete document if it lacked only nulls, which no decoder can tell from absent keys. Otherwise the document as it is:
+/// a stored `{}` or `""` would make an object differ from the one that was written.
+pub fn complete_for_storage(json: Vec<u8>) -> Vec<u8> {
+    match Output::of(&json) {
+        Some(output) if !output.added_zero => output.json,
+        _ => json,
+    }
+}
+
+struct Output {
+    json: Vec<u8>,
+    added_zero: bool,
+}
+
+impl Output {
+    fn of(json: &[u8]) -> Option<Self> {
+        let text = |name| serde_json::from_slice::<&str>(splice::find(json, &[name])?).ok();
+        let api_version = text("apiVersion")?;
+        let kind = text("kind")?;
+        let message = Message::of(api_version, kind)?;
+        let mut output = Self {
+            json: Vec::with_capacity(json.len() + 256),
+            added_zero: false,
+        };
+        output
+            .json
+            .extend(format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}""#).bytes());
+        let mut reader = serde_json::Deserializer::from_str(std::str::from_utf8(json).ok()?);
+        reader
+            .deserialize_any(Slot {
+                output: &mut output,
+                message,
+                shape: Shape::Document,
+            })
+            .ok()?;
+        Some(output)
+    }
+
+    fn separate(&mut self) {
+        if !matches!(self.json.last(), Some(b'{' | b'[')) {
+            self.json.push(b',');
+        }
+    }
+
+    fn key(&mut self, name: &str) {
+        self.separate();
+        serde_json::to_writer(&mut self.json, name).expect("a vector takes any write");
+        self.json.push(b':');
+    }
+
+    /// Adds the missing members to the open object.
+    fn add_missing(&mut self, message: Message, present: &[&str]) {
+        for field in message.fields() {
+            match (field.form, field.ty, field.unset) {
+                (Form::Inline, Type::Message(inner), _) => self.add_missing(inner, present),
+                (_, _, Unset::Omitted) => {}
+                _ if present.contains(&field.name) => {}
+                (_, _, Unset::Null) => {
+                    self.key(field.name);
+                    self.json.extend(b"null");
+                }
+                (_, ty, Unset::Zero) => {
+                    self.key(field.name);
+                    self.zero(ty);
+                }
+            }
+        }
+    }
+
+    fn zero(&mut self, ty: Type) {
+        self.added_zero = true;
+        let text = match ty {
+            Type::Message(message) => {
+                self.json.push(b'{');
+                self.add_missing(message, &[]);
+                "}"
+            }
+            Type::String => r#""""#,
+            Type::Quantity => r#""0""#,
+            Type::Bool => "false",
+            Type::Integer | Type::Double | Type::IntOrString => "0",
+            _ => "null",
+        };
+        self.json.extend(text.bytes());
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    /// The top level, whose `kind` and `apiVersion` are written already.
+    Document,
+    /// A message, or a list of them.
+    Message,
+    Map,
+}
+
+/// Copies the next JSON value, which holds messages of one type.
+struct Slot<'a> {
+    output: &'a mut Output,
+    message: Message,
+    shape: Shape,
+}
+
+fn field(message: Message, name: &str) -> Option<&'static Field> {
+    match message.member(name)? {
+        Field {
+            form: Form::Inline,
+            ty: Type::Message(inner),
+            ..
+        } => field(*inner, name),
+        own => Some(own),
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Slot<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        json.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Slot<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object or a list of objects")
+    }
+
+    fn visit_unit<E: de::Error>(self) -> Result<(), E> {
+        self.output.json.extend(b"null");
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        let Slot {
+            output,
+            message,
+            shape,
+        } = self;
+        output.json.push(b'[');
+        while list
+            .next_element_seed(Slot {
+                output,
+                message,
+                shape,
+            })?
+            .is_some()
+        {
+            output.json.push(b',');
+        }
+        output.json.pop_if(|last| *last == b',');
+        output.json.push(b']');
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let Slot {
+            output,
+            message,
+            shape,
+        } = self;
+        if shape != Shape::Document {
+            output.json.push(b'{');
+        }
+        let mut present = Vec::new();
+        while let Some(Key(name)) = map.next_key()? {
+            if shape == Shape::Document && (name == "kind" || name == "apiVersion") {
+                map.next_value::<IgnoredAny>()?;
+                continue;
+            }
+            output.key(&name);
+            if shape == Shape::Map {
+                map.next_value_seed(Slot {
+                    output,
+                    message,
+                    shape: Shape::Message,
+                })?;
+                continue;
+            }
+            let field = field(message, &name);
+            present.extend(
+                field
+                    .filter(|field| field.unset != Unset::Omitted)
+                    .map(|field| field.name),
+            );
+            match field.map(|field| (field.form, field.ty)) {
+                Some((form, Type::Message(message))) => {
+                    let shape = if form == Form::Map {
+                        Shape::Map
+                    } else {
+                        Shape::Message
+                    };
+                    map.next_value_seed(Slot {
+                        output,
+                        message,
+                        shape,
+                    })?;
+                }
+                _ => output
+                    .json
+                    .extend(map.next_value::<&RawValue>()?.get().as_bytes()),
+            }
+        }
+        if shape != Shape::Map {
+            output.add_missing(message, &present);
+        }
+        output.json.push(b'}');
+        Ok(())
+    }
+}
