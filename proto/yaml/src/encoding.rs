@@ -6,8 +6,17 @@ use std::path::Path;
 
 use crate::error::Error;
 
-/// The text of `bytes`, without its byte order mark.
+/// The text of `bytes`, without its byte order marks.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
+    let text = decode_start(bytes)?;
+    // Files that were joined with `cat` keep their marks, each at the start of a line.
+    if text.contains("\n\u{feff}") {
+        return Ok(text.replace("\n\u{feff}", "\n").into());
+    }
+    Ok(text)
+}
+
+fn decode_start(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
     match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),

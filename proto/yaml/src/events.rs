@@ -3,7 +3,6 @@
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
-use std::marker::PhantomData;
 use std::mem::MaybeUninit;
 
 use libyaml_rs as sys;
@@ -33,7 +32,7 @@ pub(crate) enum Event {
 pub(crate) struct Events<'a> {
     /// From a `Box`. It points to itself, so it never moves and no reference to it is kept.
     parser: *mut sys::yaml_parser_t,
-    input: PhantomData<&'a str>,
+    input: &'a str,
 }
 
 impl<'a> Events<'a> {
@@ -51,10 +50,7 @@ impl<'a> Events<'a> {
             sys::yaml_parser_set_encoding(parser, sys::YAML_UTF8_ENCODING);
             sys::yaml_parser_set_input_string(parser, input.as_ptr(), input.len() as u64);
         }
-        Ok(Self {
-            parser,
-            input: PhantomData,
-        })
+        Ok(Self { parser, input })
     }
 
     pub(crate) fn next(&mut self) -> Result<(Event, Position), Error> {
@@ -81,7 +77,11 @@ impl<'a> Events<'a> {
                 text(parser.context.cast()),
             )
         };
-        let problem = problem.unwrap_or_else(|| "invalid YAML".to_owned());
+        let mut problem = problem.unwrap_or_else(|| "invalid YAML".to_owned());
+        // The parser may notice a line later.
+        let marks = [parser.problem_mark, parser.context_mark]
+            .map(|mark| self.input.lines().nth(mark.line as usize));
+        problem.extend(marks.into_iter().flatten().find_map(invisible_cause));
         match context {
             _ if parser.error == sys::YAML_READER_ERROR => {
                 Error::new(format_args!("{problem} at byte {}", parser.problem_offset))
@@ -106,6 +106,15 @@ impl Drop for Events<'_> {
             ));
         }
     }
+}
+
+/// Explains characters that look like spaces in an editor.
+fn invisible_cause(line: &str) -> Option<&'static str> {
+    if line.trim_start_matches(' ').starts_with('\t') {
+        return Some(" (the line is indented with a tab; use spaces)");
+    }
+    line.contains('\u{a0}')
+        .then_some(" (the line has a no-break space, U+00A0; use a plain one)")
 }
 
 fn position(mark: sys::yaml_mark_t) -> Position {

@@ -18,7 +18,7 @@ pub use encoding::{decode, read_file};
 pub use error::Error;
 pub use json::{Step, documents_to_json, duplicate_keys, to_json};
 pub use scalar::boolean;
-pub use typed::{Entries, from_str};
+pub use typed::{Entries, from_str, key_lines};
 pub use write::to_string;
 
 #[cfg(test)]

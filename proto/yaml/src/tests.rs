@@ -209,3 +209,18 @@ fn duplicate_keys_are_named_with_their_line() {
         assert_eq!(crate::duplicate_keys(yaml.as_bytes()), expected, "{yaml}");
     }
 }
+
+#[test]
+fn invisible_characters_are_skipped_or_named() {
+    let joined = crate::decode("\u{feff}a: 1\n---\n\u{feff}b: 2\n".as_bytes()).unwrap();
+    assert_eq!(joined, "a: 1\n---\nb: 2\n");
+    for (text, cause) in [
+        ("a:\n\t- b\n", "indented with a tab"),
+        ("a: 1\nb:\u{a0}2\nc: 3\n", "no-break space"),
+    ] {
+        let error = crate::from_str::<serde_json::Value>(text)
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+}
