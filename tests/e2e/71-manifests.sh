@@ -45,6 +45,7 @@ eventually 120 shows 'typo.yaml on server-1: line 2: ConfigMap "typo": ' events 
 eventually 120 shows "needs k3s's Helm controller" events chart.yaml
 eventually 120 shows 'violates PodSecurity' events pod.yaml
 eventually 60 grep 'WARN.*broken.yaml.*line 6' "$LAB/logs/server-1.log"
+eventually 60 shows 'broken.yaml on server-1 is not applied' "$CARAVEL" doctor
 ok 'broken files are named with their line, and admission applies'
 
 eventually 60 kubectl annotate configmap d caravel.io/manifest-

@@ -107,6 +107,7 @@ truncate --size=-1 "$machine/data/snapshots/$file"
 stop
 start
 eventually 120 shows 'is not uploaded: it is damaged' event SnapshotUploadFailed
+eventually 60 shows 'snapshots cannot be uploaded to S3' "$CARAVEL" doctor
 ok 'a damaged local snapshot does not replace its copy'
 
 relay hang

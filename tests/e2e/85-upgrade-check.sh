@@ -77,6 +77,12 @@ echo '{"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": [{"level": "n
 printf 'audit-log-path: %s\naudit-policy-file: %s\n' "$work/audit.log" "$work/policy.yaml" > "$work/bad.yaml"
 check 1 --config "$work/bad.yaml"
 says '^Blocker +configuration.*audit policy'
+echo 'mirrors: [' > "$work/broken.yaml"
+for key in registries metrics-rules; do
+  echo "$key: $work/broken.yaml" > "$work/bad.yaml"
+  check 1 --config "$work/bad.yaml"
+  says '^Blocker +configuration.*broken.yaml'
+done
 node new 99.0.0
 check 1
 says '^Blocker +downgrade +Node new'

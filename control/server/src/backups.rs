@@ -11,6 +11,7 @@ use crate::place::{self, Enrollment};
 use crate::{rotation, saved};
 use anyhow::{Context, Result, ensure};
 use caravel_apiserver::ApiServer;
+use caravel_exporter::warnings::Warning;
 use caravel_store::backup::{self, Backup, BackupError, BackupHead};
 use caravel_store::keys::{self, KeyRing};
 use caravel_store::{Store, StoreConfig};
@@ -114,16 +115,16 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
 
 /// Saves the scheduled backups, and uploads them if there is a bucket. Never returns.
 pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
-    if config.snapshot_hours == 0 {
+    if config.snapshot_interval.is_zero() {
         if config.snapshot_s3.is_some() {
-            tracing::warn!(
-                "--snapshot-interval is 0, so this server uploads no snapshots to --s3-bucket"
-            );
+            let message =
+                "snapshot-interval is 0, so this server uploads no snapshots to s3-bucket";
+            Warning::notice(message, "set an interval, or remove the S3 settings").until_restart();
         }
         return std::future::pending().await;
     }
     let (store, dir) = (api.store().clone(), config.snapshots());
-    let every = Duration::from_secs(config.snapshot_hours * 3600);
+    let every = config.snapshot_interval;
     let keep = config.snapshot_retention.max(1);
     let (newest, saved) = watch::channel(None);
     let Some(bucket) = config.snapshot_s3 else {
@@ -153,7 +154,14 @@ async fn keep_saving(
 ) {
     tokio::time::sleep(every / 10).await;
     loop {
-        match save(&store, &dir, keep).await {
+        let saved = save(&store, &dir, keep).await;
+        let _warning = saved.as_ref().err().map(|error| {
+            Warning::problem(
+                format!("the last scheduled snapshot was not saved: {error:#}"),
+                "check snapshot-dir and its free space",
+            )
+        });
+        match saved {
             Ok((head, path)) => {
                 tracing::info!(path = %path.display(), "a backup was saved");
                 if let Err(error) = saved::note(&store, &head).await {

@@ -29,8 +29,8 @@ pub struct ServerConfig {
     pub join: Option<Vec<String>>,
     /// The token to join with.
     pub join_token: Option<String>,
-    /// Hours between two backups on this server's disk; 0: none. How many are kept; where.
-    pub snapshot_hours: u64,
+    /// Time between two backups on this server's disk; zero: none. How many are kept; where.
+    pub snapshot_interval: std::time::Duration,
     pub snapshot_retention: usize,
     pub snapshot_dir: Option<PathBuf>,
     /// Milliseconds between a leader's heartbeats, and the least after which it is taken for dead. The same on all servers.
@@ -150,7 +150,7 @@ impl Default for ServerConfig {
             peer_port: 2380,
             join: None,
             join_token: None,
-            snapshot_hours: 12,
+            snapshot_interval: std::time::Duration::from_secs(12 * 3600),
             snapshot_retention: 5,
             snapshot_dir: None,
             heartbeat_ms: Timing::HEARTBEAT_MS,

@@ -11,6 +11,7 @@ use caravel_api::{Kind, Revision};
 use caravel_apiserver::{AnsweredApi, endpoint};
 use caravel_controllers::autoscaling::Timelines;
 use caravel_controllers::{Hand, recorder};
+use caravel_exporter::warnings::Warning;
 use caravel_gather::{Gatherer, Node, Progress, Reading};
 use caravel_metrics_api::{CustomMetrics, ExternalMetrics, ResourceMetrics};
 use caravel_store::{Entry, Store};
@@ -140,7 +141,12 @@ pub(crate) fn adapter(config: &MetricsConfig, hurry: Arc<Notify>) -> Result<Adap
             let text = caravel_yaml::read_file(file).with_context(shown)?;
             let rules = Rules::parse(&text, source).with_context(shown)?;
             if rules.selectors().is_empty() {
-                tracing::warn!(file = %file.display(), "the metrics rules file has no rules, so no custom metrics are served; omit it for the default rules");
+                let message = format!(
+                    "{} has no rules, so no custom metrics are served",
+                    file.display()
+                );
+                Warning::notice(message, "omit metrics-rules for the default rules")
+                    .until_restart();
             }
             rules
         }
@@ -149,6 +155,16 @@ pub(crate) fn adapter(config: &MetricsConfig, hurry: Arc<Notify>) -> Result<Adap
         Some(prometheus) => Adapter::of_prometheus(rules, Prometheus::new(prometheus)?),
         None => Adapter::of_nodes(rules, hurry),
     })
+}
+
+impl MetricsConfig {
+    /// Reads the files that it names.
+    ///
+    /// # Errors
+    /// What would stop a server at its start.
+    pub fn check(&self) -> Result<()> {
+        adapter(self, Arc::default()).map(drop)
+    }
 }
 
 /// Where each node is reached now. Only objects that changed are read again.

@@ -11,9 +11,11 @@ mod scan;
 use crate::config::ServerConfig;
 use crate::event::Recorder;
 use caravel_apiserver::ApiServer;
+use caravel_exporter::warnings::Warning;
 use deploy::{Deploy, Failure, Outcome, Progress};
 use scan::{Found, Listing};
 use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,6 +46,7 @@ struct Tracked {
     broken: bool,
     failures: u32,
     reported: Option<(String, Instant)>,
+    warning: Option<Warning>,
 }
 
 struct Watcher {
@@ -67,6 +70,7 @@ pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
         files: BTreeMap::new(),
         stale: true,
     };
+    warn_if_world_writable(&watcher.dir);
     let (mut previous, mut unsettled) = (Listing::new(), 0);
     loop {
         let dir = watcher.dir.clone();
@@ -111,6 +115,7 @@ impl Watcher {
                     broken: false,
                     failures: 0,
                     reported: None,
+                    warning: None,
                 };
                 self.files.insert(name.clone(), file);
             }
@@ -155,6 +160,7 @@ impl Watcher {
             };
             file.broken = outcome.as_ref().is_err_and(Failure::hides_objects);
             let place = place(&self.dir, name, server);
+            file.warning.take_if(|_| outcome.is_ok());
             match outcome {
                 Ok(Outcome::Applied(checksum)) => {
                     (file.applied, file.failures) = (Some(checksum), 0);
@@ -186,6 +192,7 @@ impl Watcher {
             {
                 Ok(()) => {
                     file.due = None;
+                    file.warning = None;
                     finished.push((name, place));
                 }
                 Err(failure) => file.failed(events, name, &place, &failure).await,
@@ -209,6 +216,23 @@ impl Watcher {
     }
 }
 
+/// Manifests are applied with an administrator's rights.
+fn warn_if_world_writable(dir: &Path) {
+    if dir
+        .metadata()
+        .is_ok_and(|metadata| metadata.permissions().mode() & 0o002 != 0)
+    {
+        let dir = dir.display();
+        let message =
+            format!("every user of this machine can write to {dir}, and so administer the cluster");
+        Warning::problem(
+            message,
+            format!("run `chmod o-w {dir}`, and restart the server"),
+        )
+        .until_restart();
+    }
+}
+
 fn place(dir: &Path, name: &str, server: &str) -> String {
     format!("{} on {server}", dir.join(name).display())
 }
@@ -218,6 +242,10 @@ impl Tracked {
         let backoff = POLL.saturating_mul(2_u32.saturating_pow(self.failures));
         self.due = Some(Instant::now() + backoff.min(MAX_BACKOFF));
         self.failures = self.failures.saturating_add(1);
+        if !failure.transient || self.failures >= REPORT_FROM {
+            let message = format!("the manifest {place} is not applied: {}", failure.why);
+            self.warning = Some(Warning::problem(message, "correct or remove the file"));
+        }
         let known = |(why, at): &(String, Instant)| *why == failure.why && at.elapsed() < REMIND;
         let early = failure.transient && self.failures < REPORT_FROM;
         if early || self.reported.as_ref().is_some_and(known) {

@@ -21,8 +21,8 @@ pub struct AdmissionArgs {
         default_value = "default"
     )]
     node_failure_profile: Profile,
-    /// Seconds without a heartbeat after which a node becomes Unknown. Overrides --node-failure-profile.
-    #[arg(long, env = "CARAVEL_NODE_MONITOR_GRACE_PERIOD")]
+    /// Time without a heartbeat after which a node becomes Unknown, such as 40s. A bare number is seconds. Overrides --node-failure-profile.
+    #[arg(long, env = "CARAVEL_NODE_MONITOR_GRACE_PERIOD", value_name = "DURATION", value_parser = crate::duration::seconds::<i64>)]
     node_monitor_grace_period: Option<i64>,
     /// Create a non-expiring token Secret for each new ServiceAccount, as Kubernetes did before 1.24.
     #[arg(long, env = "CARAVEL_LEGACY_TOKEN_SECRETS")]

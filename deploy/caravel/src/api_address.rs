@@ -24,7 +24,14 @@ pub async fn run_server(config: ServerConfig, shutdown: CancellationToken) -> an
         "api-address {address} is already configured on an interface of this machine: choose an unused address"
     );
     if !links.iter().any(|it| it.is_neighbour_of(address)) {
-        tracing::warn!(%address, "api-address is on no network segment of this machine, which therefore cannot hold it");
+        let message = format!(
+            "api-address {address} is on no network segment of this machine, which therefore cannot hold it"
+        );
+        caravel_exporter::warnings::Warning::notice(
+            message,
+            "choose an unused address of the servers' network",
+        )
+        .until_restart();
     }
     let (name, contact) = (
         format!("server {}", config.name),

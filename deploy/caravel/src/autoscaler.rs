@@ -1,5 +1,6 @@
 //! The autoscaler's flags, named as kube-controller-manager's and with its defaults.
 
+use crate::duration::parse as duration;
 use caravel_server::AutoscalerTuning;
 use clap::Args;
 use std::time::Duration;
@@ -63,16 +64,6 @@ impl AutoscalerArgs {
             cpu_initialization: self.horizontal_pod_autoscaler_cpu_initialization_period,
         }
     }
-}
-
-/// As Go writes durations: `5m0s`.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let parsed = text.parse::<jiff::SignedDuration>().ok();
-    let parsed = parsed.and_then(|parsed| Duration::try_from(parsed).ok());
-    parsed.ok_or_else(|| "expected a time such as 30s, 5m0s or 1h".to_owned())
 }
 
 fn period(text: &str) -> Result<Duration, String> {

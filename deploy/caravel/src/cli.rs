@@ -232,7 +232,7 @@ pub struct ServerArgs {
     )]
     pub load_balancer_pool: Vec<caravel_net::Pool>,
     /// Additional hostnames and IP addresses (subject alternative names) for the API server's certificate.
-    #[arg(long, env = "CARAVEL_TLS_SAN", value_delimiter = ',')]
+    #[arg(long, env = "CARAVEL_TLS_SAN", value_delimiter = ',', value_parser = |name: &str| anyhow::Ok(name.trim().to_owned()))]
     pub tls_san: Vec<String>,
     /// Directory for the server's data.
     #[arg(
@@ -267,35 +267,38 @@ pub struct ServerArgs {
     /// Port for Raft traffic between servers.
     #[arg(long, env = "CARAVEL_PEER_PORT", default_value_t = 2380)]
     pub peer_port: u16,
-    /// Hours between automatic snapshots (backups) on this server. 0 disables them.
+    /// Time between automatic snapshots (backups) on this server, such as 30m or 1d. A bare number is hours. 0 disables them.
     #[arg(
         long,
         env = "CARAVEL_SNAPSHOT_INTERVAL",
-        default_value_t = 12,
-        value_name = "HOURS"
+        default_value = "12",
+        value_parser = crate::duration::or_hours,
+        value_name = "DURATION"
     )]
-    pub snapshot_interval: u64,
+    pub snapshot_interval: std::time::Duration,
     /// Number of automatic snapshots to keep.
     #[arg(long, env = "CARAVEL_SNAPSHOT_RETENTION", default_value_t = 5)]
     pub snapshot_retention: usize,
     /// Directory for automatic snapshots. Default: snapshots in --server-data-dir.
     #[arg(long, env = "CARAVEL_SNAPSHOT_DIR", value_name = "DIR")]
     pub snapshot_dir: Option<PathBuf>,
-    /// Interval of the Raft leader's heartbeats in ms. Use the same value on all servers.
+    /// Interval of the Raft leader's heartbeats. A bare number is milliseconds. Use the same value on all servers.
     #[arg(
         long,
         env = "CARAVEL_HEARTBEAT_INTERVAL",
         default_value_t = Timing::HEARTBEAT_MS,
-        value_name = "MS"
+        value_parser = crate::duration::milliseconds,
+        value_name = "DURATION"
     )]
     pub heartbeat_interval: u64,
-    /// Base election timeout in ms. A follower starts an election after 2.5 to 3 times this without a heartbeat. Use the same value
+    /// Base election timeout. A bare number is milliseconds. A follower starts an election after 2.5 to 3 times this without a heartbeat. Use the same value
     /// on all servers.
     #[arg(
         long,
         env = "CARAVEL_ELECTION_TIMEOUT",
         default_value_t = Timing::ELECTION_MS,
-        value_name = "MS"
+        value_parser = crate::duration::milliseconds,
+        value_name = "DURATION"
     )]
     pub election_timeout: u64,
     /// Static join token for nodes and servers, as ID:SECRET. It never expires. Default: the server that created the cluster
@@ -456,7 +459,7 @@ pub struct NodeSettings {
     #[command(flatten)]
     pub eviction: crate::eviction::EvictionArgs,
     /// Total time for pods to terminate when the machine shuts down. 0s disables graceful node shutdown.
-    #[arg(long, env = "CARAVEL_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", default_value = "1m30s", value_parser = crate::autoscaler::duration)]
+    #[arg(long, env = "CARAVEL_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", default_value = "1m30s", value_parser = crate::duration::parse)]
     pub shutdown_grace_period: std::time::Duration,
     /// Maximum number of processes and threads in one pod. -1: no limit.
     #[arg(long, env = "CARAVEL_POD_MAX_PIDS", default_value_t = -1, allow_negative_numbers = true)]
@@ -557,7 +560,7 @@ pub enum ImageCommand {
 
 #[derive(Args, Debug, Clone)]
 pub struct AdminArgs {
-    /// Path of the admin kubeconfig.
+    /// Path of the admin kubeconfig, or several separated by colons, which are merged as by kubectl.
     #[arg(
         long,
         env = "KUBECONFIG",

@@ -12,6 +12,7 @@ mod node_remedies;
 pub mod quorum;
 mod redact;
 mod unsupported;
+mod warnings;
 mod webhooks;
 
 use crate::cli::{DoctorArgs, Output};
@@ -59,6 +60,7 @@ async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> Vec<Finding> 
     if facts.nodes.is_ok() {
         findings.extend(unsupported::findings(kubeconfig).await);
         findings.extend(webhooks::findings(kubeconfig, facts).await);
+        findings.extend(Box::pin(warnings::findings(kubeconfig, facts)).await);
         findings.extend(api_services::findings(kubeconfig).await);
         findings.sort_by_key(|finding| finding.severity);
     }

@@ -1,6 +1,6 @@
 //! The node's eviction flags, named as the kubelet's.
 
-use crate::autoscaler::duration;
+use crate::duration::parse as duration;
 use anyhow::Context as _;
 use caravel_agent::{Amount, EvictionPolicy, Signal};
 use clap::Args;
@@ -20,11 +20,12 @@ pub struct EvictionArgs {
     /// How long each soft eviction threshold must be met before pods are evicted, such as memory.available=1m30s.
     #[arg(long, env = "CARAVEL_EVICTION_SOFT_GRACE_PERIOD", value_name = "SIGNAL=DURATION", value_delimiter = ',', value_parser = period)]
     eviction_soft_grace_period: Vec<(Signal, Duration)>,
-    /// Maximum termination grace period of a pod evicted by a soft threshold. If negative, the pod's own applies.
+    /// Maximum termination grace period of a pod evicted by a soft threshold, such as 30s. If negative, the pod's own applies.
     #[arg(
         long,
         env = "CARAVEL_EVICTION_MAX_POD_GRACE_PERIOD",
         value_name = "SECONDS",
+        value_parser = crate::duration::seconds::<i64>,
         default_value_t = 0,
         allow_negative_numbers = true
     )]

@@ -1,37 +1,35 @@
 //! The configuration file, read as flags: a key is a flag's name, a list a repeated flag, a boolean its presence.
 //!
-//! Precedence: flags, then the environment, then the file. Pure but for the reader it is given; the usual checks of
-//! flags then hold for the file too. A key that no command knows is an error; one for another command is not.
+//! Precedence: flags, then the environment, then the file. Pure but for the reader it is given. All mistakes are reported at once,
+//! each with its line. A key that no daemon knows is a mistake; one of another daemon is not, since a machine has one file.
+
+pub mod hazards;
+mod hint;
+mod k3s;
+#[cfg(test)]
+mod tests;
+mod value;
 
 use caravel_yaml::Entries;
-use clap::{Arg, ArgAction, Command};
+use clap::{Arg, Command};
 use serde_json::Value;
 use std::ffi::OsString;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    #[error("read the configuration {path}: {source}")]
+    #[error("read the configuration {path}")]
     Read {
         path: String,
         source: std::io::Error,
     },
-    #[error("the configuration {path} is not a YAML mapping: {why}")]
-    Yaml { path: String, why: String },
-    #[error(
-        "the configuration {path} has an unknown key {key:?}{hint}; keys are the names of flags, see `caravel server --help` and `caravel node --help`"
-    )]
-    Unknown {
+    #[error("the configuration {path} is not a YAML mapping")]
+    Yaml {
         path: String,
-        key: String,
-        hint: String,
+        source: caravel_yaml::Error,
     },
-    #[error("the configuration {path}: {key} must be {expected}, not {found}")]
-    Value {
-        path: String,
-        key: String,
-        found: String,
-        expected: &'static str,
-    },
+    /// Each as `FILE:LINE: what is wrong`.
+    #[error("{}", .0.join("; "))]
+    Mistakes(Vec<String>),
 }
 
 pub const DEFAULT: &str = "/etc/caravel/config.yaml";
@@ -39,139 +37,186 @@ const DAEMONS: [&str; 3] = ["server", "node", "up"];
 
 type Reader<'a> = &'a dyn Fn(&str) -> std::io::Result<String>;
 
-/// `args` (with the program's name first), with the file's settings put in where no flag or variable says otherwise.
+/// A key of the file.
+#[derive(Debug)]
+pub struct Setting {
+    pub key: String,
+    pub value: Value,
+    /// `FILE:LINE`
+    pub place: String,
+    /// Whether it became a flag of the command.
+    applies: bool,
+}
+
+#[derive(Debug)]
+pub struct Merged {
+    /// The command line, with the program's name first.
+    pub args: Vec<OsString>,
+    pub settings: Vec<Setting>,
+}
+
+impl Merged {
+    pub fn get(&self, key: &str) -> Option<&Setting> {
+        self.settings.iter().find(|setting| setting.key == key)
+    }
+
+    /// A later error, with the place of each setting that it names: under systemd nobody typed a flag.
+    pub fn locate(&self, message: &str) -> String {
+        let words: Vec<&str> = message
+            .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
+            .collect();
+        let is_named = |key: &str| {
+            words.iter().any(|word| {
+                word.strip_prefix("--") == Some(key) || (*word == key && key.contains('-'))
+            })
+        };
+        let named = self
+            .settings
+            .iter()
+            .filter(|setting| setting.applies && is_named(&setting.key));
+        let places: Vec<String> = named
+            .map(|setting| format!("{} is set in {}", setting.key, setting.place))
+            .collect();
+        if places.is_empty() {
+            return message.to_owned();
+        }
+        format!("{message} ({})", places.join(", "))
+    }
+
+    /// The message of a usage error in one line, with the places that it concerns.
+    pub fn explain(&self, error: &clap::Error) -> String {
+        self.locate(&one_line(error))
+    }
+}
+
+/// clap's message without its usage paragraphs.
+pub fn one_line(error: &clap::Error) -> String {
+    let text = error.to_string();
+    let first = text.split("\n\n").next().unwrap_or_default();
+    let words = first.trim_start_matches("error: ").split_whitespace();
+    words.collect::<Vec<_>>().join(" ")
+}
+
+/// `args`, with the file's settings put in where no flag or variable says otherwise.
 pub fn merge(
-    args: Vec<OsString>,
+    mut args: Vec<OsString>,
     cli: &Command,
     env: &dyn Fn(&str) -> bool,
     read: Reader<'_>,
-) -> Result<Vec<OsString>, FileError> {
+) -> Result<Merged, FileError> {
     let words: Vec<&str> = args
         .iter()
-        .map(|a| a.to_str().unwrap_or_default())
+        .map(|arg| arg.to_str().unwrap_or_default())
         .collect();
     let Some((at, daemon)) = configured(&words, cli) else {
-        return Ok(args);
+        return Ok(Merged {
+            args,
+            settings: Vec::new(),
+        });
     };
-    let given = |flag: &str| {
-        words.iter().any(|w| {
-            *w == flag
-                || w.strip_prefix(flag)
-                    .is_some_and(|rest| rest.starts_with('='))
-        })
-    };
-    let named = words.iter().enumerate().find_map(|(i, w)| {
-        w.strip_prefix("--config=").or_else(|| {
-            (*w == "--config")
-                .then(|| words.get(i + 1).copied())
-                .flatten()
-        })
-    });
-    let from_env = std::env::var("CARAVEL_CONFIG")
-        .ok()
-        .filter(|_| named.is_none() && env("CARAVEL_CONFIG"));
-    let path = named.map(str::to_owned).or(from_env.clone());
-    let asked_for = path.is_some();
-    let path = path.unwrap_or_else(|| DEFAULT.to_owned());
-    let text = match read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !asked_for => {
-            return Ok(args);
-        }
-        Err(source) => return Err(FileError::Read { path, source }),
-    };
-    let Entries::<Value>(map) = caravel_yaml::from_str(&text).map_err(|e| FileError::Yaml {
-        path: path.clone(),
-        why: e.to_string(),
-    })?;
-    let mut extra: Vec<OsString> = Vec::new();
-    for (key, value) in &map {
-        let key = key.as_str();
-        let flags = |command: &Command| {
-            command
-                .get_arguments()
-                .find(|a| a.get_long() == Some(key))
-                .cloned()
+    let mut settings = load(named_file(&words, env), read)?;
+    let is_given = |arg: &Arg| {
+        let is_flag = |word: &&str| {
+            word.strip_prefix("--")
+                .and_then(|rest| rest.split('=').next())
+                .is_some_and(|name| arg.get_long() == Some(name))
         };
-        let Some(arg) = flags(daemon)
-            .or_else(|| flags(cli))
-            .filter(|_| key != "config")
-        else {
-            let elsewhere = DAEMONS
-                .iter()
-                .filter_map(|d| cli.find_subcommand(d))
-                .any(|c| flags(c).is_some());
-            if elsewhere {
-                continue;
+        words.iter().any(is_flag)
+            || arg
+                .get_env()
+                .and_then(|name| name.to_str())
+                .is_some_and(env)
+    };
+    let mut flags = Vec::new();
+    let mut applied: Vec<&Arg> = Vec::new();
+    let mut mistakes = Vec::new();
+    for setting in &mut settings {
+        let Setting { key, place, .. } = &*setting;
+        let Some(arg) = flag(daemon, key).or_else(|| flag(cli, key)) else {
+            if !daemons(cli).any(|other| flag(other, key).is_some()) {
+                mistakes.push(format!(
+                    "{place}: unknown key {key:?}{}",
+                    hint::for_unknown(cli, key)
+                ));
             }
-            return Err(FileError::Unknown {
-                hint: hint(cli, key),
-                path,
-                key: key.to_owned(),
-            });
-        };
-        let said = |arg: &Arg| {
-            let flag = arg.get_long().map(|long| format!("--{long}"));
-            flag.is_some_and(|flag| given(&flag))
-                || arg.get_env().and_then(|v| v.to_str()).is_some_and(env)
+            continue;
         };
         // What says the same in another way counts, too: `--token` beside a file's token-file. A switch says nothing in its
         // place, so that `--cluster-init` beside a file's join stays the contradiction that it is.
-        let instead = |it: &&Arg| it.get_action().takes_values() && exclude(daemon, it, &arg);
-        if said(&arg) || daemon.get_arguments().filter(instead).any(said) {
+        let replaces =
+            |other: &&Arg| other.get_action().takes_values() && exclude(daemon, other, arg);
+        if is_given(arg) || daemon.get_arguments().filter(replaces).any(is_given) {
             continue;
         }
-        let flag = format!("--{key}");
-        let wrong = |found: &str, expected| FileError::Value {
-            path: path.clone(),
-            key: key.to_owned(),
-            found: found.to_owned(),
-            expected,
-        };
-        let switch = matches!(arg.get_action(), ArgAction::SetTrue);
-        // `yes` and `off` are booleans only for a flag that takes one: a node may be named `no`.
-        let choices = arg.get_possible_values();
-        let boolean = switch || choices.iter().map(|it| it.get_name()).eq(["true", "false"]);
-        let word = value.as_str().and_then(caravel_yaml::boolean);
-        let word = word.filter(|_| boolean).map(Value::Bool);
-        match word.as_ref().unwrap_or(value) {
-            Value::Bool(true) if switch => extra.push(flag.into()),
-            Value::Bool(false) | Value::Null if switch => {}
-            _ if switch => return Err(wrong(&value.to_string(), "true or false")),
-            Value::Array(items) if matches!(arg.get_action(), ArgAction::Append) => {
-                for item in items.iter().filter(|item| !item.is_null()) {
-                    extra.push(
-                        format!(
-                            "{flag}={}",
-                            scalar(item).ok_or_else(|| wrong(
-                                "a nested list or mapping",
-                                "a list of strings"
-                            ))?
-                        )
-                        .into(),
-                    );
+        match value::flags(arg, key, &setting.value) {
+            Ok(own) if own.is_empty() => {}
+            Ok(own) => {
+                if let Some(other) = applied.iter().find(|other| exclude(daemon, other, arg)) {
+                    mistakes.push(format!(
+                        "{place}: {key} cannot be used with {}",
+                        other.get_long().unwrap_or_default()
+                    ));
                 }
+                applied.push(arg);
+                flags.extend(own.into_iter().map(OsString::from));
+                setting.applies = true;
             }
-            Value::Array(items) if arg.get_value_delimiter().is_some() => {
-                let items: Option<Vec<_>> = items.iter().map(scalar).collect();
-                let items =
-                    items.ok_or_else(|| wrong("a nested list or mapping", "a list of strings"))?;
-                extra.push(format!("{flag}={}", items.join(",")).into());
+            Err(errors) => {
+                mistakes.extend(errors.iter().map(|why| format!("{place}: {key} {why}")))
             }
-            Value::Array(_) => return Err(wrong("a list", "a single value")),
-            Value::Null => {}
-            other => extra.push(
-                format!(
-                    "{flag}={}",
-                    scalar(other).ok_or_else(|| wrong("a mapping", "a single value"))?
-                )
-                .into(),
-            ),
         }
     }
-    let mut merged = args;
-    merged.splice(at + 1..at + 1, extra);
-    Ok(merged)
+    if !mistakes.is_empty() {
+        return Err(FileError::Mistakes(mistakes));
+    }
+    args.splice(at + 1..at + 1, flags);
+    Ok(Merged { args, settings })
+}
+
+fn named_file(words: &[&str], env: &dyn Fn(&str) -> bool) -> Option<String> {
+    let named = words.iter().enumerate().find_map(|(at, word)| match *word {
+        "--config" => words.get(at + 1).copied(),
+        _ => word.strip_prefix("--config="),
+    });
+    named.map(str::to_owned).or_else(|| {
+        std::env::var("CARAVEL_CONFIG")
+            .ok()
+            .filter(|_| env("CARAVEL_CONFIG"))
+    })
+}
+
+/// Only the default file may be absent.
+fn load(named: Option<String>, read: Reader<'_>) -> Result<Vec<Setting>, FileError> {
+    let path = named.clone().unwrap_or_else(|| DEFAULT.to_owned());
+    let text = match read(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && named.is_none() => {
+            return Ok(Vec::new());
+        }
+        Err(source) => return Err(FileError::Read { path, source }),
+    };
+    let entries = match caravel_yaml::from_str::<Entries<Value>>(&text) {
+        Ok(Entries(entries)) => entries,
+        Err(source) => return Err(FileError::Yaml { path, source }),
+    };
+    let lines = caravel_yaml::key_lines(&text);
+    let settings = entries.into_iter().map(|(key, value)| Setting {
+        place: format!("{path}:{}", lines.get(&key).unwrap_or(&1)),
+        key,
+        value,
+        applies: false,
+    });
+    Ok(settings.collect())
+}
+
+fn daemons(cli: &Command) -> impl Iterator<Item = &Command> {
+    DAEMONS.iter().filter_map(|name| cli.find_subcommand(name))
+}
+
+fn flag<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
+    command
+        .get_arguments()
+        .find(|arg| arg.get_long() == Some(key) && key != "config")
 }
 
 /// The position of a command that reads the file, and the daemon whose keys it takes. `snapshot restore` takes a server's: it
@@ -209,181 +254,4 @@ fn exclude(command: &Command, one: &Arg, other: &Arg) -> bool {
         conflicts.iter().any(|arg| arg.get_id() == who.get_id())
     };
     names(one, other) || names(other, one)
-}
-
-fn scalar(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Number(number) => Some(number.to_string()),
-        Value::Bool(flag) => Some(flag.to_string()),
-        _ => None,
-    }
-}
-
-/// The nearest key, if one is near.
-fn hint(cli: &Command, key: &str) -> String {
-    let all = DAEMONS
-        .iter()
-        .filter_map(|d| cli.find_subcommand(d))
-        .flat_map(|c| {
-            c.get_arguments()
-                .filter_map(|a| a.get_long())
-                .map(str::to_owned)
-        });
-    let all: std::collections::BTreeSet<String> = all.collect();
-    // `data-dir` is spelled like `etc-dir`, but means `server-data-dir` or `node-data-dir`.
-    let longer = all.iter().filter(|name| name.ends_with(&format!("-{key}")));
-    let longer: Vec<String> = longer.map(|name| format!("{name:?}")).collect();
-    if (1..=3).contains(&longer.len()) {
-        return format!(" (did you mean {}?)", longer.join(" or "));
-    }
-    let near = all.iter().map(|name| (distance(name, key), name)).min();
-    near.filter(|(d, _)| *d <= 3)
-        .map(|(_, name)| format!(" (did you mean {name:?}?)"))
-        .unwrap_or_default()
-}
-
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let next = (diagonal + usize::from(x != *y))
-                .min(row[j] + 1)
-                .min(row[j + 1] + 1);
-            diagonal = row[j + 1];
-            row[j + 1] = next;
-        }
-    }
-    row[b.len()]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use clap::CommandFactory as _;
-
-    fn merged(args: &str, env: &[&str], text: &str) -> Result<String, String> {
-        let args = std::iter::once("caravel")
-            .chain(args.split_whitespace())
-            .map(OsString::from)
-            .collect();
-        let read = |path: &str| {
-            if path == "gone" || text.is_empty() {
-                Err(std::io::ErrorKind::NotFound.into())
-            } else {
-                Ok(text.to_owned())
-            }
-        };
-        let all = merge(
-            args,
-            &crate::cli::Cli::command(),
-            &|name| env.contains(&name),
-            &read,
-        )
-        .map_err(|e| e.to_string())?;
-        Ok(all
-            .iter()
-            .skip(1)
-            .map(|a| a.to_string_lossy().into_owned())
-            .collect::<Vec<_>>()
-            .join(" "))
-    }
-
-    #[test]
-    fn the_file_gives_what_flags_and_environment_do_not() {
-        let cases = [
-            ("server", "", "server"),
-            ("version", "junk: 1", "version"),
-            ("lab up", "name: a", "lab up"),
-            (
-                "token create --role server",
-                "name: a",
-                "token create --role server",
-            ),
-            ("--log node server", "name: a", "--log node server --name=a"),
-            (
-                "snapshot restore f",
-                "name: a\nmtu: 1",
-                "snapshot restore --name=a f",
-            ),
-            (
-                "server",
-                "https-listen-port: 7443\ntls-san: [a, b]\nlog-json: true\n",
-                "server --https-listen-port=7443 --tls-san=a --tls-san=b --log-json",
-            ),
-            (
-                "server --https-listen-port=1",
-                "https-listen-port: 7443",
-                "server --https-listen-port=1",
-            ),
-            ("server", "node-ip: 10.0.0.1", "server"),
-            (
-                "server",
-                "\u{feff}name: no\r\ntoken: 0123\r\nlog-json: yes\r\ncluster-init: off\r\n",
-                "server --name=no --token=0123 --log-json",
-            ),
-            (
-                "server --join=https://a:1 --token=t",
-                "token-file: /t\ncluster-init: true",
-                "server --join=https://a:1 --token=t",
-            ),
-            (
-                "server --token-file=/t",
-                "token: t",
-                "server --token-file=/t",
-            ),
-            (
-                "server --cluster-init",
-                "join: [https://a:1]",
-                "server --join=https://a:1 --cluster-init",
-            ),
-            (
-                "node",
-                "node-ip: 10.0.0.1\nserver: https://a:1",
-                "node --node-ip=10.0.0.1 --server=https://a:1",
-            ),
-        ];
-        for (args, text, expected) in cases {
-            assert_eq!(
-                merged(args, &[], text).as_deref(),
-                Ok(expected),
-                "{args} {text}"
-            );
-        }
-        assert_eq!(
-            merged(
-                "server",
-                &["CARAVEL_HTTPS_LISTEN_PORT"],
-                "https-listen-port: 1"
-            )
-            .as_deref(),
-            Ok("server")
-        );
-    }
-
-    #[test]
-    fn mistakes_are_named() {
-        for (args, text, part) in [
-            (
-                "server",
-                "tls-sans: a",
-                "unknown key \"tls-sans\" (did you mean \"tls-san\"?)",
-            ),
-            (
-                "server",
-                "data-dir: a",
-                "\"node-data-dir\" or \"server-data-dir\"",
-            ),
-            ("server", "- a", "not a YAML mapping"),
-            ("server", "name: [a]", "must be a single value, not a list"),
-            ("server", "log-json: 7", "must be true or false, not 7"),
-            ("server --config gone", "x", "read the configuration gone"),
-        ] {
-            let error = merged(args, &[], text).unwrap_err();
-            assert!(error.contains(part), "{error}");
-        }
-    }
 }

@@ -3,6 +3,7 @@
 //! What is to be done is a list of steps, decided before the first is taken: `--dry-run` prints it. A configuration that
 //! is there is added to; only the join settings of a daemon that never joined are replaced. Doing it again changes nothing.
 
+mod proxy;
 pub mod settings;
 
 use crate::cli::{Command, InstallArgs, Part};
@@ -194,7 +195,10 @@ pub async fn run(args: &InstallArgs, config: &Path) -> anyhow::Result<ExitCode> 
             .iter()
             .any(|dir| Path::new(dir).join(args.part.unit()).exists()),
     };
-    let steps = plan(args.part, &machine, (config, &before, &after));
+    let mut steps = plan(args.part, &machine, (config, &before, &after));
+    if machine.systemd {
+        steps.splice(..0, proxy_step()?);
+    }
     for step in &steps {
         println!("{step}");
         if !dry_run {
@@ -219,6 +223,25 @@ pub async fn run(args: &InstallArgs, config: &Path) -> anyhow::Result<ExitCode> 
     wait(&daemon, args.part).await?;
     next(&daemon)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn proxy_step() -> anyhow::Result<Option<InstallAction>> {
+    let variable = |name: &str| std::env::var(name).ok();
+    if proxy::added("", variable).is_none() {
+        return Ok(None);
+    }
+    let before = match fs::read_to_string(proxy::FILE) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+        read => read.with_context(|| format!("read {}", proxy::FILE))?,
+    };
+    Ok(
+        proxy::added(&before, variable).map(|text| InstallAction::Write {
+            path: proxy::FILE.into(),
+            text,
+            // A proxy's URL may hold a password.
+            mode: 0o600,
+        }),
+    )
 }
 
 fn take(step: &InstallAction) -> anyhow::Result<()> {

@@ -1,5 +1,7 @@
 //! `caravel kubeconfig`: the admin kubeconfig, or a user's with a client certificate from a CertificateSigningRequest.
 
+pub mod load;
+
 use crate::cli::KubeconfigArgs;
 use anyhow::{Context as _, anyhow, bail};
 use caravel_client::{Api, Credential, Kubeconfig};
@@ -15,9 +17,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
 pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
-    let path = &args.admin.kubeconfig;
-    let text = caravel_yaml::read_file(path)
-        .with_context(|| format!("read {} (run this on a server)", path.display()))?;
+    let text = load::text(&args.admin)?;
     if args.server.is_none() && args.user.is_none() {
         print!("{text}");
         return Ok(());

@@ -13,6 +13,7 @@ mod check;
 mod cli;
 mod dns;
 mod doctor;
+mod duration;
 mod eviction;
 mod explain_pending;
 mod file;
@@ -45,7 +46,7 @@ mod uninstall;
 mod up;
 mod upgrade;
 
-use clap::{CommandFactory as _, FromArgMatches as _};
+use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::Path;
@@ -68,20 +69,31 @@ fn main() -> ExitCode {
         _ => {}
     }
     let env = |name: &str| std::env::var_os(name).is_some();
-    let args = match file::merge(args, &cli::Cli::command(), &env, &|path| {
+    let mut file = match file::merge(args, &cli::Cli::command(), &env, &|path| {
         caravel_yaml::read_file(path)
     }) {
-        Ok(args) => args,
+        Ok(file) => file,
+        Err(file::FileError::Mistakes(mistakes)) => {
+            for mistake in mistakes {
+                fail(&anyhow::anyhow!(mistake));
+            }
+            return ExitCode::FAILURE;
+        }
         Err(error) => return fail(&error.into()),
     };
-    let cli = match cli::Cli::command()
-        .try_get_matches_from(args)
-        .and_then(|m| cli::Cli::from_arg_matches(&m))
-    {
+    let cli = match cli::Cli::try_parse_from(std::mem::take(&mut file.args)) {
         Ok(cli) => cli,
+        Err(error) if error.use_stderr() && file.explain(&error) != file::one_line(&error) => {
+            return fail(&anyhow::anyhow!(file.explain(&error)));
+        }
         Err(error) => error.exit(),
     };
+    let fail = |error: &anyhow::Error| fail(&anyhow::anyhow!(file.locate(&format!("{error:#}"))));
     log_to_stderr(&cli);
+    if let Err(error) = file::hazards::refuse_second_cluster(&cli.command, &file) {
+        return fail(&error);
+    }
+    file::hazards::warn(&cli.command, &file);
     caravel_client::connect::install_crypto();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)

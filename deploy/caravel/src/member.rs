@@ -40,8 +40,12 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
                 .map(|it| format!(" {}", crate::plain::plain(it)))
                 .collect();
             let flags = format!("--join {urls} --token {token}{shared}");
+            let ttl = match ttl_hours.as_secs() / 60 {
+                minutes if minutes % 60 == 0 => format!("{} h", minutes / 60),
+                minutes => format!("{minutes} min"),
+            };
             eprintln!(
-                "Run this on the new machine. The token expires in {ttl_hours} h.\n\n    caravel install server {flags}\n\nOr, in the foreground and without a systemd unit:\n"
+                "Run this on the new machine. The token expires in {ttl}.\n\n    caravel install server {flags}\n\nOr, in the foreground and without a systemd unit:\n"
             );
             // Scripts run or parse this line.
             println!("caravel server {flags}");
@@ -82,8 +86,7 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
 
 pub fn kubeconfig(admin: &AdminArgs) -> anyhow::Result<Kubeconfig> {
     let path = admin.kubeconfig.display();
-    let text = caravel_yaml::read_file(&admin.kubeconfig)
-        .with_context(|| format!("read {path} (run this on a server, or give --kubeconfig)"))?;
+    let text = crate::kubeconfig::load::text(admin)?;
     Kubeconfig::parse(&text).with_context(|| format!("{path}"))
 }
 

@@ -58,7 +58,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         peer_port: args.peer_port,
         join: (!args.join.is_empty()).then_some(args.join),
         join_token,
-        snapshot_hours: args.snapshot_interval,
+        snapshot_interval: args.snapshot_interval,
         snapshot_retention: args.snapshot_retention,
         snapshot_dir: args.snapshot_dir,
         heartbeat_ms: args.heartbeat_interval,

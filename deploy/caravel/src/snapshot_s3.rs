@@ -45,7 +45,7 @@ pub struct S3Args {
     )]
     s3_retention: usize,
     /// Time limit of each S3 request, including its transfer.
-    #[arg(long, env = "CARAVEL_S3_TIMEOUT", default_value = "5m", value_parser = crate::autoscaler::duration, value_name = "TIME")]
+    #[arg(long, env = "CARAVEL_S3_TIMEOUT", default_value = "5m", value_parser = crate::duration::parse, value_name = "TIME")]
     s3_timeout: Duration,
 }
 

@@ -82,7 +82,7 @@ async fn answered<T>(
 pub async fn make(
     admin: &AdminArgs,
     scope: Scope,
-    ttl_hours: u64,
+    ttl: std::time::Duration,
     description: &str,
 ) -> anyhow::Result<String> {
     ensure!(
@@ -95,7 +95,7 @@ pub async fn make(
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs();
-    let expires = (ttl_hours > 0).then(|| now + ttl_hours * 3600);
+    let expires = (!ttl.is_zero()).then(|| now + ttl.as_secs());
     let hash = caravel_auth::certificate::hash_of_first(&kubeconfig.ca)
         .context("the kubeconfig holds no CA certificate")?;
     let (token, stored) = join::create(&hash, scope, expires, description);
@@ -108,8 +108,7 @@ pub async fn make(
 
 pub async fn admin_api(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, Api<Secret>)> {
     let path = admin.kubeconfig.display();
-    let text = caravel_yaml::read_file(&admin.kubeconfig)
-        .with_context(|| format!("read {path} (run this on a server, or give --kubeconfig)"))?;
+    let text = crate::kubeconfig::load::text(admin)?;
     let kubeconfig = Kubeconfig::parse(&text).with_context(|| format!("{path}"))?;
     let config = kubeconfig.config();
     let client = connect::client(&config, &grpc::answering(&config).await?)?;

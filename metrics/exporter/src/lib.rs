@@ -6,6 +6,7 @@
 mod process;
 mod queues;
 mod requests;
+pub mod warnings;
 
 use prometheus::{Encoder, TextEncoder};
 

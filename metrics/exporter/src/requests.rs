@@ -10,6 +10,7 @@ use std::time::Duration;
 pub struct RequestMetrics {
     total: IntCounterVec,
     duration: HistogramVec,
+    sli_duration: HistogramVec,
     inflight: IntGaugeVec,
     watching: IntGaugeVec,
     watch_events: IntCounterVec,
@@ -68,6 +69,15 @@ impl RequestMetrics {
                 &["component", "dry_run", "group", "resource", "scope", "subresource", "verb", "version"],
             )
             .map_err(bad)?,
+            sli_duration: HistogramVec::new(
+                HistogramOpts::new(
+                    "apiserver_request_sli_duration_seconds",
+                    "Response latency distribution in seconds of requests that are not dry runs or watches, including webhooks and queuing.",
+                )
+                .buckets(BUCKETS[3..].to_vec()),
+                &["component", "group", "resource", "scope", "subresource", "verb", "version"],
+            )
+            .map_err(bad)?,
             inflight: IntGaugeVec::new(
                 Opts::new(
                     "apiserver_current_inflight_requests",
@@ -93,6 +103,7 @@ impl RequestMetrics {
         registry.register(made.watch_events.clone())?;
         registry.register(made.total.clone())?;
         registry.register(made.duration.clone())?;
+        registry.register(made.sli_duration.clone())?;
         registry.register(made.inflight.clone())?;
         registry.register(made.watching.clone())?;
         Ok(made)
@@ -127,6 +138,20 @@ impl RequestMetrics {
                 seen.version,
             ])
             .observe(seen.took.as_secs_f64());
+        if !seen.dry_run && seen.verb != "WATCH" {
+            let labels = [
+                "apiserver",
+                seen.group,
+                seen.resource,
+                seen.scope,
+                seen.subresource,
+                seen.verb,
+                seen.version,
+            ];
+            self.sli_duration
+                .with_label_values(&labels)
+                .observe(seen.took.as_secs_f64());
+        }
     }
 
     /// Counts a request in flight until the guard is dropped.
@@ -201,6 +226,7 @@ mod tests {
             "apiserver_request_total{code=\"200\",component=\"apiserver\",dry_run=\"\",group=\"\",resource=\"pods\",scope=\"resource\",subresource=\"\",verb=\"GET\",version=\"v1\"} 1"
         ));
         assert!(text.contains("apiserver_request_duration_seconds_bucket"));
+        assert!(text.contains("apiserver_request_sli_duration_seconds_bucket"));
         assert!(text.contains("process_resident_memory_bytes"));
     }
 }

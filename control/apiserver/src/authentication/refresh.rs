@@ -8,6 +8,7 @@ use super::provider::{Discovery, Provider};
 use super::settings::{self, ConfigFile};
 use crate::server::ApiServer;
 use caravel_api::field::abbreviated;
+use caravel_exporter::warnings::Warning;
 use futures::future::{self, Either};
 use std::pin::pin;
 use std::sync::Arc;
@@ -42,6 +43,7 @@ pub(crate) async fn run(api: &ApiServer) {
 /// Returns when a changed file was applied.
 async fn reload(api: &ApiServer, file: &mut ConfigFile) {
     let mut unreadable = false;
+    let mut warning = None;
     loop {
         sleep(FILE_POLL).await;
         let applied = match settings::read(&file.path).await {
@@ -51,8 +53,8 @@ async fn reload(api: &ApiServer, file: &mut ConfigFile) {
                 Err(error)
             }
             Ok(bytes) => {
-                unreadable = false;
-                if bytes == file.bytes {
+                // After a read error the same content is loaded again, which settles the warning.
+                if !std::mem::take(&mut unreadable) && bytes == file.bytes {
                     continue;
                 }
                 file.bytes = bytes;
@@ -64,6 +66,11 @@ async fn reload(api: &ApiServer, file: &mut ConfigFile) {
             Ok(()) => return tracing::info!(%path, "reloaded authentication config"),
             Err(error) => {
                 tracing::error!(%error, %path, "failed to reload authentication config; keeping the previous one");
+                let message = format!("the authentication config {path} is not in use: {error}");
+                warning.replace(Warning::problem(
+                    message,
+                    "correct the file: the server will not start with it",
+                ));
             }
         }
     }
@@ -72,6 +79,7 @@ async fn reload(api: &ApiServer, file: &mut ConfigFile) {
 async fn follow(api: &ApiServer, provider: &Provider) {
     let issuer = &provider.issuer.url;
     let (mut backoff, mut discovered) = (MIN_INTERVAL, None::<Instant>);
+    let mut warning = None;
     loop {
         let began = Instant::now();
         let discover = discovered.is_none_or(|at| at.elapsed() >= MAX_INTERVAL);
@@ -84,7 +92,14 @@ async fn follow(api: &ApiServer, provider: &Provider) {
                 (cache.discovery, cache.keys) = (Some(discovery), Some(Arc::new(keys)));
             }
         });
+        drop(warning.take());
         if let Some(error) = error {
+            let message =
+                format!("the keys of the OIDC provider {issuer} cannot be fetched: {error}");
+            warning = Some(Warning::problem(
+                message,
+                "check the issuer's URL and CA, and that this server reaches it",
+            ));
             if changed {
                 tracing::error!(%issuer, %error, "oidc: cannot fetch the provider's keys; retrying");
             }

@@ -204,6 +204,7 @@ fn paths(api: &ApiServer, catalog: &Catalog) -> Value {
         "/healthz",
         "/livez",
         "/metrics",
+        "/metrics/slis",
         "/openapi/v2",
         "/openapi/v3",
         "/openid/v1/jwks",

@@ -138,6 +138,21 @@ pub(crate) fn metrics(api: &ApiServer) -> Result<Response<Body>, ApiError> {
     ))
 }
 
+/// `/metrics/slis`: the current result of each health check.
+pub(crate) fn slis(api: &ApiServer) -> Response<Body> {
+    let mut page = String::from(
+        "# HELP kubernetes_healthcheck The result of a health check: 1 if it passes.\n# TYPE kubernetes_healthcheck gauge\n",
+    );
+    for (kind, more) in [("healthz", &[][..]), ("livez", &[]), ("readyz", READY)] {
+        for (name, check) in CHECKS.iter().chain(more) {
+            let passes = u8::from(check(api).is_ok());
+            page +=
+                &format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {passes}\n");
+        }
+    }
+    respond::plain(StatusCode::OK, caravel_exporter::TEXT, page.into())
+}
+
 /// The state of objects, under the names of kube-state-metrics.
 pub(crate) async fn state(api: &ApiServer) -> Result<Response<Body>, ApiError> {
     let text = caravel_state::page(&api.store).await?;

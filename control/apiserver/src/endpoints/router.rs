@@ -88,6 +88,12 @@ async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
         "version" if path == "/version" => Ok(health::version(ask)),
         "healthz" | "livez" | "readyz" => health::check(api, ask, path),
         "metrics" if path == "/metrics" => health::metrics(api),
+        "metrics" if path == "/metrics/slis" => Ok(health::slis(api)),
+        "debug" if path == caravel_exporter::warnings::PATH => Ok(respond::plain(
+            http::StatusCode::OK,
+            "application/json",
+            caravel_exporter::warnings::report().into(),
+        )),
         "metrics" if path == "/metrics/state" => health::state(api).await,
         "caravel" if path == caravel_pod::policy_feed::PATH => policy_feed::serve(api, ask).await,
         "caravel" if path == caravel_ingress_rules::feed::PATH => {

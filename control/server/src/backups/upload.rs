@@ -4,6 +4,7 @@ use super::s3::{Name, Remote, S3Config};
 use super::{file_name, list};
 use crate::event::Recorder;
 use anyhow::{Context as _, Result, ensure};
+use caravel_exporter::warnings::Warning;
 use caravel_store::backup::BackupHead;
 use sha2::{Digest as _, Sha256};
 use std::io::Read as _;
@@ -32,10 +33,16 @@ pub(super) async fn follow(
     mut saved: watch::Receiver<Option<Saved>>,
 ) {
     let mut backoff = MIN_BACKOFF;
+    let mut warning = None;
     loop {
         let newest = saved.borrow_and_update().clone();
         if let Err(error) = sync(config, events, newest).await {
             let message = format!("{error:#}");
+            let remedy = "check the s3-* settings and the credentials; `caravel snapshot list --s3` tries them. The server retries by itself";
+            warning = Some(Warning::problem(
+                format!("snapshots cannot be uploaded to S3: {message}"),
+                remedy,
+            ));
             let reason = "SnapshotUploadFailed";
             events.warning(&events.server, reason, &message).await;
             tokio::time::sleep(backoff).await;
@@ -43,6 +50,7 @@ pub(super) async fn follow(
             continue;
         }
         backoff = MIN_BACKOFF;
+        drop(warning.take());
         if saved.changed().await.is_err() {
             return;
         }

@@ -31,8 +31,8 @@ pub enum CertificateCommand {
         /// Finish even if that locks out nodes or you. Such nodes must join again.
         #[arg(long, requires = "finish")]
         force: bool,
-        /// Seconds to wait until every server and node has followed. 0 returns at once.
-        #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+        /// Time to wait until every server and node has followed, such as 5m. A bare number is seconds. 0 returns at once.
+        #[arg(long, value_name = "DURATION", default_value_t = 120, value_parser = crate::duration::seconds::<u32>)]
         wait: u32,
     },
     /// Show which key each server uses for encryption at rest.

@@ -14,9 +14,9 @@ pub enum TokenCommand {
         /// Role that a machine can join as with this token.
         #[arg(long, value_enum, default_value_t = TokenRole::Node)]
         role: TokenRole,
-        /// Hours until the token expires. 0: never.
-        #[arg(long, default_value_t = caravel_auth::join::TTL_HOURS)]
-        ttl_hours: u64,
+        /// Time until the token expires, such as 30m or 7d. A bare number is hours. 0: never.
+        #[arg(long, visible_alias = "ttl", value_name = "DURATION", default_value = "24", value_parser = crate::duration::or_hours)]
+        ttl_hours: std::time::Duration,
         /// Description of the token, shown by `caravel token list`.
         #[arg(long, default_value = "")]
         description: String,
@@ -55,9 +55,9 @@ pub enum MemberCommand {
     Add {
         #[command(flatten)]
         admin: AdminArgs,
-        /// Hours until the join token expires, at least 1.
-        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
-        ttl_hours: u64,
+        /// Time until the join token expires, such as 30m. A bare number is hours.
+        #[arg(long, visible_alias = "ttl", value_name = "DURATION", default_value = "1", value_parser = expiring)]
+        ttl_hours: std::time::Duration,
     },
     /// Remove a server permanently. The machine can rejoin only as a new member.
     Remove {
@@ -139,4 +139,12 @@ pub enum SnapshotCommand {
         )]
         server: Box<ServerArgs>,
     },
+}
+
+fn expiring(text: &str) -> Result<std::time::Duration, String> {
+    let ttl = crate::duration::or_hours(text)?;
+    if ttl.is_zero() {
+        return Err("a server's join token must expire".to_owned());
+    }
+    Ok(ttl)
 }

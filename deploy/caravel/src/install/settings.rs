@@ -29,7 +29,7 @@ pub fn of_flags(command: &str, flags: &[&String]) -> anyhow::Result<Mapping> {
     let matches = cli
         .clone()
         .try_get_matches_from(words)
-        .map_err(|error| anyhow::anyhow!(one_line(&error)))?;
+        .map_err(|error| anyhow::anyhow!(file::one_line(&error)))?;
     let (_, given) = matches
         .subcommand()
         .context("a command was given, and is not found")?;
@@ -57,14 +57,6 @@ pub fn of_flags(command: &str, flags: &[&String]) -> anyhow::Result<Mapping> {
         settings.insert(long.into(), value);
     }
     Ok(settings)
-}
-
-/// clap's message without its usage paragraphs.
-fn one_line(error: &clap::Error) -> String {
-    let text = error.to_string();
-    let first = text.split("\n\n").next().unwrap_or_default();
-    let words = first.trim_start_matches("error: ").split_whitespace();
-    words.collect::<Vec<_>>().join(" ")
 }
 
 /// The file's text without the join settings that `settings` gives anew.
@@ -148,11 +140,13 @@ pub fn daemon(command: &str, config: &str, path: &Path) -> anyhow::Result<Comman
     let cli = Cli::command();
     let from = format!("--config={}", path.display());
     let words = vec!["caravel".into(), from.into(), command.into()];
-    let words = file::merge(words, &cli, &|_| false, &|_| Ok(config.to_owned()))?;
-    let matches = cli.try_get_matches_from(words);
+    let file = file::merge(words, &cli, &|_| false, &|_| Ok(config.to_owned()))?;
+    let matches = cli.try_get_matches_from(&file.args);
     let matches =
-        matches.map_err(|error| anyhow::anyhow!("{}: {}", path.display(), one_line(&error)))?;
-    Ok(Cli::from_arg_matches(&matches)?.command)
+        matches.map_err(|error| anyhow::anyhow!("{}: {}", path.display(), file.explain(&error)))?;
+    let command = Cli::from_arg_matches(&matches)?.command;
+    file::hazards::refuse_second_cluster(&command, &file)?;
+    Ok(command)
 }
 
 /// Is everything said that a first start needs?
@@ -254,8 +248,8 @@ mod tests {
             ("server: https://a\nnode-name: my_box", "--node-name"),
             ("server: 10.0.0.1:6443", "https://"),
             ("server: http://a", "https://"),
-            ("mtu: abc", "other.yaml: invalid value 'abc' for '--mtu"),
-            ("junk: 1", "other.yaml has an unknown key"),
+            ("mtu: abc", "other.yaml:3: mtu has an invalid value \"abc\""),
+            ("junk: 1", "other.yaml:3: unknown key"),
         ] {
             let text = format!("node-data-dir: /nonexistent\ntoken: t\n{lines}");
             let result =

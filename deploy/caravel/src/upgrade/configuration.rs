@@ -1,54 +1,55 @@
-//! Whether this program's daemons accept the machine's configuration file.
+//! Whether this program's daemons accept the machine's configuration file, and the files that it names.
 
 use crate::cli::{Cli, Command, ServerArgs};
 use crate::file;
-use clap::error::ErrorKind;
-use clap::{CommandFactory as _, FromArgMatches as _};
+use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
 use std::path::Path;
 
-/// The file does not say which daemon reads it. A bad value counts for any of them, a bad combination of keys only for all.
+/// The file does not say which daemon reads it. A bad value counts for any of them, a missing key only for all.
 pub fn check(path: &Path) -> Result<(), String> {
-    if path == Path::new(file::DEFAULT) && !path.exists() {
-        return Ok(());
-    }
     let mut verdict = Err(String::new());
     for daemon in ["up", "node", "server"] {
-        let mut args = Vec::from(["caravel", daemon, "--config"].map(OsString::from));
-        args.push(path.into());
-        let read = |path: &str| caravel_yaml::read_file(path);
-        let merged = file::merge(args, &Cli::command(), &|_| false, &read);
-        let merged = merged.map_err(|error| error.to_string())?;
-        match Cli::command().try_get_matches_from(merged) {
-            Ok(matches) => {
-                if let Ok(Command::Server(args)) =
-                    Cli::from_arg_matches(&matches).map(|it| it.command)
-                {
-                    load_files(*args).map_err(|error| format!("{error:#}"))?;
-                }
+        let args = ["caravel", daemon, "--config"]
+            .map(OsString::from)
+            .into_iter()
+            .chain([path.into()]);
+        let read = |name: &str| match caravel_yaml::read_file(name) {
+            // A node reads registries.yaml even so.
+            Err(error) if name == file::DEFAULT && error.kind() == std::io::ErrorKind::NotFound => {
+                Ok(String::new())
+            }
+            read => read,
+        };
+        let merged = file::merge(args.collect(), &Cli::command(), &|_| false, &read);
+        let merged = merged.map_err(|error| format!("{:#}", anyhow::Error::from(error)))?;
+        match Cli::try_parse_from(&merged.args) {
+            Ok(cli) => {
+                load_files(cli.command).map_err(|error| merged.locate(&format!("{error:#}")))?;
                 verdict = Ok(());
             }
-            Err(error) => {
-                let text = error.to_string();
-                let first = text.split("\n\n").next().unwrap_or_default();
-                let words = Vec::from_iter(first.trim_start_matches("error:").split_whitespace());
-                match error.kind() {
-                    ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
-                        return Err(words.join(" "));
-                    }
-                    _ => verdict = verdict.map_err(|_| words.join(" ")),
-                }
-            }
+            Err(error) => verdict = verdict.map_err(|_| merged.explain(&error)),
         }
     }
     verdict
 }
 
-/// The files that the configuration names, and that a server reads at its start.
-fn load_files(args: ServerArgs) -> anyhow::Result<()> {
+/// The files that a daemon reads at its start.
+fn load_files(command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Server(args) => load_server_files(*args),
+        Command::Node(args) => {
+            Ok(caravel_images::Registries::load(&args.settings.registries).map(drop)?)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn load_server_files(args: ServerArgs) -> anyhow::Result<()> {
     args.audit.into_log()?;
     args.sign_in.into_settings()?;
     args.s3.into_config()?;
+    args.metrics.into_config().check()?;
     caravel_scheduler::Config::load(args.scheduler_config.as_deref())?;
     Ok(())
 }

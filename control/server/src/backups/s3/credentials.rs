@@ -43,6 +43,12 @@ impl Credentials {
                 wanted = section.trim() == profile;
             } else if let Some((key, value)) = line.split_once('=').filter(|_| wanted) {
                 let key = key.trim_start_matches("export ").trim();
+                // As in AWS's own reader, a comment follows white space.
+                let comment = [" #", " ;", "\t#", "\t;"]
+                    .iter()
+                    .filter_map(|mark| value.find(mark))
+                    .min();
+                let value = &value[..comment.unwrap_or(value.len())];
                 values.insert(key.to_ascii_uppercase(), value);
             }
         }
@@ -89,6 +95,7 @@ mod tests {
                 "export AWS_ACCESS_KEY_ID=\"ID\"\nAWS_SECRET_ACCESS_KEY='a/b='".to_owned(),
                 true,
             ),
+            (keys.replace("\r", " # mine"), true),
             (format!("[other]\n{keys}"), false),
             ("ID:a/b=".to_owned(), false),
         ] {

@@ -1,0 +1,134 @@
+//! Settings that parse, but do something other than what their author most likely means.
+//!
+//! Only a server that is about to create a cluster is refused. Everywhere else the hazard is a warning, since that cluster works.
+
+use super::Merged;
+use crate::cli::{Command, ServerArgs};
+use caravel_exporter::warnings::Warning;
+use serde_json::Value;
+use std::net::{IpAddr, UdpSocket};
+
+/// k3s joins a server with `server` and `token`. Here those are a node's keys, so the server would create a second cluster.
+pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result<()> {
+    let Some(args) = server_args(command) else {
+        return Ok(());
+    };
+    let has_state =
+        args.server_data_dir.join("db").exists() || args.etc_dir.join("peer/server.json").exists();
+    if has_state || args.cluster_init || args.server_token.is_some() || !args.join.is_empty() {
+        return Ok(());
+    }
+    let remedy = "To join that cluster as a server, set \"join\" to its URL. To create a new cluster, set \"cluster-init: true\"";
+    let file_token = args
+        .join_token_file
+        .as_ref()
+        .and_then(|path| std::fs::read_to_string(path).ok());
+    let token = args.join_token.clone().or(file_token);
+    match (file.get("server"), token) {
+        // A node on this machine may share the file.
+        (Some(server), _)
+            if urls(&server.value)
+                .iter()
+                .any(|url| is_this_server(url, args)) =>
+        {
+            Ok(())
+        }
+        (Some(server), Some(_)) => anyhow::bail!(
+            "{}: \"server\" and a token name another cluster, but a server ignores \"server\". {remedy}",
+            server.place
+        ),
+        (None, Some(token)) if token.trim().starts_with("K10") => anyhow::bail!(
+            "--token is a join token of an existing cluster, but --join is not set. {remedy}"
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Raises a lasting warning for each setting that has no effect.
+pub fn warn(command: &Command, file: &Merged) {
+    let Some(args) = server_args(command) else {
+        return;
+    };
+    let server = file.get("server");
+    if let Some(server) =
+        server.filter(|_| matches!(command, Command::Up(_)) && args.join.is_empty())
+    {
+        let message = format!("{}: `caravel up` ignores \"server\"", server.place);
+        Warning::notice(message, "remove it. To add this machine to another cluster, uninstall it first, then set \"join\"").until_restart();
+    }
+    let is_shared_secret = args
+        .join_token
+        .as_ref()
+        .is_some_and(|token| !token.starts_with("K10"));
+    if is_shared_secret && args.join.is_empty() && server.is_none() {
+        let message = file.locate("--token has no effect without --join");
+        Warning::notice(
+            message,
+            "remove it. For a fixed join token, as k3s has it, set \"server-token\"",
+        )
+        .until_restart();
+    }
+    for name in args
+        .tls_san
+        .iter()
+        .filter(|name| !name.is_empty() && !is_host(name))
+    {
+        let message = file.locate(&format!(
+            "tls-san {name:?} is not a hostname or an IP address, so no client matches it"
+        ));
+        Warning::notice(
+            message,
+            "list names without a scheme or a port, separated by commas",
+        )
+        .until_restart();
+    }
+}
+
+fn server_args(command: &Command) -> Option<&ServerArgs> {
+    match command {
+        Command::Server(args) => Some(args),
+        Command::Up(args) => Some(&args.server),
+        _ => None,
+    }
+}
+
+fn urls(value: &Value) -> Vec<&str> {
+    match value {
+        Value::Array(items) => items.iter().flat_map(urls).collect(),
+        other => other
+            .as_str()
+            .unwrap_or_default()
+            .split(',')
+            .map(str::trim)
+            .collect(),
+    }
+}
+
+fn is_this_server(url: &str, args: &ServerArgs) -> bool {
+    let address = url.strip_prefix("https://").unwrap_or(url);
+    let Ok(url) = url::Url::parse(&format!("https://{address}")) else {
+        return false;
+    };
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    // A further k3s server lists the cluster's load balancer in tls-san too, so that does not count.
+    let is_local = match host.parse::<IpAddr>() {
+        Ok(ip) => {
+            args.api_address == Some(ip)
+                || args.advertise_address == Some(ip)
+                || UdpSocket::bind((ip, 0)).is_ok()
+        }
+        Err(_) => {
+            host == "localhost"
+                || crate::server::host_name()
+                    .is_ok_and(|own| own.split('.').next() == host.split('.').next())
+        }
+    };
+    is_local && url.port().is_none_or(|port| port == args.https_listen_port)
+}
+
+fn is_host(name: &str) -> bool {
+    name.parse::<IpAddr>().is_ok()
+        || name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-._*".contains(c))
+}

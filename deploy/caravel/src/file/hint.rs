@@ -1,0 +1,45 @@
+//! Suggests a replacement for an unknown key: the equivalent of a k3s key, or a key that is spelled nearly the same.
+
+use clap::{Arg, Command};
+use std::collections::BTreeSet;
+
+/// Text to append to the error.
+pub(super) fn for_unknown(cli: &Command, key: &str) -> String {
+    let known: BTreeSet<&str> = super::daemons(cli)
+        .flat_map(Command::get_arguments)
+        .filter_map(Arg::get_long)
+        .collect();
+    if let Some(advice) = super::k3s::equivalent(key, &known) {
+        return format!(" (a k3s key: {advice})");
+    }
+    let longer = known
+        .iter()
+        .filter(|name| name.ends_with(&format!("-{key}")));
+    let longer: Vec<String> = longer.map(|name| format!("{name:?}")).collect();
+    if (1..=3).contains(&longer.len()) {
+        return format!(" (did you mean {}?)", longer.join(" or "));
+    }
+    match known.iter().map(|name| (distance(name, key), name)).min() {
+        Some((..=3, name)) => format!(" (did you mean {name:?}?)"),
+        _ => " (keys are the flags of `caravel server` and `caravel node`: see their --help)"
+            .to_owned(),
+    }
+}
+
+/// The edit distance.
+fn distance(a: &str, b: &str) -> usize {
+    let b: Vec<char> = b.chars().collect();
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (i, x) in a.chars().enumerate() {
+        let mut diagonal = row[0];
+        row[0] = i + 1;
+        for (j, y) in b.iter().enumerate() {
+            let next = (diagonal + usize::from(x != *y))
+                .min(row[j] + 1)
+                .min(row[j + 1] + 1);
+            diagonal = row[j + 1];
+            row[j + 1] = next;
+        }
+    }
+    row[b.len()]
+}

@@ -1,0 +1,101 @@
+//! Turns one key's value into flags, and checks each with the flag's own parser.
+
+use clap::{Arg, ArgAction, Command};
+use serde_json::Value;
+use std::error::Error as _;
+
+/// The flags for `key: value`, or everything that is wrong, each as the rest of a sentence that begins with the key.
+pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, Vec<String>> {
+    let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
+    // `yes` and `off` are booleans only for a flag that takes one: a node may be named `no`.
+    let choices = arg.get_possible_values();
+    let is_boolean = is_switch
+        || choices
+            .iter()
+            .map(|choice| choice.get_name())
+            .eq(["true", "false"]);
+    let boolean = value
+        .as_str()
+        .and_then(caravel_yaml::boolean)
+        .filter(|_| is_boolean)
+        .map(Value::Bool);
+    let repeats = matches!(arg.get_action(), ArgAction::Append);
+    let delimiter = arg.get_value_delimiter();
+    let wrong = |expected: &str, found: &str| vec![format!("must be {expected}, not {found}")];
+    let texts: Vec<String> = match boolean.as_ref().unwrap_or(value) {
+        Value::Null => return Ok(Vec::new()),
+        Value::Bool(is_set) if is_switch => {
+            return Ok(Vec::from_iter(is_set.then(|| format!("--{key}"))));
+        }
+        _ if is_switch => return Err(wrong("true or false", &value.to_string())),
+        Value::Array(items) if repeats || delimiter.is_some() => {
+            let items: Option<_> = items
+                .iter()
+                .filter(|item| !item.is_null())
+                .map(scalar)
+                .collect();
+            items.ok_or_else(|| wrong("a list of strings", "a nested list or mapping"))?
+        }
+        Value::Array(_) => return Err(wrong("a single value", "a list")),
+        other => vec![scalar(other).ok_or_else(|| wrong("a single value", "a mapping"))?],
+    };
+    let mut items: Vec<&str> = match delimiter {
+        Some(delimiter) => texts
+            .iter()
+            .flat_map(|text| text.split(delimiter))
+            .map(str::trim)
+            .collect(),
+        None => texts.iter().map(String::as_str).collect(),
+    };
+    // A stray comma adds nothing, but an empty value alone may mean "none".
+    if delimiter.is_some() && items.len() > 1 {
+        items.retain(|item| !item.is_empty());
+    }
+    let errors: Vec<String> = items.iter().filter_map(|item| refusal(arg, item)).collect();
+    if !errors.is_empty() {
+        return Err(errors);
+    }
+    if repeats || items.is_empty() {
+        return Ok(items.iter().map(|item| format!("--{key}={item}")).collect());
+    }
+    Ok(vec![format!("--{key}={}", items.join(","))])
+}
+
+fn scalar(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(number) => Some(number.to_string()),
+        Value::Bool(flag) => Some(flag.to_string()),
+        _ => None,
+    }
+}
+
+fn refusal(arg: &Arg, text: &str) -> Option<String> {
+    let alone = Arg::new("value")
+        .long("value")
+        .value_parser(arg.get_value_parser().clone())
+        .ignore_case(arg.is_ignore_case_set());
+    let error = Command::new("caravel")
+        .arg(alone)
+        .try_get_matches_from(["caravel", &format!("--value={text}")])
+        .err()?;
+    let choices = arg.get_possible_values();
+    let why = match error.source() {
+        Some(cause) => cause.to_string(),
+        None if choices.is_empty() => "it must not be empty".to_owned(),
+        None => format!(
+            "expected one of {}",
+            Vec::from_iter(choices.iter().map(|choice| choice.get_name())).join(", ")
+        ),
+    };
+    let shown = if arg.is_hide_env_values_set() {
+        String::new()
+    } else {
+        format!(" {text:?}")
+    };
+    let hint = super::k3s::value_hint(arg.get_long()?, text).map(|hint| format!(" ({hint})"));
+    Some(format!(
+        "has an invalid value{shown}: {why}{}",
+        hint.unwrap_or_default()
+    ))
+}

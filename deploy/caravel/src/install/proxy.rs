@@ -1,0 +1,48 @@
+//! Carries the installer's proxy variables into the environment file of the units, which inherit nothing.
+
+/// The units' `EnvironmentFile`.
+pub const FILE: &str = "/etc/default/caravel";
+
+/// The file's text with the proxy variables that it does not set yet. `None` if there are none.
+pub fn added(before: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let mut lines = String::new();
+    for name in caravel_http::PROXY_VARIABLES {
+        let is_set = before.lines().any(|line| {
+            line.split('=')
+                .next()
+                .is_some_and(|key| key.trim().eq_ignore_ascii_case(name))
+        });
+        let values = [variable(name), variable(&name.to_lowercase())];
+        let value = values.into_iter().flatten().find(|value| !value.is_empty());
+        if let Some(value) = value.filter(|_| !is_set) {
+            let escaped = ['\\', '"', '$', '`'].iter().fold(value, |value, special| {
+                value.replace(*special, &format!("\\{special}"))
+            });
+            lines += &format!("{name}=\"{escaped}\"\n");
+        }
+    }
+    let newline = if before.is_empty() || before.ends_with('\n') {
+        ""
+    } else {
+        "\n"
+    };
+    (!lines.is_empty()).then(|| format!("{before}{newline}{lines}"))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_missing_variables_are_added() {
+        let variable = |name: &str| match name {
+            "https_proxy" => Some("http://ann:a$\"b@proxy".to_owned()),
+            "NO_PROXY" => Some(".corp".to_owned()),
+            _ => None,
+        };
+        let after = super::added("no_proxy=mine", variable).unwrap();
+        assert_eq!(
+            after,
+            "no_proxy=mine\nHTTPS_PROXY=\"http://ann:a\\$\\\"b@proxy\"\n"
+        );
+        assert_eq!(super::added(&after, variable), None);
+    }
+}

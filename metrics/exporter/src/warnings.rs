@@ -1,0 +1,126 @@
+//! This process's lasting warnings about its own set-up. Servers and nodes serve them at [`PATH`], and `caravel doctor` reports them.
+//!
+//! Use one for whatever stays wrong until an administrator acts. A log line scrolls away and an event expires; a [`Warning`] is
+//! listed exactly as long as its owner holds it.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+pub const PATH: &str = "/debug/warnings";
+/// Entries in one report.
+pub const MAX_ENTRIES: usize = 100;
+const MAX_TEXT: usize = 1024;
+
+static ACTIVE: Mutex<BTreeMap<u64, Entry>> = Mutex::new(BTreeMap::new());
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Something that was asked for does not work.
+    Problem,
+    /// It works, but probably not as intended.
+    Notice,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    pub severity: Severity,
+    pub message: String,
+    pub remedy: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Report {
+    /// The same for the server and the node of one `caravel up`.
+    pub process: String,
+    pub items: Vec<Entry>,
+}
+
+/// Withdrawn when dropped.
+#[derive(Debug)]
+#[must_use = "a warning is withdrawn when it is dropped"]
+pub struct Warning(u64);
+
+impl Warning {
+    pub fn problem(message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::raise(Severity::Problem, message.into(), remedy.into())
+    }
+
+    pub fn notice(message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::raise(Severity::Notice, message.into(), remedy.into())
+    }
+
+    /// Logs the warning and keeps it until the process exits, for a setting that is read only at start.
+    pub fn until_restart(self) {
+        if let Some(entry) = ACTIVE.lock().get(&self.0) {
+            tracing::warn!("{}: {}", entry.message, entry.remedy);
+        }
+        std::mem::forget(self);
+    }
+
+    fn raise(severity: Severity, mut message: String, mut remedy: String) -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        for text in [&mut message, &mut remedy] {
+            text.truncate(text.floor_char_boundary(MAX_TEXT));
+        }
+        let id = NEXT.fetch_add(1, Ordering::Relaxed);
+        ACTIVE.lock().insert(
+            id,
+            Entry {
+                severity,
+                message,
+                remedy,
+            },
+        );
+        Self(id)
+    }
+}
+
+impl Drop for Warning {
+    fn drop(&mut self) {
+        ACTIVE.lock().remove(&self.0);
+    }
+}
+
+/// The JSON of a [`Report`], oldest first and without duplicates.
+pub fn report() -> Vec<u8> {
+    static PROCESS: LazyLock<String> = LazyLock::new(|| format!("{:x}", rand::random::<u64>()));
+    let mut items = Vec::new();
+    for entry in ACTIVE.lock().values() {
+        if items.len() < MAX_ENTRIES && !items.contains(entry) {
+            items.push(entry.clone());
+        }
+    }
+    let report = Report {
+        process: PROCESS.clone(),
+        items,
+    };
+    serde_json::to_vec(&report).expect("strings and lists always serialize")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_is_listed_once_while_it_is_held() {
+        let listed = || serde_json::from_slice::<Report>(&report()).unwrap().items;
+        let first = Warning::problem("é".repeat(MAX_TEXT), "fix it");
+        let second = Warning::problem("é".repeat(MAX_TEXT), "fix it");
+        assert_eq!(
+            listed()
+                .iter()
+                .map(|entry| entry.message.len())
+                .collect::<Vec<_>>(),
+            [MAX_TEXT]
+        );
+        drop(first);
+        assert_eq!(listed().len(), 1);
+        drop(second);
+        assert_eq!(listed(), []);
+    }
+}
