@@ -12,7 +12,7 @@ same() { # WHAT: the objects are those that the release had
   objects "$work/objects.json" > "$work/now.json"
   diff "$work/objects.json" "$work/now.json" || { echo "FAIL $1: objects changed" >&2; exit 1; }
   everything > "$work/everything.json"
-  python3 whole.py <(xz -dc "${release%.tar.xz}/everything.json.xz") "$work/everything.json"
+  python3 -B whole.py <(xz -dc "${release%.tar.xz}/everything.json.xz") "$work/everything.json"
 }
 # Beside the rest, since a node mostly waits.
 (for machines in */machines.tar.xz; do ./open-node "$machines"; done) &

@@ -55,9 +55,11 @@ objects() { # [EARLIER]
   inside kubectl get --output json --namespace kept \
     configmaps,secrets,services,serviceaccounts,deployments,replicasets,pods,roles,rolebindings,leases > "$work/namespaced.json"
   inside kubectl get --output json clusterroles,clusterrolebindings --selector kept=yes > "$work/cluster.json"
-  python3 - "$work"/namespaced.json "$work"/cluster.json "$@" << 'END'
+  python3 -B - "$work"/namespaced.json "$work"/cluster.json "$@" << 'END'
 import json
 import sys
+
+from unset import without_added
 
 LIVE = {"Deployment", "ReplicaSet", "Pod", "Service"}
 found = []
@@ -76,6 +78,9 @@ for item in found:
         for name in ("resourceVersion", "managedFields", "annotations"):
             item["metadata"].pop(name, None)
 found.sort(key=lambda item: (item["kind"], item["metadata"]["name"]))
+for path in sys.argv[3:]:
+    with open(path, encoding="utf-8") as file:
+        found = without_added(found, json.load(file))
 print(json.dumps(found, indent=1, sort_keys=True))
 END
 }

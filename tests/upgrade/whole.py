@@ -4,6 +4,8 @@ import json
 import sys
 from typing import Any
 
+from unset import without_added
+
 Object = dict[str, Any]
 # Controllers go on writing the status of these.
 LIVE = {"Deployment", "ReplicaSet", "Pod", "ServiceCIDR"}
@@ -41,7 +43,8 @@ def is_kept(item: Object, now: Object | None) -> bool:
     return len(grown) > len(rules) and now == expected
 
 
-earlier, later = read(sys.argv[1]), read(sys.argv[2])
+earlier = read(sys.argv[1])
+later = without_added(read(sys.argv[2]), earlier)
 wrong = [f"{name} was\n{item}\nand is\n{later.get(name)}" for name, item in earlier.items() if not is_kept(item, later.get(name))]
 if wrong or not earlier:
     sys.exit("\n".join(wrong) or "no earlier objects")
