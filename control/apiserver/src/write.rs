@@ -12,6 +12,7 @@ mod review;
 pub(crate) mod service_range;
 mod transaction;
 mod update;
+mod zero_values;
 
 pub(crate) use update::{Current, Edited, Part};
 

@@ -2,10 +2,11 @@
 //! Upstream: registry/rest/update.go, registry/generic/registry/store.go (`Update`).
 
 use super::transaction::{Commit, Steps};
-use super::{Target, Writer, Written, attempts, place};
+use super::{Target, Writer, Written, attempts, place, zero_values};
 use crate::admission::dynamic::Review;
 use crate::admission::{Operation, allocate, lists};
 use crate::conversion;
+use crate::encoding::shape;
 use caravel_api::{ApiError, Revision};
 use caravel_registry::Object;
 use caravel_registry::core::pod::{ephemeral, resize};
@@ -122,6 +123,9 @@ impl Writer<'_> {
         } = edit(&Current { old: &*old })?;
         identify(&mut *new, &*old, &entry, target)?;
         if part != Part::Raw {
+            if row.made.is_none() && !shape::is_served_as_stored(row, &json, entry.revision) {
+                new = zero_values::without_echoed(resource, new, &*old)?;
+            }
             resource.apply_defaults(&mut *new);
         }
         if let Some(review) = review.filter(|review| review.mutates(Some(&*new), Some(&*old))) {

@@ -6,6 +6,7 @@ mod answered;
 mod ask;
 mod audit;
 mod faults;
+mod go_keys;
 mod kinds;
 mod policies;
 mod protobuf;
