@@ -17,6 +17,8 @@ manifest() { # CONFIGMAP...
 start_plugins() {
   local python=(/var/lib/caravel-tests/grpc/bin/python -B) server
   server=$(lab env | grep -Eo 'https://[0-9.]+:6443' | head -n 1)
+  # A starting node removes the sockets of device plugins.
+  eventually test -S "$hosts/node-1/kubelet/device-plugins/kubelet.sock"
   on_node mkdir -p $plugins /var/run/cdi
   sed "s|server: .*|server: $server|" "$hosts/server-1/etc/kubeconfig.yaml" | on_node tee $plugins/kubeconfig > /dev/null
   on_node tee /var/run/cdi/widget.yaml > /dev/null <<< 'cdiVersion: 0.6.0
@@ -36,6 +38,7 @@ create_records() {
     "oci:$work/layout" docker://127.0.0.1:5000/kept/tool:1
   echo 'mirrors: {registry.test: {endpoint: ["http://127.0.0.1:5000"]}}' > "$hosts/node-1/etc/registries.yaml"
   lab stop node-1
+  rm -f "$hosts/node-1/kubelet/device-plugins/kubelet.sock"
   lab start node-1
   # The plugin prefers c, so the pod gets b.
   on_node sh -c "mkdir -p $plugins && echo Unhealthy > $plugins/fault.c"
@@ -57,7 +60,6 @@ finish_unobserved() {
 before_node_returns() {
   pulled_ids=$(field pod/pulled '{..imageID}')
   k delete pod forgotten --force > /dev/null 2>&1
-  start_plugins
 }
 shows() { [[ $("${@:2}" | xargs) == "$1" ]]; } # TEXT COMMAND...
 check_records() {
