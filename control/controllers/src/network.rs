@@ -1,6 +1,7 @@
 //! Controllers of what lies behind a Service.
 
 pub mod backends;
+pub mod cluster_dns;
 pub mod endpoints;
 pub mod ingress;
 pub mod ingress_problems;

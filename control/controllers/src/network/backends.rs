@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodSpec, Service, Service
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::action::name_of;
+use crate::network::cluster_dns::{self, DnsServer};
 use crate::row::Changed;
 use crate::workload::pods;
 
@@ -75,6 +76,9 @@ pub fn selector(service: &Service) -> Option<Selector> {
     if spec.type_.as_deref() == Some("ExternalName") {
         return None;
     }
+    if cluster_dns::is_selected_by(service) {
+        return Some(Selector::from_map(&cluster_dns::labels()));
+    }
     spec.selector
         .as_ref()
         .filter(|selector| !selector.is_empty())
@@ -131,7 +135,35 @@ pub fn find(
             backends.push(backend);
         }
     }
+    if backends.is_empty() && cluster_dns::is_selected_by(service) {
+        let servers = cluster_dns::servers(cluster, family)?.into_iter();
+        backends.extend(servers.map(|server| dns_backend(server, service)));
+    }
     Ok(backends)
+}
+
+fn dns_backend(server: DnsServer, service: &Service) -> Backend {
+    let named = cluster_dns::PORTS
+        .map(|(name, number)| (name, number.into()))
+        .into();
+    let ports = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten());
+    Backend {
+        ip: server.ip,
+        ports: ports.filter_map(|port| resolve(&named, port)).collect(),
+        ready: server.ready,
+        terminating: false,
+        hostname: None,
+        node: Some(server.node.clone()),
+        target: ObjectReference {
+            kind: Some("Node".to_owned()),
+            name: Some(server.node),
+            uid: server.uid,
+            ..ObjectReference::default()
+        },
+    }
 }
 
 fn backend(pod: &Pod, service: &Service, family: Family) -> Option<Backend> {

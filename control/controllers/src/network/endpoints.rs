@@ -8,7 +8,7 @@ use caravel_api::ObjectName;
 use caravel_net::balancer::families;
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Node, Pod, Service,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -23,6 +23,7 @@ pub const CONTROLLER: Row = Row {
     wakes: &[
         on::<Service>(itself),
         on::<Pod>(backends::of_pod),
+        on::<Node>(super::cluster_dns::of_node),
         on::<Endpoints>(left_over),
     ],
     reconcile,

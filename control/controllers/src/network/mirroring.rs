@@ -58,6 +58,7 @@ fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<
             .spec
             .as_ref()
             .is_none_or(|spec| spec.selector.as_ref().is_none_or(BTreeMap::is_empty))
+            && !super::cluster_dns::is_selected_by(&service)
     });
     let mut wanted: BTreeMap<Shape, Vec<EndpointSlice>> = BTreeMap::new();
     for slice in endpoints

@@ -27,6 +27,7 @@ pub const CONTROLLER: Row = Row {
     wakes: &[
         on::<Service>(itself),
         on::<Pod>(backends::of_pod),
+        on::<Node>(super::cluster_dns::of_node),
         on::<EndpointSlice>(its_service),
     ],
     reconcile,

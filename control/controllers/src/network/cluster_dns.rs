@@ -1,0 +1,141 @@
+//! The nodes' DNS servers as the backends of Services in `kube-system` that select CoreDNS's pods: `kube-dns` itself, and those that
+//! monitoring charts create. Each node answers on its bridge address. Pods with that label take their place.
+
+use std::collections::BTreeMap;
+
+use caravel_api::ObjectName;
+use caravel_net::Family;
+use caravel_net::node::{self, DNS_METRICS_PORT, DNS_PORT};
+use caravel_store::{Snapshot, Undecodable};
+use k8s_openapi::api::core::v1::{Node, Service};
+
+use crate::action::name_of;
+use crate::row::Changed;
+
+const NAMESPACE: &str = "kube-system";
+const NAME: &str = "kube-dns";
+
+/// The names, protocols and numbers of the ports of CoreDNS's container.
+pub const PORTS: [((&str, &str), u16); 3] = [
+    (("dns", "UDP"), DNS_PORT),
+    (("dns-tcp", "TCP"), DNS_PORT),
+    (("metrics", "TCP"), DNS_METRICS_PORT),
+];
+
+pub struct DnsServer {
+    pub node: String,
+    pub uid: Option<String>,
+    pub ip: String,
+    pub ready: bool,
+}
+
+pub fn labels() -> BTreeMap<String, String> {
+    [("k8s-app".to_owned(), NAME.to_owned())].into()
+}
+
+/// Release 0.3.0 created `kube-dns` without a selector.
+pub fn is_selected_by(service: &Service) -> bool {
+    let selector = service
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.selector.as_ref());
+    service.metadata.namespace.as_deref() == Some(NAMESPACE)
+        && match selector.filter(|selector| !selector.is_empty()) {
+            Some(selector) => *selector == labels(),
+            None => service.metadata.name.as_deref() == Some(NAME),
+        }
+}
+
+fn server(node: &Node, family: Family) -> Option<DnsServer> {
+    Some(DnsServer {
+        node: node.metadata.name.clone()?,
+        uid: node.metadata.uid.clone(),
+        ip: node::dns_address(node, family)?.to_string(),
+        ready: node::is_ready(node),
+    })
+}
+
+pub fn servers(cluster: &Snapshot, family: Family) -> Result<Vec<DnsServer>, Undecodable> {
+    let mut servers = Vec::new();
+    for node in cluster.all::<Node>(None) {
+        servers.extend(server(&*node?, family));
+    }
+    Ok(servers)
+}
+
+/// The Services to reconcile, if a Node's DNS server has come, gone, or changed its readiness.
+pub fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let [now, before] = [Some(changed.entry), changed.previous].map(|entry| {
+        let node = entry?.decode::<Node>().ok()?;
+        let server = Family::BOTH
+            .into_iter()
+            .find_map(|family| server(&node, family))?;
+        Some((server.ip, server.ready))
+    });
+    if now == before && !changed.deleted {
+        return Vec::new();
+    }
+    let services = changed
+        .cluster
+        .all::<Service>(Some(NAMESPACE))
+        .filter_map(Result::ok);
+    let selecting = services.filter(|service| is_selected_by(service));
+    selecting.map(|service| name_of(&*service)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::backends;
+    use crate::testing::{cluster, name};
+
+    #[tokio::test]
+    async fn nodes_stand_in_for_the_pods_of_coredns() {
+        let node = |name: &str, range: u8, serves: &str| {
+            format!(
+                "{{apiVersion: v1, kind: Node, metadata: {{name: {name}, annotations: {{{serves}}}}}, spec: {{podCIDR: 10.42.{range}.0/24}},
+                status: {{conditions: [{{type: Ready, status: 'True'}}]}}}}"
+            )
+        };
+        let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: kube-system, labels: {k8s-app: kube-dns}},
+            spec: {containers: [{name: c, ports: [{name: metrics, containerPort: 99}]}]}, status: {podIP: 10.42.1.7}}";
+        for (key, selector, more, expected) in [
+            ("kube-system/kube-dns", "", None, "10.42.1.1:9153"),
+            (
+                "kube-system/chart",
+                "k8s-app: kube-dns",
+                None,
+                "10.42.1.1:9153",
+            ),
+            (
+                "kube-system/chart",
+                "k8s-app: kube-dns",
+                Some(pod),
+                "10.42.1.7:99",
+            ),
+            ("kube-system/chart", "k8s-app: kube-dns, a: b", None, ""),
+            ("tenant/kube-dns", "k8s-app: kube-dns", None, ""),
+        ] {
+            let key = name(key);
+            let service = format!(
+                "{{apiVersion: v1, kind: Service, metadata: {{name: {}, namespace: {}}},
+                spec: {{selector: {{{selector}}}, ports: [{{port: 80, targetPort: metrics}}]}}}}",
+                key.name, key.namespace
+            );
+            let mut objects = vec![
+                service,
+                node("new", 1, &format!("{}: IPv4", node::SERVES_DNS)),
+                node("old", 2, ""),
+            ];
+            objects.extend(more.map(str::to_owned));
+            let snapshot = cluster(&objects).await.0.snapshot();
+            let service = snapshot.get::<Service>(&key).unwrap().unwrap();
+            let selector = backends::selector(&service).unwrap();
+            let found = backends::find(&snapshot, &service, &selector, Family::V4).unwrap();
+            let shown = found
+                .iter()
+                .map(|backend| format!("{}:{}", backend.ip, backend.ports[0].port));
+            assert_eq!(shown.collect::<String>(), expected, "{key}");
+        }
+    }
+}
