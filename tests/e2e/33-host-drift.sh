@@ -34,7 +34,7 @@ is "$(restarts)" '0 0'
 ok "routes, rules, links and sysctls are restored"
 
 echo 'nameserver 127.0.0.77' > "$LAB/hosts/node-1/resolv.conf"
-eventually 20 on node-1 'grep 127.0.0.77 /run/caravel/dns.args'
+eventually 20 grep 'forwarding external names.*127.0.0.77' "$LAB/logs/node-1.log"
 cp "$IMAGES/pause.tar" "$LAB/hosts/node-1/lib/node/images/"
 eventually 25 shows pause:3.9 lab exec node-1 -- "$CARAVEL" image list
 ok "a new resolver and a new image archive need no restart"

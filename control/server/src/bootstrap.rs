@@ -10,6 +10,7 @@ use caravel_api::{ApiError, Kind, ObjectName, Row};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
 use caravel_auth::certificate::SERVING_SIGNER;
 use caravel_auth::{Authority, UserInfo, policy};
+use caravel_exporter::warnings::Warning;
 use caravel_store::{NoQuorum, Store};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -33,6 +34,7 @@ pub(crate) async fn bootstrap(
     let verbs = api
         .internal(UserInfo::apiserver(), None)
         .manager("kube-apiserver");
+    warn_of_overlap(config);
     for name in NAMESPACES {
         let object =
             json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
@@ -43,6 +45,7 @@ pub(crate) async fn bootstrap(
     let (api_service, dns_service) = services(config);
     ensure(&verbs, "", "services", "default", api_service).await?;
     ensure(&verbs, "", "services", "kube-system", dns_service).await?;
+    dns_settings_reader(&verbs).await?;
     for (name, value) in caravel_registry::policy::priority_class::SYSTEM {
         let class = json!({ "metadata": { "name": name }, "value": value });
         ensure(&verbs, "scheduling.k8s.io", "priorityclasses", "", class).await?;
@@ -173,6 +176,34 @@ async fn local_path(verbs: &Internal, store: &Store) -> Result<()> {
     ensure(verbs, group, "clusterrolebindings", "", binding).await
 }
 
+/// Nodes read the stub zones and fixed hosts of cluster DNS.
+async fn dns_settings_reader(verbs: &Internal) -> Result<()> {
+    let (group, name) = ("rbac.authorization.k8s.io", "caravel:node-dns");
+    let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["kube-dns"], "verbs": ["get", "list", "watch"]});
+    let role = json!({"metadata": {"name": name}, "rules": [rule]});
+    ensure(verbs, group, "roles", "kube-system", role).await?;
+    let binding = json!({
+        "metadata": {"name": name},
+        "roleRef": {"apiGroup": group, "kind": "Role", "name": name},
+        "subjects": [{"apiGroup": group, "kind": "Group", "name": "system:nodes"}],
+    });
+    ensure(verbs, group, "rolebindings", "kube-system", binding).await
+}
+
+/// For the life of the server, if its own address is one that the cluster hands out.
+fn warn_of_overlap(config: &ServerConfig) {
+    static WARNED: std::sync::Once = std::sync::Once::new();
+    let mut ranges = config.cluster_cidr.iter().chain(config.service_cidr.iter());
+    let address = config.advertise;
+    if let Some(range) = ranges.find(|range| range.contains(&address)) {
+        let message = format!(
+            "the cluster's range {range} overlaps the server's network: it contains {address}"
+        );
+        let remedy = "create the cluster with a cluster-cidr and a service-cidr that no network of yours uses";
+        WARNED.call_once(|| Warning::problem(message, remedy).until_restart());
+    }
+}
+
 /// How the server behind an APIService knows our proxy, and the user that it speaks for.
 fn extension_authentication(authority: &Authority) -> Value {
     json!({
@@ -232,18 +263,20 @@ fn services(config: &ServerConfig) -> (Value, Value) {
             "ports": [{ "name": "https", "protocol": "TCP", "port": 443, "targetPort": port }],
         },
     });
-    // No selector: every node's proxy sends it to the DNS of its own.
+    // Every node answers on this address itself. The endpoints are for proxies and scrapers that look for CoreDNS's pods.
     let dns = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {
             "name": "kube-dns",
             "labels": { "k8s-app": "kube-dns", "kubernetes.io/cluster-service": "true", "kubernetes.io/name": "CoreDNS" },
+            "annotations": { "prometheus.io/scrape": "true", "prometheus.io/port": "9153" },
         },
         "spec": {
-            "type": "ClusterIP", "clusterIP": config.dns_ip().to_string(),
+            "type": "ClusterIP", "clusterIP": config.dns_ip().to_string(), "selector": { "k8s-app": "kube-dns" },
             "ports": [
                 { "name": "dns", "protocol": "UDP", "port": 53, "targetPort": 53 },
                 { "name": "dns-tcp", "protocol": "TCP", "port": 53, "targetPort": 53 },
+                { "name": "metrics", "protocol": "TCP", "port": 9153, "targetPort": 9153 },
             ],
         },
     });

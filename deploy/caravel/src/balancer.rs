@@ -7,7 +7,10 @@ use crate::cli::BalancerArgs;
 use crate::servers;
 use anyhow::Context as _;
 use caravel_client::{Kubeconfig, balance};
+use caravel_lab::process::Process;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -40,6 +43,14 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
         () = async { end.cancelled().await; tokio::time::sleep(DRAIN).await } => {}
     }
     Ok(())
+}
+
+/// Whether another program listens where the balancer is about to.
+pub fn is_port_taken(address: SocketAddr, run_dir: &Path) -> bool {
+    let is_running = |file| Process::load(&run_dir.join(file)).is_some();
+    !["balancer.pid", "balancer.old"].into_iter().any(is_running)
+        && std::net::TcpListener::bind(address)
+            .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 /// Two for each connection; a shell's usual limit is 1,024.

@@ -440,6 +440,8 @@ pub struct NodeSettings {
     /// Port of the node's local load balancer, through which the node and its pods reach a ready API server.
     #[arg(long, env = "CARAVEL_BALANCER_PORT", default_value_t = 6444)]
     pub balancer_port: u16,
+    #[command(flatten)]
+    pub dns: resident::DnsPortArgs,
     /// Directory of static pod manifests.
     #[arg(
         long,

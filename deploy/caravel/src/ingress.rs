@@ -49,6 +49,7 @@ pub fn keep(
         run_dir: config.run_dir.clone(),
         client: config.client.clone(),
         reloads_ca: false,
+        residents: config.residents.clone(),
         grace: caravel_ingress::LONGEST_EXIT + Duration::from_secs(5),
     };
     Ok(Box::pin(async move {

@@ -170,7 +170,7 @@ fn log_to_stderr(cli: &cli::Cli) {
     use tracing_subscriber::EnvFilter;
     // Lab commands speak to a person by themselves; each heartbeat that fails says nothing that is not said elsewhere.
     let default = if cli.command.is_daemon() {
-        "info,kube_client::client::builder=off,tower=warn,openraft=warn,openraft::core::heartbeat=error,hyper=warn,hickory_server=warn"
+        "info,kube_client::client::builder=off,tower=warn,openraft=warn,openraft::core::heartbeat=error,hyper=warn"
     } else {
         "warn,openraft=error,kube_client=off"
     };
@@ -194,6 +194,7 @@ fn log_to_stderr(cli: &cli::Cli) {
 fn fail(error: &anyhow::Error) -> ExitCode {
     // Whoever closed it does not want to know.
     let said = format!("{error:#}");
+    resident::failures::record(&said);
     let _ = writeln!(
         std::io::stderr(),
         "caravel: {}",

@@ -156,10 +156,15 @@ async fn run_as(
     }
     caravel_agent::close_directories(&config)?;
     let servers = Servers::open(&tls, &config.client.servers);
-    config.client.servers = vec![format!("https://{way}")];
+    let direct = std::mem::replace(&mut config.client.servers, vec![format!("https://{way}")]);
     let client = config.client.clone();
-    let (balancer, dns) = (balancer(&config, way, &servers), dns(&config));
+    let balancer = balancer(&config, way, &servers);
+    let dns = crate::dns::keep(&config, shutdown.clone());
     let ingress = crate::ingress::keep(&config, shutdown.clone())?;
+    if crate::balancer::is_port_taken(way, &config.run_dir) {
+        // The node can then say why it is not Ready.
+        config.client.servers = direct;
+    }
     // These processes go on without us; only their keepers end here.
     let (result, (), (), (), ()) = tokio::join!(
         async {
@@ -169,7 +174,7 @@ async fn run_as(
             result
         },
         balancer.keep(shutdown.clone()),
-        dns.keep(shutdown.clone()),
+        dns,
         ingress,
         servers.keep(&client, shutdown.clone()),
     );
@@ -192,29 +197,8 @@ fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident
             ..config.client.clone()
         },
         reloads_ca: true,
+        residents: config.residents.clone(),
         grace: DRAIN + Duration::from_secs(5),
-    }
-}
-
-fn dns(config: &NodeConfig) -> Resident {
-    let own = config.clone();
-    let arguments = move || {
-        let mut arguments = vec![
-            format!("--listen={}", SocketAddr::new(own.cluster_dns, 53)),
-            format!("--domain={}", own.cluster_domain),
-        ];
-        let upstreams = upstreams(&own).into_iter();
-        arguments.extend(upstreams.map(|upstream| format!("--upstream={upstream}")));
-        arguments
-    };
-    Resident {
-        command: "dns",
-        arguments: Box::new(arguments),
-        program: config.program.clone(),
-        run_dir: config.run_dir.clone(),
-        client: config.client.clone(),
-        reloads_ca: false,
-        grace: Duration::from_secs(5),
     }
 }
 
@@ -228,12 +212,6 @@ async fn until_open(way: SocketAddr) {
     if tokio::time::timeout(WAY_WITHIN, open).await.is_err() {
         tracing::warn!(%way, "the API server load balancer is not listening yet");
     }
-}
-
-/// Whom the cluster's DNS asks about other names: this machine's resolvers.
-fn upstreams(config: &NodeConfig) -> Vec<SocketAddr> {
-    let text = std::fs::read_to_string(&config.resolv_conf).unwrap_or_default();
-    caravel_dns::upstreams_from(&text, &[config.cluster_dns])
 }
 
 fn socket_of(url: &str) -> Option<SocketAddr> {
@@ -305,6 +283,7 @@ fn config(
         cluster_cidr: network("cluster-cidr", &identity.cluster_cidr)?,
         cluster_dns,
         api_for_pods: SocketAddr::new(cluster_dns, settings.balancer_port),
+        residents: caravel_agent::Residents::new(settings.dns.ports(settings.balancer_port)?),
         bridge: settings.bridge,
         mtu: settings.mtu,
         vxlan_port: settings.vxlan_port,

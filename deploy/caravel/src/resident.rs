@@ -4,9 +4,14 @@
 //! settings; otherwise it starts a new one beside it (both may listen, by SO_REUSEPORT) and then ends the old one. Which is which lies
 //! in files, so that a daemon killed in between is no matter.
 
+pub mod failures;
+
 use anyhow::Context as _;
+use caravel_agent::Residents;
 use caravel_client::{Config, Kubeconfig};
+use caravel_exporter::warnings::Warning;
 use caravel_lab::process::Process;
+use failures::Failures;
 use nix::sys::signal::Signal;
 use std::hash::{Hash as _, Hasher as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -34,6 +39,8 @@ pub struct Resident {
     pub reloads_ca: bool,
     /// How long a predecessor may take to end.
     pub grace: Duration,
+    /// Is told when the process keeps exiting.
+    pub residents: Residents,
 }
 
 /// What is there.
@@ -42,6 +49,8 @@ struct Seen {
     newest: Newest,
     /// One that `newest` shall replace, and since when it knows.
     predecessor: Option<Option<Duration>>,
+    /// Whether `newest` does the predecessor's work by now.
+    has_taken_over: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +81,9 @@ fn plan(seen: Seen, grace: Duration) -> Transition {
         (Newest::Ended, _) => Transition::Start,
         (Newest::Another, None) => Transition::Replace,
         (Newest::Another, Some(_)) => Transition::Kill,
-        (Newest::Ours(lives), Some(None)) if lives >= OVERLAP => Transition::Ask,
+        (Newest::Ours(lives), Some(None)) if lives >= OVERLAP && seen.has_taken_over => {
+            Transition::Ask
+        }
         (Newest::Ours(_), Some(Some(asked))) if asked >= grace => Transition::Kill,
         (Newest::Ours(_), _) => Transition::Nothing,
     }
@@ -86,7 +97,21 @@ impl Resident {
 
     /// As [`Self::keep`], but starts no process while it is not `needed`.
     pub async fn keep_while(self, needed: impl Fn() -> bool, shutdown: CancellationToken) {
-        let (mut children, mut asked) = (Vec::<Child>::new(), None);
+        self.keep_with(needed, || true, shutdown).await;
+    }
+
+    /// As [`Self::keep_while`], but a predecessor stays until its successor `has_taken_over`, which is asked after every check.
+    pub async fn keep_with(
+        self,
+        needed: impl Fn() -> bool,
+        mut has_taken_over: impl FnMut() -> bool,
+        shutdown: CancellationToken,
+    ) {
+        let mut children = Vec::<Child>::new();
+        let mut asked = None;
+        let mut failures = Failures::default();
+        let mut warning = None;
+        let mut is_serving = false;
         if self.reloads_ca
             && let Err(error) = self.write_kubeconfig()
         {
@@ -94,12 +119,27 @@ impl Resident {
         }
         loop {
             // Children of ours that ended are taken note of, or they would stay as zombies.
-            children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
-            if needed()
-                && let Err(error) = self.step(&mut children, &mut asked)
+            children.retain_mut(|child| match child.try_wait() {
+                Ok(Some(status)) if !status.success() => {
+                    failures.failed(self.last_error().unwrap_or_else(|| status.to_string()));
+                    false
+                }
+                status => matches!(status, Ok(None)),
+            });
+            let is_needed = needed();
+            if !is_needed
+                || matches!(self.newest(), Ok(Newest::Ours(lives)) if lives >= failures::SETTLED)
             {
-                tracing::error!("`caravel {}`: {error:#}", self.command);
+                failures.clear();
             }
+            if is_needed && let Err(error) = self.step(&mut children, &mut asked, is_serving) {
+                tracing::error!("`caravel {}`: {error:#}", self.command);
+                if Process::load(&self.file("pid")).is_none() {
+                    failures.failed(format!("{error:#}"));
+                }
+            }
+            is_serving = has_taken_over();
+            self.report(failures.lasting(), &mut warning);
             tokio::select! {
                 () = tokio::time::sleep(LOOK) => {}
                 () = shutdown.cancelled() => return,
@@ -107,11 +147,43 @@ impl Resident {
         }
     }
 
-    fn step(&self, children: &mut Vec<Child>, asked: &mut Option<Instant>) -> anyhow::Result<()> {
+    fn last_error(&self) -> Option<String> {
+        let error = std::fs::read_to_string(self.file("error")).ok()?;
+        drop(std::fs::remove_file(self.file("error")));
+        Some(error)
+    }
+
+    /// While a predecessor still serves, pods lack nothing, so the failure is only a warning.
+    fn report(&self, mut failure: Option<&String>, warning: &mut Option<Warning>) {
+        *warning = failure
+            .take_if(|_| Process::load(&self.file("old")).is_some())
+            .map(|error| {
+                let message = format!(
+                    "`caravel {}` keeps exiting, and its predecessor still serves",
+                    self.command
+                );
+                Warning::problem(message, error)
+            });
+        self.residents.failures.send_if_modified(|all| {
+            let before = match failure {
+                Some(error) => all.insert(self.command, error.clone()),
+                None => all.remove(self.command),
+            };
+            before.as_ref() != failure
+        });
+    }
+
+    fn step(
+        &self,
+        children: &mut Vec<Child>,
+        asked: &mut Option<Instant>,
+        has_taken_over: bool,
+    ) -> anyhow::Result<()> {
         let predecessor = Process::load(&self.file("old"));
         let seen = Seen {
             newest: self.newest()?,
             predecessor: predecessor.map(|_| asked.map(|at| at.elapsed())),
+            has_taken_over,
         };
         match (plan(seen, self.grace), predecessor) {
             (Transition::Replace, _) => {
@@ -200,6 +272,7 @@ impl Resident {
         self.write_kubeconfig()?;
         let mut child = Command::new(&self.program)
             .args(self.arguments())
+            .env(failures::FILES, self.run_dir.join(self.command))
             .current_dir("/")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -258,6 +331,7 @@ mod tests {
             },
             reloads_ca: false,
             grace: Duration::ZERO,
+            residents: Residents::new(caravel_network::services::DnsPorts { dns: 1, metrics: 2 }),
         }
     }
 
@@ -308,8 +382,14 @@ mod tests {
             let seen = Seen {
                 newest,
                 predecessor,
+                has_taken_over: true,
             };
             assert_eq!(plan(seen, seconds(5)), expected, "{seen:?}");
+            let early = Seen {
+                has_taken_over: false,
+                ..seen
+            };
+            assert_ne!(plan(early, seconds(5)), Transition::Ask, "{early:?}");
         }
     }
 }

@@ -47,6 +47,7 @@ pub struct NodeConfig {
     pub cluster_dns: IpAddr,
     /// Where pods reach whichever API server is ready: an address of this machine alone.
     pub api_for_pods: SocketAddr,
+    pub residents: crate::Residents,
     /// Name of the bridge that pods hang on, at most 15 bytes.
     pub bridge: String,
     /// The most; the node's link and its tunnel may need less.

@@ -13,6 +13,7 @@ pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod node_status;
 pub(crate) mod reload;
+pub(crate) mod residents;
 pub mod rotation;
 pub(crate) mod shutdown;
 

@@ -119,6 +119,7 @@ pub async fn run_with(
         objects: ObjectCache::default(),
         pods: Pods::default(),
         network,
+        network_facts: Default::default(),
         services: services.clone(),
         services_known,
         pods_known: false.into(),
@@ -224,6 +225,7 @@ pub async fn run_with(
         nodes: nodes.clone(),
         changed,
     };
+    tasks.start(network::readiness::start(world.clone(), &registered));
     tasks.start(network::rules::keep(world.clone(), cluster));
     tasks.start(network::links::keep(
         world.clone(),

@@ -38,6 +38,7 @@ pub(crate) struct World {
     pub pods: Pods,
     /// Absent until the node has a pod range.
     pub network: watch::Receiver<Option<Arc<PodNetwork>>>,
+    pub network_facts: crate::machine::network::facts::NetworkFacts,
     pub services: Store<Service>,
     /// True once all Services are known: before that a container would miss variables.
     pub services_known: watch::Receiver<bool>,
@@ -85,7 +86,9 @@ impl World {
 
     /// The machine's files, read anew each time: people change them.
     pub fn machine_files(&self) -> MachineFiles {
-        let read = |path: &std::path::Path| std::fs::read_to_string(path).unwrap_or_default();
+        let read = |path: &std::path::Path| {
+            String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+        };
         let mut resolv = read(&self.config.resolv_conf);
         if crate::container::hosts::is_stub(&resolv)
             && let Ok(real) = std::fs::read_to_string("/run/systemd/resolve/resolv.conf")

@@ -1,107 +1,152 @@
-//! Questions about the rest of the world go to the machine's own resolvers, as they came.
+//! Asks upstream nameservers in their order, those that are down last.
+//!
+//! As in CoreDNS's `forward`, a failed query only starts health checks: one name that times out says nothing of the nameserver.
 
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+mod exchange;
+mod nameservers;
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_proto::op::Message;
-use hickory_proto::serialize::binary::BinDecodable;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::timeout;
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::{Name, RecordType};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// How long one resolver has for its answer.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Resolvers tried for one question (the same number as glibc).
-const MOST: usize = 3;
+use crate::message::{Question, Reply, Transport};
+use crate::metrics::Metrics;
+use exchange::exchange;
+pub(crate) use exchange::{read_frame, write_frame};
+pub use nameservers::Nameservers;
 
-/// The resolvers that a `resolv.conf` names, without those in `own` (asking oneself never ends).
-pub fn upstreams_from(resolv_conf: &str, own: &[IpAddr]) -> Vec<SocketAddr> {
-    resolv_conf
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("nameserver"))
-        .filter_map(|rest| rest.trim().parse::<IpAddr>().ok())
-        .filter(|ip| !own.contains(ip))
-        .take(MOST)
-        .map(|ip| SocketAddr::new(ip, 53))
-        .collect()
+/// For one nameserver, and for all together.
+const TIMEOUT: Duration = Duration::from_secs(2);
+const DEADLINE: Duration = Duration::from_secs(6);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+const CHECK_PAUSE: Duration = Duration::from_millis(500);
+/// Failed checks after which a nameserver is down.
+const MAX_FAILS: u32 = 2;
+/// A nameserver that no query has wanted for this long is no longer checked.
+const FORGET: Duration = Duration::from_secs(600);
+
+pub(crate) struct Forwarder {
+    suspects: Mutex<HashMap<SocketAddr, Suspect>>,
+    suspected: Notify,
+    metrics: Arc<Metrics>,
 }
 
-/// Passes `question` (a whole DNS message) to the resolvers in turn and returns the first answer.
-///
-/// # Errors
-/// The last resolver's failure, or `NotFound` where there is none to ask.
-pub(crate) async fn forward(
-    question: &[u8],
-    upstreams: &[SocketAddr],
-    stream: bool,
-) -> io::Result<Message> {
-    let mut last = io::Error::new(
-        io::ErrorKind::NotFound,
-        "no upstream resolver is configured",
-    );
-    for upstream in upstreams.iter().take(MOST) {
-        let asked = async {
-            match stream {
-                true => over_tcp(question, *upstream).await,
-                false => over_udp(question, *upstream).await,
-            }
-        };
-        match timeout(PATIENCE, asked).await {
-            Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(error)) => last = error,
-            Err(_) => {
-                last = io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    format!("{upstream} did not answer"),
-                )
-            }
+struct Suspect {
+    fails: u32,
+    wanted: Instant,
+}
+
+impl Forwarder {
+    pub fn new(metrics: Arc<Metrics>) -> Self {
+        Self {
+            suspects: Mutex::default(),
+            suspected: Notify::new(),
+            metrics,
         }
     }
-    Err(last)
-}
 
-async fn over_udp(question: &[u8], upstream: SocketAddr) -> io::Result<Message> {
-    let any = match upstream {
-        SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        SocketAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(upstream).await?;
-    socket.send(question).await?;
-    let mut buffer = vec![0; 4096];
-    loop {
-        let length = socket.recv(&mut buffer).await?;
-        // Anything that does not carry the question's id is not its answer.
-        if buffer.get(..2) == question.get(..2) {
-            return Message::from_bytes(&buffer[..length]).map_err(io::Error::other);
+    /// The first useful reply, with its size on the wire. Like libc, it passes over a nameserver that refuses or fails.
+    pub async fn ask(
+        &self,
+        question: &Question,
+        nameservers: &[SocketAddr],
+        transport: Transport,
+    ) -> Option<(Reply, usize)> {
+        let deadline = Instant::now() + DEADLINE;
+        let mut last = None;
+        for (is_down, address) in self.order(nameservers) {
+            let start = Instant::now();
+            if start >= deadline || is_down && last.is_some() {
+                break;
+            }
+            let asking = exchange(question, address, transport);
+            let Ok(Ok((reply, size))) = timeout_at(deadline.min(start + TIMEOUT), asking).await
+            else {
+                tracing::debug!(%address, name = %question.name, "no response from a nameserver");
+                self.suspect(address);
+                continue;
+            };
+            self.metrics.forwarded(address, reply.code, start.elapsed());
+            self.clear(address);
+            if matches!(reply.code, ResponseCode::NoError | ResponseCode::NXDomain) {
+                return Some((reply, size));
+            }
+            last = Some((reply, size));
+        }
+        last
+    }
+
+    /// Each with whether it is down.
+    pub fn order(&self, nameservers: &[SocketAddr]) -> Vec<(bool, SocketAddr)> {
+        let mut suspects = self.suspects.lock();
+        let mut ordered = Vec::with_capacity(nameservers.len());
+        for address in nameservers {
+            let is_down = suspects.get_mut(address).is_some_and(|suspect| {
+                suspect.wanted = Instant::now();
+                suspect.fails >= MAX_FAILS
+            });
+            ordered.push((is_down, *address));
+        }
+        ordered.sort_by_key(|(is_down, _)| *is_down);
+        if ordered.first().is_some_and(|(is_down, _)| *is_down) {
+            self.metrics.all_down.inc();
+        }
+        ordered
+    }
+
+    fn suspect(&self, address: SocketAddr) {
+        let wanted = Instant::now();
+        let mut suspects = self.suspects.lock();
+        suspects
+            .entry(address)
+            .or_insert(Suspect { fails: 0, wanted });
+        self.suspected.notify_one();
+    }
+
+    fn clear(&self, address: SocketAddr) {
+        let suspect = self.suspects.lock().remove(&address);
+        if suspect.is_some_and(|suspect| suspect.fails >= MAX_FAILS) {
+            tracing::info!(%address, "an upstream nameserver responds again");
         }
     }
-}
 
-async fn over_tcp(question: &[u8], upstream: SocketAddr) -> io::Result<Message> {
-    let mut stream = TcpStream::connect(upstream).await?;
-    let length = u16::try_from(question.len()).map_err(io::Error::other)?;
-    stream.write_u16(length).await?;
-    stream.write_all(question).await?;
-    let length = stream.read_u16().await?;
-    let mut buffer = vec![0; usize::from(length)];
-    stream.read_exact(&mut buffer).await?;
-    Message::from_bytes(&buffer).map_err(io::Error::other)
-}
+    /// Checks each suspect until it responds. Never returns.
+    pub async fn check_health(&self) {
+        loop {
+            let addresses: Vec<SocketAddr> = {
+                let mut suspects = self.suspects.lock();
+                suspects.retain(|_, suspect| suspect.wanted.elapsed() < FORGET);
+                suspects.keys().copied().collect()
+            };
+            if addresses.is_empty() {
+                self.suspected.notified().await;
+                continue;
+            }
+            let checks = addresses.into_iter().map(|address| self.check(address));
+            futures::future::join_all(checks).await;
+            sleep(CHECK_PAUSE).await;
+        }
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_resolv_conf() {
-        let text = "# x\nnameserver 10.0.0.2\nsearch a.b\nnameserver 10.43.0.10\n nameserver ::1\noptions ndots:5\nnameserver nonsense\n";
-        let own = ["10.43.0.10".parse().unwrap()];
-        let found: Vec<String> = upstreams_from(text, &own)
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        assert_eq!(found, ["10.0.0.2:53", "[::1]:53"]);
+    /// Any response counts, whatever its code.
+    async fn check(&self, address: SocketAddr) {
+        let root = Question::new(Name::root(), RecordType::NS);
+        if let Ok(Ok(_)) = timeout(CHECK_TIMEOUT, exchange(&root, address, Transport::Udp)).await {
+            return self.clear(address);
+        }
+        self.metrics.check_failed(address);
+        if let Some(suspect) = self.suspects.lock().get_mut(&address) {
+            suspect.fails = suspect.fails.saturating_add(1);
+            if suspect.fails == MAX_FAILS {
+                tracing::warn!(%address, "an upstream nameserver does not respond");
+            }
+        }
     }
 }

@@ -1,18 +1,33 @@
 //! The cluster's DNS server: one process on every machine, answering for that machine's pods.
 //!
-//! It follows the Kubernetes DNS specification (schema version 1.1.0) for names under the cluster
-//! domain and passes everything else to the machine's own resolvers. It outlives the node daemon,
-//! goes on with the last known state when no server can be reached, and binds with SO_REUSEPORT so
-//! that a successor can take over without a gap. `zone` decides; `source` and `server` do.
+//! It follows the Kubernetes DNS specification (schema version 1.1.0) for names under the cluster domain, and CoreDNS's default
+//! configuration for the rest. It outlives the node daemon, goes on with the last known state when no server can be reached, and
+//! binds with SO_REUSEPORT so that a successor can take over without a gap.
+//!
+//! A query passes `server` (sockets), `message` (parsing), `lookup` (local names), then `cache` and `forward`; `resolver` joins them.
 
+mod cache;
 mod forward;
+mod hosts;
+mod lookup;
+mod message;
+mod metrics;
+mod quota;
+mod resolver;
 mod server;
+mod settings;
 mod socket;
 mod source;
 mod tasks;
+#[cfg(test)]
+mod tests;
 mod zone;
 
-pub use forward::upstreams_from;
+pub use forward::Nameservers;
+pub use lookup::{Lookup, View};
+pub use message::{Reply, Request, Transport};
 pub use server::{DnsConfig, DnsError, run};
+pub use settings::{CONFIG_MAP, Settings};
 pub use socket::listener;
+pub use source::Status;
 pub use zone::{Answer, Asked, Data, Zone};

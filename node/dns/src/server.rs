@@ -1,307 +1,255 @@
-//! The sockets and the request handler.
+//! The server's start and end, and its sockets: DNS over UDP and TCP, and the metrics endpoint.
 
+use std::convert::Infallible;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::{A, AAAA, CNAME, PTR, SOA, SRV, TXT};
-use hickory_proto::rr::{Name, RData, Record, RecordType};
-use hickory_server::net::runtime::Time;
-use hickory_server::net::xfer::Protocol;
-use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo, Server};
-use hickory_server::zone_handler::MessageResponseBuilder;
+use caravel_exporter::MetricsError;
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::service::service_fn;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
-use crate::forward::forward;
-use crate::socket;
-use crate::source::{Current, follow};
-use crate::tasks;
-use crate::zone::{Answer, Asked, Data};
+use crate::forward::{Nameservers, read_frame, write_frame};
+use crate::lookup::View;
+use crate::message::{MAX_DATAGRAM, Transport};
+use crate::metrics::Metrics;
+use crate::quota::Quota;
+use crate::resolver::{Progress, Resolver};
+use crate::source::Status;
+use crate::{socket, source, tasks};
 
-/// Seconds an answer may be kept: as CoreDNS' kubernetes plugin.
-const TTL: u32 = 5;
-/// The largest answer over UDP, for clients that say they take it.
-const LARGEST: u16 = 4096;
-/// An idle TCP client is let go after this time.
-const TCP_PATIENCE: Duration = Duration::from_secs(10);
+/// A TCP client has this long for each query, and to take each response.
+const TCP_TIMEOUT: Duration = Duration::from_secs(10);
+/// At the end, queries that wait for a nameserver get this long.
+const DRAIN: Duration = Duration::from_secs(2);
+/// After an error such as a lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// What the server needs to know.
 #[derive(Clone)]
 pub struct DnsConfig {
     /// Where to listen, UDP and TCP. An address need not be there yet.
     pub listen: Vec<SocketAddr>,
+    /// Where to serve `/metrics`.
+    pub metrics: Option<SocketAddr>,
     /// The cluster's domain, as `cluster.local`.
     pub domain: String,
-    /// Who is asked about other names.
-    pub upstreams: Vec<SocketAddr>,
-    /// Where Services and EndpointSlices are read.
+    /// For all other names.
+    pub nameservers: Nameservers,
     pub client: kube::Client,
+    /// Another process still serves, so this one listens only once it knows the cluster.
+    pub has_predecessor: bool,
 }
 
 /// Why the server cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum DnsError {
-    /// An address cannot be listened on.
-    #[error("listen on {address}: {source}; is another DNS server there?")]
+    #[error(
+        "listen on {address}: {source}; stop the program that has this port, or set {flag} to a free one"
+    )]
     Listen {
-        /// The address.
         address: SocketAddr,
-        /// What the system said.
-        source: std::io::Error,
+        flag: &'static str,
+        source: io::Error,
     },
-    /// The server ended by itself.
-    #[error("the DNS server ended: {0}")]
-    Ended(String),
+    #[error(transparent)]
+    Metrics(#[from] MetricsError),
 }
 
 /// Serves until `shutdown` is done.
 ///
 /// # Errors
 /// When an address cannot be listened on.
-pub async fn run(config: DnsConfig, shutdown: impl Future<Output = ()>) -> Result<(), DnsError> {
-    let current = Current::default();
-    let handler = Handler {
-        current: current.clone(),
-        domain: config.domain.clone(),
-        upstreams: config.upstreams.clone(),
+pub async fn run(
+    config: DnsConfig,
+    status: &watch::Sender<Status>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), DnsError> {
+    let resolver = Arc::new(Resolver::new(View::new(&config.domain), Metrics::new()?));
+    let own: Vec<IpAddr> = config.listen.iter().map(SocketAddr::ip).collect();
+    let listed = watch::Sender::default();
+    let end = CancellationToken::new();
+    let background = async {
+        tokio::join!(
+            source::follow_nameservers(&config.nameservers, &own, &resolver, status),
+            source::follow_cluster(
+                config.client.clone(),
+                &config.domain,
+                &resolver,
+                &listed,
+                status
+            ),
+            resolver.forwarder.check_health(),
+        )
     };
-    let mut server = Server::new(handler);
-    for address in &config.listen {
-        let listen = |source| DnsError::Listen {
-            address: *address,
+    let serve = async {
+        let listing = end.run_until_cancelled(source::until_listed(&listed));
+        if config.has_predecessor && listing.await.is_none() {
+            return Ok(());
+        }
+        let mut servers = listen(&config, &resolver, &end)?;
+        status.send_modify(|status| status.is_listening = true);
+        while servers.join_next().await.is_some() {}
+        Ok(())
+    };
+    let deadline = async {
+        shutdown.await;
+        end.cancel();
+        sleep(DRAIN).await;
+    };
+    tokio::select! {
+        biased;
+        _ = Box::pin(background) => Ok(()),
+        () = deadline => Ok(()),
+        served = serve => served,
+    }
+}
+
+fn listen(
+    config: &DnsConfig,
+    resolver: &Arc<Resolver>,
+    end: &CancellationToken,
+) -> Result<JoinSet<()>, DnsError> {
+    let failed = |address, flag| {
+        move |source| DnsError::Listen {
+            address,
+            flag,
             source,
-        };
-        server.register_socket(socket::udp(*address).map_err(listen)?);
-        let tcp = socket::listener(*address).map_err(listen)?;
-        server.register_listener(tcp, TCP_PATIENCE, 64);
-    }
-    let following = tasks::follow(follow(config.client, config.domain, current));
-    let ended = tokio::select! {
-        () = shutdown => server.shutdown_gracefully().await,
-        ended = server.block_until_done() => ended,
+        }
     };
-    following.abort();
-    ended.map_err(|error| DnsError::Ended(error.to_string()))
-}
-
-struct Handler {
-    current: Current,
-    domain: String,
-    upstreams: Vec<SocketAddr>,
-}
-
-/// A response about to be sent.
-#[derive(Default)]
-struct Reply {
-    code: Option<ResponseCode>,
-    authoritative: bool,
-    truncated: bool,
-    answers: Vec<Record>,
-    authorities: Vec<Record>,
-}
-
-impl Reply {
-    /// Drops records until the answer fits. The library's own truncation leaves half a record behind the last whole one.
-    fn fit(&mut self, room: usize) {
-        // The question shares its name with the first record: it and the OPT record add so many bytes.
-        const BESIDE: usize = 6 + 11;
-        while self.answers.len() > 1 {
-            let mut message = Message::query();
-            message.answers.clone_from(&self.answers);
-            message.authorities.clone_from(&self.authorities);
-            let size = message
-                .to_vec()
-                .map_or(usize::MAX, |bytes| bytes.len() + BESIDE);
-            if size <= room {
-                return;
-            }
-            self.truncated = true;
-            self.authorities.clear();
-            self.answers.truncate(self.answers.len() * room / size);
-        }
-    }
-}
-
-#[async_trait::async_trait]
-impl RequestHandler for Handler {
-    async fn handle_request<R: ResponseHandler, T: Time>(
-        &self,
-        request: &Request,
-        mut out: R,
-    ) -> ResponseInfo {
-        let mut reply = self.reply(request).await;
-        let mut edns = Edns::new();
-        edns.set_max_payload(request.max_payload().min(LARGEST));
-        if request.protocol() == Protocol::Udp {
-            reply.fit(usize::from(edns.max_payload()));
-        }
-        let mut metadata = Metadata::response_from_request(&request.metadata);
-        metadata.response_code = reply.code.unwrap_or(ResponseCode::NoError);
-        metadata.authoritative = reply.authoritative;
-        metadata.truncation = reply.truncated;
-        metadata.recursion_available = true;
-        let mut builder = MessageResponseBuilder::from_message_request(request);
-        if request.edns.is_some() {
-            builder.edns(&edns);
-        }
-        let response = builder.build(
-            metadata,
-            reply.answers.iter(),
-            reply.authorities.iter(),
-            std::iter::empty(),
-            std::iter::empty(),
+    let mut servers = JoinSet::new();
+    for &address in &config.listen {
+        let udp = socket::udp(address).map_err(failed(address, "--dns-port"))?;
+        let tcp = socket::listener(address).map_err(failed(address, "--dns-port"))?;
+        tasks::start(&mut servers, serve_udp(udp, resolver.clone(), end.clone()));
+        let resolver = resolver.clone();
+        let serve = move |stream, client| serve_tcp(stream, client, resolver.clone());
+        tasks::start(
+            &mut servers,
+            accept(tcp, Quota::new(1000, 200), serve, end.clone()),
         );
-        match out.send_response(response).await {
-            Ok(info) => info,
-            Err(error) => {
-                tracing::debug!(%error, "cannot answer");
-                let mut failed =
-                    Metadata::new(request.metadata.id, MessageType::Response, OpCode::Query);
-                failed.response_code = ResponseCode::ServFail;
-                hickory_proto::op::Header {
-                    metadata: failed,
-                    counts: Default::default(),
-                }
-                .into()
+    }
+    if let Some(address) = config.metrics {
+        let tcp = socket::listener(address).map_err(failed(address, "--dns-metrics-port"))?;
+        let resolver = resolver.clone();
+        let serve = move |stream, _| serve_metrics(stream, resolver.clone());
+        tasks::start(
+            &mut servers,
+            accept(tcp, Quota::new(32, 4), serve, end.clone()),
+        );
+    }
+    Ok(servers)
+}
+
+/// Answers in this task whatever needs no waiting. After `end` it goes on while queries wait: an open socket keeps getting its share
+/// of the datagrams.
+async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, end: CancellationToken) {
+    let socket = Arc::new(socket);
+    let mut buffer = vec![0; MAX_DATAGRAM.into()];
+    let mut waiting = JoinSet::new();
+    let mut is_ending = false;
+    let mut ended = Box::pin(end.cancelled());
+    while !is_ending || !waiting.is_empty() {
+        let (length, client) = tokio::select! {
+            biased;
+            received = socket.recv_from(&mut buffer) => match received {
+                Ok(received) => received,
+                Err(_) => continue,
+            },
+            Some(_) = waiting.join_next() => continue,
+            () = &mut ended, if !is_ending => {
+                is_ending = true;
+                continue;
+            }
+        };
+        match resolver.begin(&buffer[..length], client.ip(), Transport::Udp) {
+            Progress::Ignored => {}
+            // Never waits: a client that has gone must not hold up the others.
+            Progress::Answered(response) => drop(send(&socket, &response, client)),
+            Progress::Waiting(query) => {
+                let (socket, resolver) = (socket.clone(), resolver.clone());
+                tasks::start(&mut waiting, async move {
+                    drop(send(&socket, &resolver.finish(query).await, client));
+                });
             }
         }
     }
 }
 
-impl Handler {
-    async fn reply(&self, request: &Request) -> Reply {
-        let failed = |code| Reply {
-            code: Some(code),
-            ..Reply::default()
+fn send(socket: &UdpSocket, response: &[u8], client: SocketAddr) -> io::Result<usize> {
+    socket2::SockRef::from(socket).send_to(response, &client.into())
+}
+
+async fn accept<F: Future<Output = Option<()>> + Send + 'static>(
+    listener: TcpListener,
+    quota: Quota,
+    serve: impl Fn(TcpStream, IpAddr) -> F,
+    end: CancellationToken,
+) {
+    let mut connections = JoinSet::new();
+    while let Some(accepted) = end.run_until_cancelled(listener.accept()).await {
+        let Ok((stream, client)) = accepted else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
         };
-        if request.metadata.op_code != OpCode::Query {
-            return failed(ResponseCode::NotImp);
-        }
-        let Ok(info) = request.request_info() else {
-            return failed(ResponseCode::FormErr);
-        };
-        let question = Name::from(info.query.name().clone());
-        let name = question.to_ascii().trim_end_matches('.').to_lowercase();
-        let stream = request.protocol() != Protocol::Udp;
-        let Some(zone) = self.current.get() else {
-            // Nothing is known of the cluster yet: its names must not be denied, the others can be had.
-            return match name.ends_with(&self.domain) {
-                true => failed(ResponseCode::ServFail),
-                false => self.pass_on(request.as_slice(), stream).await,
-            };
-        };
-        match zone.answer(&name, asked(info.query.query_type())) {
-            Answer::NotOurs => self.pass_on(request.as_slice(), stream).await,
-            Answer::Found(data) => {
-                let mut answers: Vec<Record> =
-                    data.iter().filter_map(|d| record(&question, d)).collect();
-                if let [Data::Cname(target)] = &data[..] {
-                    answers.extend(self.chase(target, info.query.query_type()).await);
-                }
-                Reply {
-                    authoritative: true,
-                    answers,
-                    ..Reply::default()
-                }
-            }
-            Answer::NoData => Reply {
-                authoritative: true,
-                authorities: self.soa(),
-                ..Reply::default()
-            },
-            Answer::NoName => Reply {
-                code: Some(ResponseCode::NXDomain),
-                authoritative: true,
-                authorities: self.soa(),
-                ..Reply::default()
-            },
+        if let Some(permit) = quota.acquire(client.ip()) {
+            let serving = serve(stream, client.ip());
+            tasks::start(&mut connections, async move {
+                serving.await;
+                drop(permit);
+            });
         }
     }
+    drop(listener);
+    while connections.join_next().await.is_some() {}
+}
 
-    async fn pass_on(&self, question: &[u8], stream: bool) -> Reply {
-        match forward(question, &self.upstreams, stream).await {
-            Ok(message) => Reply {
-                code: Some(message.metadata.response_code),
-                authoritative: false,
-                truncated: message.metadata.truncation,
-                answers: message.answers,
-                authorities: message.authorities,
-            },
-            Err(error) => {
-                tracing::debug!(%error, "no resolver answered");
-                Reply {
-                    code: Some(ResponseCode::ServFail),
-                    ..Reply::default()
-                }
-            }
-        }
-    }
-
-    /// Addresses behind an ExternalName, so that simple clients need not ask again.
-    async fn chase(&self, target: &str, kind: RecordType) -> Vec<Record> {
-        let Ok(name) = Name::from_ascii(format!("{target}.")) else {
-            return vec![];
+async fn serve_tcp(mut stream: TcpStream, client: IpAddr, resolver: Arc<Resolver>) -> Option<()> {
+    stream.set_nodelay(true).ok()?;
+    loop {
+        let query = timeout(TCP_TIMEOUT, read_frame(&mut stream))
+            .await
+            .ok()?
+            .ok()?;
+        let response = match resolver.begin(&query, client, Transport::Tcp) {
+            Progress::Ignored => return None,
+            Progress::Answered(response) => response,
+            Progress::Waiting(query) => resolver.finish(query).await,
         };
-        if let Some(zone) = self.current.get()
-            && let Answer::Found(data) = zone.answer(&target.to_lowercase(), asked(kind))
-        {
-            return data.iter().filter_map(|d| record(&name, d)).collect();
-        }
-        let mut message = Message::query();
-        message.metadata.recursion_desired = true;
-        message.add_query(Query::query(name, kind));
-        match message.to_vec() {
-            Ok(bytes) => self.pass_on(&bytes, false).await.answers,
-            Err(_) => vec![],
-        }
-    }
-
-    /// The record that tells how long a denial may be kept.
-    fn soa(&self) -> Vec<Record> {
-        let name = |text: String| Name::from_ascii(text);
-        let (Ok(zone), Ok(server), Ok(mail)) = (
-            name(format!("{}.", self.domain)),
-            name(format!("ns.dns.{}.", self.domain)),
-            name(format!("hostmaster.{}.", self.domain)),
-        ) else {
-            return vec![];
-        };
-        vec![Record::from_rdata(
-            zone,
-            TTL,
-            RData::SOA(SOA::new(server, mail, 1, 7200, 1800, 86400, TTL)),
-        )]
+        timeout(TCP_TIMEOUT, write_frame(&mut stream, &response))
+            .await
+            .ok()?
+            .ok()?;
     }
 }
 
-fn asked(kind: RecordType) -> Asked {
-    match kind {
-        RecordType::A => Asked::A,
-        RecordType::AAAA => Asked::Aaaa,
-        RecordType::SRV => Asked::Srv,
-        RecordType::PTR => Asked::Ptr,
-        RecordType::TXT => Asked::Txt,
-        RecordType::CNAME => Asked::Cname,
-        _ => Asked::Other,
-    }
-}
-
-fn record(name: &Name, data: &Data) -> Option<Record> {
-    let full = |text: &str| Name::from_ascii(format!("{text}.")).ok();
-    let data = match data {
-        Data::A(ip) => RData::A(A(*ip)),
-        Data::Aaaa(ip) => RData::AAAA(AAAA(*ip)),
-        Data::Cname(target) => RData::CNAME(CNAME(full(target)?)),
-        Data::Ptr(target) => RData::PTR(PTR(full(target)?)),
-        Data::Srv { port, target } => RData::SRV(SRV::new(0, 100, *port, full(target)?)),
-        Data::Txt(text) => RData::TXT(TXT::new(vec![text.clone()])),
-    };
-    Some(Record::from_rdata(name.clone(), TTL, data))
-}
-
-/// Addresses that a server with this configuration answers on itself.
-impl DnsConfig {
-    /// The addresses listened on, without their ports.
-    pub fn own_addresses(&self) -> Vec<IpAddr> {
-        self.listen.iter().map(SocketAddr::ip).collect()
-    }
+async fn serve_metrics(stream: TcpStream, resolver: Arc<Resolver>) -> Option<()> {
+    let page = service_fn(move |request: hyper::Request<Incoming>| {
+        let (status, body) = match request.uri().path() {
+            "/metrics" => match resolver.metrics.text(|kind| resolver.cached(kind)) {
+                Ok(text) => (StatusCode::OK, text),
+                Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string().into()),
+            },
+            _ => (StatusCode::NOT_FOUND, Vec::new()),
+        };
+        let mut response = Response::new(Full::new(Bytes::from(body)));
+        *response.status_mut() = status;
+        let text = HeaderValue::from_static(caravel_exporter::TEXT);
+        response.headers_mut().insert(CONTENT_TYPE, text);
+        std::future::ready(Ok::<_, Infallible>(response))
+    });
+    let connection = hyper::server::conn::http1::Builder::new()
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), page);
+    timeout(TCP_TIMEOUT, connection).await.ok()?.ok()
 }

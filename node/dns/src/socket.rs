@@ -9,9 +9,15 @@ use tokio::net::{TcpListener, UdpSocket};
 
 /// Connections that wait to be taken.
 const BACKLOG: i32 = 128;
+/// Bytes, for a burst of datagrams.
+const BUFFER: usize = 1 << 20;
 
 pub(crate) fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
-    UdpSocket::from_std(bound(address, Type::DGRAM)?.into())
+    let socket = bound(address, Type::DGRAM)?;
+    // The kernel grants at most `net.core.rmem_max`.
+    socket.set_recv_buffer_size(BUFFER)?;
+    socket.set_send_buffer_size(BUFFER)?;
+    UdpSocket::from_std(socket.into())
 }
 
 /// Listens on `address`.

@@ -1,57 +1,165 @@
-//! Follows Services and EndpointSlices and keeps the zone current.
+//! Keeps the resolver's view current: Services and EndpointSlices, Nodes, the ConfigMap, and the node's `resolv.conf`.
+//!
+//! Lost connections are retried with growing delays; meanwhile the view stays as it was.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_client::Api;
+use caravel_net::node;
 use futures::StreamExt;
-use k8s_openapi::api::core::v1::Service;
+use futures::stream::BoxStream;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::runtime::watcher;
+use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, reflector};
-use parking_lot::RwLock;
-use tokio::time::sleep;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
+use crate::forward::Nameservers;
+use crate::hosts::Hosts;
+use crate::resolver::Resolver;
+use crate::settings::{CONFIG_MAP, Settings};
 use crate::zone::Zone;
 
 /// Changes that come within this time are taken in one go.
 const GATHER: Duration = Duration::from_millis(20);
+const RESOLV_CONF_PERIOD: Duration = Duration::from_secs(2);
+/// Servers of release 0.3.0 do not let a node read the ConfigMap.
+const SETTINGS_WITHIN: Duration = Duration::from_secs(3);
 
-/// The zone as it is now; none until the cluster has been listed once.
-#[derive(Clone, Default)]
-pub(crate) struct Current(Arc<RwLock<Option<Arc<Zone>>>>);
+/// What the server's keeper needs to know of it.
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    pub is_listening: bool,
+    /// The parts of the ConfigMap that were left out.
+    pub invalid_settings: Vec<String>,
+    /// The lines of `resolv.conf` that were.
+    pub ignored_nameservers: Vec<String>,
+}
 
-impl Current {
-    pub(crate) fn get(&self) -> Option<Arc<Zone>> {
-        self.0.read().clone()
+/// Which sources have been listed once.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Listed {
+    zone: bool,
+    nodes: bool,
+    settings: bool,
+}
+
+pub(crate) async fn until_listed(listed: &watch::Sender<Listed>) {
+    let mut listed = listed.subscribe();
+    drop(listed.wait_for(|listed| listed.zone && listed.nodes).await);
+    drop(timeout(SETTINGS_WITHIN, listed.wait_for(|listed| listed.settings)).await);
+}
+
+/// Never returns.
+pub(crate) async fn follow_cluster(
+    client: kube::Client,
+    domain: &str,
+    resolver: &Resolver,
+    listed: &watch::Sender<Listed>,
+    status: &watch::Sender<Status>,
+) {
+    let zone = follow_zone(client.clone(), domain, |zone| {
+        resolver.view.write().zone = Some(Arc::new(zone));
+        listed.send_modify(|listed| listed.zone = true);
+    });
+    let nodes = Api::<Node>::all(client.clone()).watcher(watcher::Config::default());
+    let addresses = |node: &Node| node::addresses(node, "InternalIP");
+    let nodes = follow(nodes, addresses, |all| {
+        let mut hosts = Hosts::default();
+        for (name, addresses) in all {
+            addresses.iter().for_each(|ip| hosts.add(name, *ip));
+        }
+        resolver.view.write().nodes = Arc::new(hosts);
+        listed.send_modify(|listed| listed.nodes = true);
+    });
+    let (namespace, name) = CONFIG_MAP;
+    let only = watcher::Config::default().fields(&format!("metadata.name={name}"));
+    let maps = Api::<ConfigMap>::namespaced(client, namespace).watcher(only);
+    let parse = |map: &ConfigMap| Settings::parse(&map.data.clone().unwrap_or_default());
+    let settings = follow(maps, parse, |all| {
+        let settings = all.get(name).cloned().unwrap_or_default();
+        for problem in &settings.problems {
+            tracing::warn!("ConfigMap {namespace}/{name}: {problem}");
+        }
+        status.send_modify(|status| status.invalid_settings.clone_from(&settings.problems));
+        resolver.view.write().settings = Arc::new(settings);
+        resolver.flush();
+        listed.send_modify(|listed| listed.settings = true);
+    });
+    tokio::join!(zone, nodes, settings);
+}
+
+/// Keeps only what `reduce` takes of each object, by name, and publishes all of it whenever that changes.
+async fn follow<K: kube::Resource + Send + 'static, T: PartialEq>(
+    events: BoxStream<'static, watcher::Result<Event<K>>>,
+    reduce: impl Fn(&K) -> T,
+    publish: impl Fn(&BTreeMap<String, T>),
+) {
+    let name = |object: &K| object.meta().name.clone().unwrap_or_default();
+    let mut events = events.default_backoff().boxed();
+    let mut current = BTreeMap::new();
+    let mut listing = BTreeMap::new();
+    let mut is_failing = false;
+    while let Some(event) = events.next().await {
+        let is_changed = match event {
+            Ok(Event::Init) => {
+                listing.clear();
+                false
+            }
+            Ok(Event::InitApply(object)) => {
+                listing.insert(name(&object), reduce(&object));
+                false
+            }
+            Ok(Event::InitDone) => {
+                current = std::mem::take(&mut listing);
+                is_failing = false;
+                true
+            }
+            Ok(Event::Apply(object)) => {
+                let old = current.insert(name(&object), reduce(&object));
+                old.as_ref() != current.get(&name(&object))
+            }
+            Ok(Event::Delete(object)) => current.remove(&name(&object)).is_some(),
+            Err(error) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    tracing::warn!(%error, "watch interrupted");
+                }
+                false
+            }
+        };
+        if is_changed {
+            publish(&current);
+        }
     }
 }
 
-/// Runs for ever. Lost connections are taken up again with growing delays; meanwhile the zone stays as it was.
-pub(crate) async fn follow(client: kube::Client, domain: String, current: Current) {
+async fn follow_zone(client: kube::Client, domain: &str, publish: impl Fn(Zone)) {
     let (services, service_writer) = reflector::store::<Service>();
     let (slices, slice_writer) = reflector::store::<EndpointSlice>();
-    let watch = || watcher::Config::default();
     let mut service_events = Api::all(client.clone())
-        .watcher(watch())
+        .watcher(watcher::Config::default())
         .default_backoff()
         .reflect(service_writer)
         .boxed();
     let mut slice_events = Api::all(client)
-        .watcher(watch())
+        .watcher(watcher::Config::default())
         .default_backoff()
         .reflect(slice_writer)
         .boxed();
-    let mut listed = (false, false);
+    let mut has_services = false;
+    let mut has_slices = false;
     loop {
-        let done = |event: &watcher::Event<_>| matches!(event, watcher::Event::InitDone);
         tokio::select! {
             Some(event) = service_events.next() => match event {
-                Ok(event) => listed.0 |= done_service(&event),
+                Ok(event) => has_services |= matches!(event, Event::InitDone),
                 Err(error) => { tracing::warn!(%error, "cannot watch services"); continue }
             },
             Some(event) = slice_events.next() => match event {
-                Ok(event) => listed.1 |= done(&event),
+                Ok(event) => has_slices |= matches!(event, Event::InitDone),
                 Err(error) => { tracing::warn!(%error, "cannot watch endpoint slices"); continue }
             },
             else => return,
@@ -62,22 +170,41 @@ pub(crate) async fn follow(client: kube::Client, domain: String, current: Curren
         loop {
             tokio::select! {
                 () = &mut pause => break,
-                Some(event) = service_events.next() => listed.0 |= event.is_ok_and(|e| done_service(&e)),
-                Some(event) = slice_events.next() => listed.1 |= event.is_ok_and(|e| done(&e)),
+                Some(event) = service_events.next() => has_services |= matches!(event, Ok(Event::InitDone)),
+                Some(event) = slice_events.next() => has_slices |= matches!(event, Ok(Event::InitDone)),
             }
         }
-        if listed == (true, true) {
+        if has_services && has_slices {
             let (services, slices) = (services.state(), slices.state());
-            let zone = Zone::build(
-                &domain,
+            publish(Zone::build(
+                domain,
                 services.iter().map(AsRef::as_ref),
                 slices.iter().map(AsRef::as_ref),
-            );
-            *current.0.write() = Some(Arc::new(zone));
+            ));
         }
     }
 }
 
-fn done_service(event: &watcher::Event<Service>) -> bool {
-    matches!(event, watcher::Event::InitDone)
+/// Never returns. `own` are the addresses of this server.
+pub(crate) async fn follow_nameservers(
+    source: &Nameservers,
+    own: &[IpAddr],
+    resolver: &Resolver,
+    status: &watch::Sender<Status>,
+) {
+    let mut last = None;
+    loop {
+        let found = source.read(own);
+        if last.as_ref() != Some(&found) {
+            let (addresses, ignored) = &found;
+            tracing::info!(?addresses, "forwarding external names");
+            for line in ignored {
+                tracing::warn!("resolv.conf: {line:?} is not a usable nameserver");
+            }
+            status.send_modify(|status| status.ignored_nameservers.clone_from(ignored));
+            resolver.set_nameservers(addresses.clone());
+            last = Some(found);
+        }
+        sleep(RESOLV_CONF_PERIOD).await;
+    }
 }

@@ -1,7 +1,9 @@
-//! The one background task: following the cluster. Its handle is held by `run`, which ends it.
+//! The only place of this crate where tasks begin. Each belongs to a `JoinSet`, which ends it.
 
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
-pub(crate) fn follow(work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-    tokio::spawn(work)
+/// Also reaps the tasks that have finished.
+pub(crate) fn start(set: &mut JoinSet<()>, work: impl Future<Output = ()> + Send + 'static) {
+    while set.try_join_next().is_some() {}
+    set.spawn(work);
 }

@@ -320,7 +320,7 @@ fn found_if(is: bool, records: impl FnOnce() -> Vec<Data>) -> Answer {
     }
 }
 
-fn addresses(ips: &[IpAddr], asked: Asked) -> Answer {
+pub(crate) fn addresses(ips: &[IpAddr], asked: Asked) -> Answer {
     let records: Vec<Data> = ips
         .iter()
         .filter_map(|ip| match (ip, asked) {
@@ -355,7 +355,7 @@ fn undashed(label: &str) -> Option<IpAddr> {
 }
 
 /// The address that a name under `in-addr.arpa` or `ip6.arpa` asks about.
-fn reverse(name: &str) -> Option<IpAddr> {
+pub(crate) fn reverse(name: &str) -> Option<IpAddr> {
     if let Some(rest) = name.strip_suffix(".in-addr.arpa") {
         let parts: Vec<&str> = rest.rsplit('.').collect();
         return (parts.len() == 4)

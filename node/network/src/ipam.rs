@@ -35,6 +35,8 @@ pub struct Ipam {
     dir: PathBuf,
     taken: BTreeMap<String, IpAddr>,
     last: IpAddr,
+    /// Held for a moment by the probe of the network, and not stored.
+    reserved: Vec<IpAddr>,
 }
 
 impl Ipam {
@@ -68,6 +70,7 @@ impl Ipam {
             dir: dir.to_owned(),
             taken,
             last,
+            reserved: Vec::new(),
         })
     }
 
@@ -76,15 +79,36 @@ impl Ipam {
         if let Some(ip) = self.taken.get(uid) {
             return Ok(*ip);
         }
-        let ip = next_free(self.ranges, self.last, |ip| {
-            self.taken.values().any(|t| *t == ip)
-        })
-        .ok_or(IpamError::Exhausted(self.ranges.primary()))?;
+        let ip = in_turn(self.ranges, self.last)
+            .find(|ip| !self.is_used(*ip))
+            .ok_or(IpamError::Exhausted(self.ranges.primary()))?;
         let path = self.dir.join(uid);
         std::fs::write(&path, ip.to_string()).map_err(|source| IpamError::Io { path, source })?;
         self.taken.insert(uid.to_owned(), ip);
         self.last = ip;
         Ok(ip)
+    }
+
+    fn is_used(&self, ip: IpAddr) -> bool {
+        self.reserved.contains(&ip) || self.taken.values().any(|taken| *taken == ip)
+    }
+
+    /// Sets aside the two highest free addresses, if that leaves one for a pod. Replaces an earlier reservation.
+    pub(crate) fn reserve(&mut self) -> Option<[IpAddr; 2]> {
+        self.unreserve();
+        let first = gateway(self.ranges.primary());
+        let mut free = in_turn(self.ranges, first)
+            .rev()
+            .filter(|ip| !self.is_used(*ip));
+        let pair = [free.next()?, free.next()?];
+        free.next()?;
+        drop(free);
+        self.reserved = pair.into();
+        Some(pair)
+    }
+
+    pub(crate) fn unreserve(&mut self) {
+        self.reserved.clear();
     }
 
     /// Gives the pod's address back. Unknown pods are no error.
@@ -134,15 +158,14 @@ pub fn second_ip(ranges: Cidrs, ip: IpAddr) -> Option<IpAddr> {
     Some(nth(secondary, offset)).filter(|it| primary.contains(&ip) && secondary.contains(it))
 }
 
-fn next_free(ranges: Cidrs, last: IpAddr, taken: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+/// Every address that a pod may have, beginning after `last`.
+fn in_turn(ranges: Cidrs, last: IpAddr) -> impl DoubleEndedIterator<Item = IpAddr> {
     let span = |range: IpNet| number(range.broadcast()) - number(range.network());
     // Short IPv6 addresses are easier to read, and no node runs more pods.
-    let end = ranges.iter().map(span).min()?.min(0xffff);
-    let count = end.checked_sub(2).filter(|n| *n > 0)?;
+    let end = ranges.iter().map(span).fold(0xffff, u128::min);
+    let count = end.saturating_sub(2);
     let start = (number(last) - number(ranges.primary().network())).saturating_sub(1);
-    (0..count)
-        .map(|i| nth(ranges.primary(), 2 + (start + i) % count))
-        .find(|ip| !taken(*ip))
+    (0..count).map(move |i| nth(ranges.primary(), 2 + (start + i) % count))
 }
 
 #[cfg(test)]

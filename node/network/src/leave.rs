@@ -30,7 +30,7 @@ pub async fn leave(bridge: &str, dns: Option<IpAddr>) -> Result<(), NetworkError
     if let Some(dns) = dns {
         links.remove_local_address(dns).await?;
     }
-    crate::forward::remove();
+    crate::firewall::remove();
     // It fails where there is no such table.
     let policy = crate::policy::TABLE;
     for (family, table) in [

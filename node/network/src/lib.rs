@@ -7,7 +7,7 @@
 //! Service translation can be undone on the way back without bridge netfilter.
 
 pub mod announce;
-pub mod forward;
+pub mod firewall;
 pub mod ipam;
 mod leave;
 pub mod links;
@@ -16,6 +16,7 @@ mod monitor;
 pub mod netns;
 pub mod pods;
 pub mod policy;
+pub mod probe;
 pub mod routes;
 pub mod services;
 mod syntax;

@@ -3,6 +3,7 @@
 //! Every function is idempotent: what is already as asked is left alone.
 
 mod drift;
+mod host_routes;
 mod routing;
 mod survey;
 mod vxlan;
@@ -19,6 +20,7 @@ use rtnetlink::packet_route::address::{
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
+pub use host_routes::Overlap;
 pub use survey::Interface;
 
 /// A netlink operation that failed, and what it was for.

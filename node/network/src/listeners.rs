@@ -14,9 +14,24 @@ const TABLES: [(&str, &str, &str); 4] = [
     ("udp6", "UDP", "07"),
 ];
 
-/// The ports that are open on one of `addresses`, or on all, by a socket whose inode is not `ignored`.
-pub fn ports(addresses: &[IpAddr], ignored: &BTreeSet<u64>) -> BTreeSet<Port> {
-    let mut ports = BTreeSet::new();
+/// Each open port with its address, which is unspecified for all of them.
+#[derive(Clone, Debug, Default)]
+pub struct Listeners(pub BTreeSet<(IpAddr, Port)>);
+
+impl Listeners {
+    /// The ports that are open on one of `addresses`, or on all.
+    pub fn ports(&self, addresses: &[IpAddr]) -> BTreeSet<Port> {
+        let open = self
+            .0
+            .iter()
+            .filter(|(ip, _)| ip.is_unspecified() || addresses.contains(ip));
+        open.map(|(_, port)| *port).collect()
+    }
+}
+
+/// Without the sockets whose inodes are `ignored`.
+pub fn read(ignored: &BTreeSet<u64>) -> Listeners {
+    let mut found = BTreeSet::new();
     for (table, protocol, open) in TABLES {
         // A kernel without IPv6 lacks two of them.
         let Ok(file) = std::fs::File::open(format!("/proc/thread-self/net/{table}")) else {
@@ -27,14 +42,13 @@ pub fn ports(addresses: &[IpAddr], ignored: &BTreeSet<u64>) -> BTreeSet<Port> {
                 // Listeners come first, and a busy machine has many connections after them.
                 Some((_, _, state, _)) if state != open && protocol == "TCP" => break,
                 Some((ip, number, state, inode)) if state == open && !ignored.contains(&inode) => {
-                    let is_hit = ip.is_unspecified() || addresses.contains(&ip);
-                    ports.extend(is_hit.then_some(Port { protocol, number }));
+                    found.insert((ip, Port { protocol, number }));
                 }
                 _ => {}
             }
         }
     }
-    ports
+    Listeners(found)
 }
 
 /// A socket's address, port, state and inode. The address is written as 32-bit words in the machine's byte order.
@@ -79,8 +93,8 @@ mod tests {
             udp.local_addr().unwrap().port(),
         );
         for port in [Port::tcp(tcp_port), Port::udp(udp_port)] {
-            assert!(ports(&[own], &BTreeSet::new()).contains(&port));
-            assert!(!ports(&[other], &BTreeSet::new()).contains(&port));
+            assert!(read(&BTreeSet::new()).ports(&[own]).contains(&port));
+            assert!(!read(&BTreeSet::new()).ports(&[other]).contains(&port));
         }
     }
 }

@@ -78,6 +78,15 @@ impl Monitor {
         })
     }
 
+    /// Changes to the tables, chains and rules of other programs, iptables-nft among them.
+    pub fn firewall() -> io::Result<Self> {
+        let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
+        Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
+            let ours = ["caravel", crate::policy::TABLE, crate::tunnel::LINK];
+            changes_rules(datagram) && !ours.iter().any(|table| names_table(datagram, table))
+        })
+    }
+
     fn open(
         protocol: SockProtocol,
         groups: &[u32],
@@ -134,6 +143,12 @@ fn renews_lease(datagram: &[u8]) -> bool {
     let is_deprecated = |flags: &u8| u32::from(*flags) & libc::IFA_F_DEPRECATED != 0;
     datagram.get(4..6) == Some(&libc::RTM_NEWADDR.to_ne_bytes())
         && datagram.get(18).is_some_and(is_deprecated)
+}
+
+/// The message types of tables, chains and rules come before those of sets, whose elements a program like fail2ban changes all day.
+fn changes_rules(datagram: &[u8]) -> bool {
+    let kind = datagram.get(4..6).and_then(|bytes| bytes.try_into().ok());
+    kind.is_some_and(|kind| i32::from(u16::from_ne_bytes(kind) & 0xff) <= libc::NFT_MSG_DELRULE)
 }
 
 /// Every nftables notification carries its table's name as attribute 1.

@@ -8,7 +8,17 @@ use std::future::Future;
 use std::io;
 use std::path::Path;
 
-use nix::sched::{CloneFlags, setns};
+use nix::sched::{CloneFlags, setns, unshare};
+
+/// A new network namespace, which lasts as long as the file is open.
+pub(crate) async fn create() -> io::Result<File> {
+    const OWN: &str = "/proc/thread-self/ns/net";
+    let unshared = within(Path::new(OWN), || async {
+        unshare(CloneFlags::CLONE_NEWNET)?;
+        File::open(OWN)
+    });
+    unshared.await?
+}
 
 /// Runs `work` on a fresh thread inside the namespace at `path` and returns its result.
 ///

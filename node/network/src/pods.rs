@@ -68,7 +68,7 @@ pub struct PodNetwork {
     links: Links,
     bridge: AtomicU32,
     mtu: AtomicU32,
-    ipam: Mutex<Ipam>,
+    pub(crate) ipam: Mutex<Ipam>,
 }
 
 impl PodNetwork {
@@ -133,7 +133,12 @@ impl PodNetwork {
         Ok(self.place(ip))
     }
 
-    async fn connect(&self, netns: &Path, uid: &str, ip: IpAddr) -> Result<(), NetworkError> {
+    pub(crate) async fn connect(
+        &self,
+        netns: &Path,
+        uid: &str,
+        ip: IpAddr,
+    ) -> Result<(), NetworkError> {
         let bridge = self.bridge.load(Ordering::Relaxed);
         let mtu = self.mtu.load(Ordering::Relaxed);
         self.links
@@ -158,6 +163,10 @@ impl PodNetwork {
     pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
         // First, so that `repair` leaves the pod alone from here on.
         self.ipam.lock().await.release(uid)?;
+        self.disconnect(uid).await
+    }
+
+    pub(crate) async fn disconnect(&self, uid: &str) -> Result<(), NetworkError> {
         Ok(self.links.remove(&veth_name(uid)).await?)
     }
 
@@ -224,7 +233,7 @@ impl PodNetwork {
     }
 }
 
-fn failed(doing: impl Into<String>) -> impl FnOnce(std::io::Error) -> NetworkError {
+pub(crate) fn failed(doing: impl Into<String>) -> impl FnOnce(std::io::Error) -> NetworkError {
     let doing = doing.into();
     |source| NetworkError::Io { doing, source }
 }

@@ -52,6 +52,28 @@ fn yaml() {
     });
 }
 
+/// Any pod sends queries to cluster DNS.
+#[test]
+fn dns_queries() {
+    use caravel_dns::{Lookup, Request, Transport, View, Zone};
+    let service = json!({"metadata": {"namespace": "n", "name": "s"}, "spec": {"clusterIP": "10.43.0.5", "ports": [{"port": 80}]}});
+    let services = [serde_json::from_value(service).unwrap()];
+    let mut view = View::new("c");
+    view.zone = Some(Zone::build("c", &services, []).into());
+    let seeds: [&[u8]; 2] = [
+        b"ab\x01\0\0\x01\0\0\0\0\0\x01\x01s\x01n\x03svc\x01c\0\0\x21\0\x01\0\0\x29\x10\0\0\0\x80\0\0\x0c\0\x0a\0\x08cookie!!",
+        b"ab\x01\0\0\x01\0\0\0\0\0\0\x015\x010\x0243\x0210\x07in-addr\x04arpa\0\0\x0c\0\x01",
+    ];
+    fuzz("dns-queries", 64, &seeds, |bytes| {
+        if let Some(request) = Request::parse(bytes, Transport::Udp)
+            && let Ok(Lookup::Local(reply)) =
+                request.question().map(|question| view.lookup(question))
+        {
+            assert!(request.respond(reply).len() <= 4096);
+        }
+    });
+}
+
 /// Decoding, defaults, validation, the error's text and the warnings, for several kinds.
 #[test]
 fn objects_of_the_api() {

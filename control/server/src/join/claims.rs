@@ -39,6 +39,10 @@ pub(super) enum Refusal {
     #[error("{0} is not a valid node address: set --node-ip to an address of this machine")]
     NoMachine(IpAddr),
     #[error(
+        "the node's address {0} is inside the cluster's range {1}, so the two networks overlap: set --node-ip to an address outside it, or create the cluster with another cluster-cidr or service-cidr"
+    )]
+    Overlap(IpAddr, IpNet),
+    #[error(
         "{0} is a server's address, and this is not its machine: give this machine's own as --node-ip"
     )]
     ServersAddress(IpAddr),
@@ -90,10 +94,15 @@ pub(super) fn granted(claim: &Claim<'_>, others: &Others) -> Result<Vec<IpAddr>,
         if address.is_loopback() {
             continue;
         }
-        let inside = |network: &IpNet| network.contains(&address);
-        if address.is_unspecified() || address.is_multicast() || others.networks.iter().any(inside)
-        {
+        if address.is_unspecified() || address.is_multicast() {
             return Err(Refusal::NoMachine(address));
+        }
+        if let Some(range) = others
+            .networks
+            .iter()
+            .find(|range| range.contains(&address))
+        {
+            return Err(Refusal::Overlap(address, *range));
         }
         if !at_server && others.servers.contains(&address) {
             return Err(Refusal::ServersAddress(address));
@@ -202,7 +211,7 @@ mod tests {
                 "192.0.2.19",
                 true,
                 "10.43.0.1",
-                refused(Refusal::NoMachine(ip("10.43.0.1"))),
+                refused(Refusal::Overlap(ip("10.43.0.1"), others.networks[1])),
             ),
             (
                 "n9",

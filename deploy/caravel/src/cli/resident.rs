@@ -1,7 +1,35 @@
 //! The flags of the processes that a node's daemon starts.
 
+use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
+use caravel_network::services::DnsPorts;
 use clap::Args;
 use std::path::PathBuf;
+
+#[derive(Args, Debug, Clone)]
+pub struct DnsPortArgs {
+    /// Port on which the node's DNS server listens, on the cluster DNS address. Pods still use port 53.
+    #[arg(long, env = "CARAVEL_DNS_PORT", default_value_t = 6453, value_parser = clap::value_parser!(u16).range(1..))]
+    pub dns_port: u16,
+    /// Port on which it serves its metrics, on the same address. Scrapers still use port 9153.
+    #[arg(long, env = "CARAVEL_DNS_METRICS_PORT", default_value_t = 6454, value_parser = clap::value_parser!(u16).range(1..))]
+    pub dns_metrics_port: u16,
+}
+
+impl DnsPortArgs {
+    /// All three ports are on the cluster DNS address, where the processes would share one without an error.
+    pub fn ports(&self, balancer_port: u16) -> anyhow::Result<DnsPorts> {
+        let (dns, metrics) = (self.dns_port, self.dns_metrics_port);
+        anyhow::ensure!(
+            ![metrics, balancer_port, DNS_METRICS_PORT].contains(&dns),
+            "--dns-port {dns} must differ from dns-metrics-port, balancer-port and {DNS_METRICS_PORT}"
+        );
+        anyhow::ensure!(
+            ![balancer_port, DNS_PORT].contains(&metrics),
+            "--dns-metrics-port {metrics} must differ from balancer-port and {DNS_PORT}"
+        );
+        Ok(DnsPorts { dns, metrics })
+    }
+}
 
 #[derive(Args, Debug)]
 pub struct DnsArgs {
@@ -14,6 +42,12 @@ pub struct DnsArgs {
     /// Upstream nameservers for external names, as ADDRESS:PORT.
     #[arg(long, value_delimiter = ',')]
     pub upstream: Vec<std::net::SocketAddr>,
+    /// File that names the upstream nameservers. It is read again when it changes.
+    #[arg(long, conflicts_with = "upstream")]
+    pub resolv_conf: Option<PathBuf>,
+    /// Address of the metrics endpoint, as ADDRESS:PORT.
+    #[arg(long)]
+    pub metrics: Option<std::net::SocketAddr>,
     /// Kubeconfig for the API server.
     #[arg(long)]
     pub kubeconfig: PathBuf,

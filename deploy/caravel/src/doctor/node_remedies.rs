@@ -2,7 +2,7 @@
 
 /// For a Ready condition whose status is not True.
 pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
-    const BY_MESSAGE: [(&str, &str); 5] = [
+    const BY_MESSAGE: &[(&str, &str)] = &[
         (
             "node is shutting down",
             "wait until the machine has rebooted, or start it",
@@ -22,6 +22,18 @@ pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
         (
             "Service rules cannot be applied",
             "run `caravel check` on the node: it needs the program nft and a kernel with nftables. The node retries by itself",
+        ),
+        (
+            "firewall keeps pods from reaching",
+            "run the commands in this message on the node, which notices that by itself; see \"Firewalls\" in the manual",
+        ),
+        (
+            "keeps exiting",
+            "remove the cause that the message names, on the node; after a change of /etc/caravel/config.yaml run `systemctl restart caravel-node` (caravel for `caravel up`)",
+        ),
+        (
+            "have not been reached from the pods' bridge yet",
+            "the node is starting. If this lasts, its log says why the Service rules are not applied or the DNS server does not start",
         ),
     ];
     if status == "Unknown" {
@@ -66,6 +78,11 @@ mod tests {
                 "False",
                 "Service rules cannot be applied: run nft",
                 "caravel check",
+            ),
+            (
+                "False",
+                "`caravel dns` keeps exiting: listen on 10.43.0.10:6453",
+                "config.yaml",
             ),
             ("False", "something new", "journalctl"),
         ] {

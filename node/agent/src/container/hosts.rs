@@ -2,8 +2,10 @@
 //!
 //! Upstream: pkg/kubelet/kubelet_pods.go (managedHostsFileContent) and pkg/kubelet/network/dns.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use caravel_net::{Nameserver, ResolvConf};
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
 const LONGEST_NAME: usize = 63;
@@ -109,110 +111,76 @@ pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], around: &Surroundings<'_>) -> Str
 pub(crate) fn resolv_conf(pod: &Pod, around: &Surroundings<'_>) -> String {
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
-    let host = Resolver::parse(around.host_resolv);
-    let cluster = match spec.dns_policy.as_deref() {
-        Some("None") => Resolver::default(),
-        Some("Default") => host,
-        Some("ClusterFirstWithHostNet") => host.in_cluster(pod, around),
-        _ if spec.host_network == Some(true) => host,
-        _ => host.in_cluster(pod, around),
+    let host = ResolvConf::parse(around.host_resolv);
+    let is_host_network = spec.host_network == Some(true);
+    let base = match spec.dns_policy.as_deref() {
+        Some("None") => ResolvConf::default(),
+        Some("ClusterFirstWithHostNet") => in_cluster(host, pod, around),
+        _ if is_host_network => host,
+        Some("Default") => seen_from_pod(host, around),
+        _ => in_cluster(host, pod, around),
     };
-    cluster.with(spec).to_string()
+    with_pod_config(base, spec).to_string()
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Resolver {
-    servers: Vec<String>,
-    search: Vec<String>,
-    options: Vec<String>,
+/// A nameserver on the host's loopback or link is out of a pod's reach. Cluster DNS stands in for it, and forwards to it.
+fn seen_from_pod(mut host: ResolvConf, around: &Surroundings<'_>) -> ResolvConf {
+    for server in host
+        .nameservers
+        .iter_mut()
+        .filter(|server| server.is_host_local())
+    {
+        *server = around.cluster_dns.into();
+    }
+    host
 }
 
-impl Resolver {
-    fn parse(text: &str) -> Self {
-        let mut resolver = Self::default();
-        for line in text.lines() {
-            let mut words = line.split_whitespace();
-            match words.next() {
-                Some("nameserver") => resolver.servers.extend(words.next().map(str::to_owned)),
-                Some("search" | "domain") => {
-                    resolver.search = words
-                        .filter(|w| *w != ".")
-                        .map(|w| w.trim_end_matches('.').to_owned())
-                        .collect()
-                }
-                Some("options") => resolver.options = words.map(str::to_owned).collect(),
-                _ => {}
+fn in_cluster(host: ResolvConf, pod: &Pod, around: &Surroundings<'_>) -> ResolvConf {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let domain = around.cluster_domain;
+    let mut search = vec![
+        format!("{namespace}.svc.{domain}"),
+        format!("svc.{domain}"),
+        domain.to_owned(),
+    ];
+    search.extend(host.search);
+    ResolvConf {
+        nameservers: vec![around.cluster_dns.into()],
+        search,
+        options: vec!["ndots:5".into()],
+        ignored: Vec::new(),
+    }
+}
+
+fn with_pod_config(mut conf: ResolvConf, spec: &PodSpec) -> ResolvConf {
+    if let Some(config) = &spec.dns_config {
+        let servers = config.nameservers.iter().flatten();
+        conf.nameservers
+            .extend(servers.filter_map(|server| Nameserver::parse(server)));
+        let searches = config.searches.iter().flatten();
+        conf.search
+            .extend(searches.map(|domain| domain.trim_end_matches('.').to_owned()));
+        for option in config.options.iter().flatten() {
+            match (&option.name, &option.value) {
+                (Some(name), Some(value)) => conf.set_option(&format!("{name}:{value}")),
+                (Some(name), None) => conf.set_option(name),
+                (None, _) => {}
             }
         }
-        resolver
     }
-
-    fn in_cluster(self, pod: &Pod, around: &Surroundings<'_>) -> Self {
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let domain = around.cluster_domain;
-        let mut search = vec![
-            format!("{namespace}.svc.{domain}"),
-            format!("svc.{domain}"),
-            domain.to_owned(),
-        ];
-        search.extend(self.search);
-        Self {
-            servers: vec![around.cluster_dns.to_string()],
-            search,
-            options: vec!["ndots:5".into()],
-        }
-    }
-
-    fn with(mut self, spec: &PodSpec) -> Self {
-        if let Some(config) = &spec.dns_config {
-            self.servers
-                .extend(config.nameservers.iter().flatten().cloned());
-            self.search.extend(
-                config
-                    .searches
-                    .iter()
-                    .flatten()
-                    .map(|s| s.trim_end_matches('.').to_owned()),
-            );
-            for option in config.options.iter().flatten() {
-                let Some(name) = &option.name else { continue };
-                self.options.retain(|o| o.split(':').next() != Some(name));
-                self.options.push(
-                    option
-                        .value
-                        .as_ref()
-                        .map_or_else(|| name.clone(), |value| format!("{name}:{value}")),
-                );
-            }
-        }
-        let mut seen = std::collections::BTreeSet::new();
-        self.servers.retain(|s| seen.insert(s.clone()));
-        self.servers.truncate(MAX_SERVERS);
-        seen.clear();
-        self.search.retain(|s| seen.insert(s.clone()));
-        self.search.truncate(MAX_SEARCH);
-        self
-    }
-}
-
-impl std::fmt::Display for Resolver {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if !self.search.is_empty() {
-            writeln!(f, "search {}", self.search.join(" "))?;
-        }
-        for server in &self.servers {
-            writeln!(f, "nameserver {server}")?;
-        }
-        if !self.options.is_empty() {
-            writeln!(f, "options {}", self.options.join(" "))?;
-        }
-        Ok(())
-    }
+    let mut seen = BTreeSet::new();
+    conf.nameservers
+        .retain(|server| seen.insert(server.to_string()));
+    conf.nameservers.truncate(MAX_SERVERS);
+    seen.clear();
+    conf.search.retain(|domain| seen.insert(domain.clone()));
+    conf.search.truncate(MAX_SEARCH);
+    conf
 }
 
 /// Whether the file names only systemd-resolved's stub, which a pod's own loopback does not have.
 pub(crate) fn is_stub(resolv: &str) -> bool {
-    Resolver::parse(resolv).servers == ["127.0.0.53"]
+    ResolvConf::parse(resolv).nameservers == [IpAddr::from([127, 0, 0, 53]).into()]
 }
 
 #[cfg(test)]
@@ -255,6 +223,24 @@ mod tests {
         ] {
             assert_eq!(resolv_conf(&pod(spec), &AROUND), want, "{spec}");
         }
+    }
+
+    #[test]
+    fn cluster_dns_stands_in_for_nameservers_that_only_the_host_reaches() {
+        let around = Surroundings {
+            host_resolv: "nameserver 127.0.0.1 # dnsmasq\nnameserver fe80::1%eth0\nnameserver 9.9.9.9\n",
+            ..AROUND
+        };
+        let own = pod(r#"{"containers":[],"dnsPolicy":"Default"}"#);
+        assert_eq!(
+            resolv_conf(&own, &around),
+            "nameserver 10.43.0.10\nnameserver 9.9.9.9\n"
+        );
+        let host = pod(r#"{"containers":[],"dnsPolicy":"Default","hostNetwork":true}"#);
+        assert!(
+            resolv_conf(&host, &around)
+                .starts_with("nameserver 127.0.0.1\nnameserver fe80::1%eth0\n")
+        );
     }
 
     #[test]

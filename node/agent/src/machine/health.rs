@@ -14,6 +14,8 @@ pub(crate) enum Part {
     Certificate,
     Network,
     Rules,
+    Residents,
+    Reachability,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,16 +1,20 @@
 //! Keeps the machine's network at what the cluster says: `links` the pod range and routes, `rules` Services and host ports,
-//! `policies` NetworkPolicies, `announcements` the addresses of load balancers.
+//! `policies` NetworkPolicies, `announcements` the addresses of load balancers, `readiness` the host's firewall.
 //!
 //! Watches Services, EndpointSlices and Nodes once for everybody.
 
 pub(crate) mod announcements;
 mod busy_ports;
+pub(crate) mod facts;
 mod guard;
+mod host_routes;
 mod kernel;
 pub(crate) mod links;
 pub(crate) mod policies;
+pub(crate) mod readiness;
 pub(crate) mod rules;
 pub(crate) mod uplink;
+mod warnings;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

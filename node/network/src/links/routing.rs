@@ -21,7 +21,7 @@ pub(super) struct Found {
     pub to: IpNet,
     pub via: Option<IpAddr>,
     pub link: Option<u32>,
-    is_ours: bool,
+    pub is_ours: bool,
 }
 
 impl Links {
@@ -84,7 +84,7 @@ impl Links {
     }
 }
 
-fn blank(family: Family) -> RouteMessage {
+pub(super) fn blank(family: Family) -> RouteMessage {
     let mut route = RouteMessageBuilder::<IpAddr>::new().build();
     route.header.address_family = match family {
         Family::V4 => AddressFamily::Inet,
@@ -93,7 +93,7 @@ fn blank(family: Family) -> RouteMessage {
     route
 }
 
-fn to(range: IpNet) -> RouteMessage {
+pub(super) fn to(range: IpNet) -> RouteMessage {
     let mut route = blank(Family::of(range.addr()));
     route.header.destination_prefix_length = range.prefix_len();
     (route.attributes).push(RouteAttribute::Destination(range.network().into()));

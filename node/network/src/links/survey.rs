@@ -14,6 +14,7 @@ use super::{Doing, LinkError, Links};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interface {
     pub index: u32,
+    pub name: String,
     pub mtu: u32,
     /// Only of a link that has neighbours: Ethernet, and not WireGuard or PPP.
     pub mac: Option<[u8; 6]>,
@@ -52,6 +53,7 @@ impl Links {
             };
             for attribute in link.attributes {
                 match attribute {
+                    LinkAttribute::IfName(name) => found.name = name,
                     LinkAttribute::Mtu(mtu) => found.mtu = mtu,
                     LinkAttribute::Address(mac) if has_neighbours => {
                         found.mac = mac.try_into().ok()

@@ -27,6 +27,8 @@ pub(super) fn base(machine: &Machine, family: Family) -> String {
         |range| format!("add rule {t} refuse {ip} daddr {range} fib daddr type != local drop\n");
     let ranges = machine.ranges.iter().filter(|it| family.has(it.addr()));
     let unallocated: String = ranges.map(drop).collect();
+    let dns_rules = super::dns::rules(machine, family);
+    let loopback_rules = super::loopback::rules(machine, family);
     let mut base = format!(
         "\
 add map {t} services {{ type inet_proto . {addr} . inet_service : verdict; }}
@@ -43,11 +45,11 @@ add rule {t} to-masquerade meta mark set meta mark or 0x4000
 add chain {t} no-endpoint
 add rule {t} no-endpoint reject
 add chain {t} dispatch
-add rule {t} dispatch {ip} saddr != {cluster} {ip} daddr @clusterips jump to-masquerade
+{dns_rules}add rule {t} dispatch {ip} saddr != {cluster} {ip} daddr @clusterips jump to-masquerade
 add rule {t} dispatch meta l4proto . {ip} daddr . th dport vmap @services
 {spare_dns}add rule {t} dispatch fib daddr type != local return
 add rule {t} dispatch meta l4proto . {ip} daddr . th dport vmap @hostports
-add rule {t} dispatch {ip} daddr {loopback} return
+{loopback_rules}add rule {t} dispatch {ip} daddr {loopback} return
 add rule {t} dispatch meta l4proto . th dport vmap @anyhostports
 add rule {t} dispatch meta l4proto . th dport vmap @nodeports
 add chain {t} prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}

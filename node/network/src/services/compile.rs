@@ -105,7 +105,7 @@ pub(super) fn compile(
             match role {
                 Role::Cluster => builder.internal(to),
                 Role::External => builder.external(to, None),
-                Role::Balancer => builder.external(to, sources.as_deref()),
+                Role::Balancer | Role::Further => builder.external(to, sources.as_deref()),
             }
         }
         let node_port = written.node_port.and_then(|it| u16::try_from(it).ok());

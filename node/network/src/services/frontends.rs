@@ -1,6 +1,6 @@
 //! The addresses at which this node translates for a Service. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use caravel_net::balancer::{self, Mode};
@@ -18,6 +18,8 @@ pub(super) enum Role {
     Cluster,
     Balancer,
     External,
+    /// A load balancer on an address of the machine that the Node does not list.
+    Further,
 }
 
 /// Empty for a Service without a cluster IP of the family, and for DNS, which the machine answers on that very address.
@@ -35,27 +37,58 @@ pub(super) fn addresses(
         return BTreeMap::new();
     };
     let mut balanced: Vec<IpAddr> = balancer::addresses(service).collect();
+    let mut further = Vec::new();
     if Mode::of(service) == Some(Mode::Nodes) {
         // Only a node itself knows which of its ports are free, so the others pass its address untranslated.
         let is_listed = machine.addresses.iter().any(|it| balanced.contains(it));
         let granted = balancer::granted_ports(service);
         let is_free = Port::of_service(service)
             .all(|it| granted.contains(&it) && !machine.ports_in_use.contains(&it));
-        balanced = Vec::from_iter(
-            machine
-                .addresses
-                .iter()
-                .copied()
-                .filter(|_| is_listed && is_free),
-        );
+        balanced.clear();
+        if is_listed && is_free {
+            balanced.clone_from(&machine.addresses);
+            further = further_addresses(service, machine);
+        }
     }
     let external = spec.iter().flat_map(|it| it.external_ips.iter().flatten());
     let others = (balanced.into_iter().map(|ip| (ip, Role::Balancer)))
         .chain(external.filter_map(|it| Some((it.parse().ok()?, Role::External))))
-        .filter(|(ip, _)| {
-            family.has(*ip) && *ip != machine.dns_ip && !ip.is_unspecified() && !ip.is_loopback()
-        })
+        .filter(|(ip, _)| !ip.is_unspecified() && !ip.is_loopback())
+        // A Service that took over the probe's addresses could make the node NotReady.
+        .filter(|(ip, _)| !machine.pod_ranges.is_some_and(|own| own.contains(*ip)));
+    let mut others: Vec<_> = others.collect();
+    further.retain(|ip| others.iter().all(|(other, _)| other != ip));
+    others.extend(further.into_iter().map(|ip| (ip, Role::Further)));
+    let others = (others.into_iter())
+        .filter(|(ip, _)| family.has(*ip) && *ip != machine.dns_ip)
         .take(MAX_DESTINATIONS / Port::of_service(service).count().max(1));
     // The last role of an address counts. An external IP is not subject to source ranges.
     others.chain([(cluster_ip, Role::Cluster)]).collect()
+}
+
+/// Those of the machine's other addresses on which all ports of a load balancer are free. One that asks for an address gets no others.
+fn further_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
+    let mut annotations = service.metadata.annotations.iter().flatten();
+    let names_address = |key: &str| {
+        key.to_lowercase()
+            .replace('-', "")
+            .ends_with("/loadbalancerips")
+    };
+    let field = service
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.load_balancer_ip.as_deref());
+    if field.is_some_and(|ip| !ip.is_empty()) || annotations.any(|(key, _)| names_address(key)) {
+        return Vec::new();
+    }
+    let is_usable = |ip: IpAddr, in_use: &BTreeSet<Port>| {
+        let is_reserved = |port: Port| ip.is_loopback() && port.number == machine.api.port();
+        (!ip.is_loopback() || machine.gateway(Family::V4).is_some())
+            && Port::of_service(service).all(|port| !in_use.contains(&port) && !is_reserved(port))
+    };
+    let usable = machine
+        .other_addresses
+        .iter()
+        .filter(|(ip, in_use)| is_usable(**ip, in_use));
+    usable.map(|(ip, _)| *ip).collect()
 }

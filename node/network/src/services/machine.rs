@@ -1,9 +1,9 @@
 //! What the Services' rules depend on of this node and of the cluster's configuration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use caravel_net::{Cidrs, Port};
+use caravel_net::{Cidrs, Family, Port};
 use ipnet::IpNet;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,13 +16,32 @@ pub struct Machine {
     pub addresses: Vec<IpAddr>,
     /// No load balancer gets these ports on those addresses.
     pub ports_in_use: BTreeSet<Port>,
+    /// The machine's further addresses and 127.0.0.1, where it serves them too, each with the ports that are in use there.
+    pub other_addresses: BTreeMap<IpAddr, BTreeSet<Port>>,
+    /// Its own pod ranges, once it has any.
+    pub pod_ranges: Option<Cidrs>,
     /// The ranges that cluster IPs are taken from.
     pub ranges: BTreeSet<IpNet>,
     /// Ranges of all pods of the cluster. Each family has a table.
     pub cluster_cidr: Cidrs,
-    /// Address of the DNS Service, which this machine answers itself and never translates.
+    /// Address of the DNS Service, which this machine answers itself.
     pub dns_ip: IpAddr,
+    pub dns_ports: DnsPorts,
     /// This machine's own way to the API servers, behind `default/kubernetes` instead of the servers themselves, of which one may
     /// just have died.
     pub api: SocketAddr,
+}
+
+/// Where the node's DNS server listens, on the DNS address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DnsPorts {
+    pub dns: u16,
+    pub metrics: u16,
+}
+
+impl Machine {
+    /// The address of the pods' bridge.
+    pub(super) fn gateway(&self, family: Family) -> Option<IpAddr> {
+        self.pod_ranges?.of(family).map(crate::ipam::gateway)
+    }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use caravel_net::Port;
 use serde_json::{Value, json};
 
-use super::{FakeFirewall, Firewall, HostPort, Machine, Nft, ServiceProxy};
+use super::{DnsPorts, FakeFirewall, Firewall, HostPort, Machine, Nft, ServiceProxy};
 
 fn machine() -> Machine {
     Machine {
@@ -13,6 +13,18 @@ fn machine() -> Machine {
         zone: None,
         addresses: vec!["192.0.2.1".parse().unwrap()],
         ports_in_use: [Port::tcp(81)].into(),
+        other_addresses: [
+            ("198.51.100.1", 80),
+            ("198.51.100.2", 22),
+            ("127.0.0.1", 22),
+        ]
+        .map(|(ip, port)| (ip.parse().unwrap(), [Port::tcp(port)].into()))
+        .into(),
+        pod_ranges: "10.42.1.0/24,fd42:0:0:1::/64".parse().ok(),
+        dns_ports: DnsPorts {
+            dns: 6453,
+            metrics: 6454,
+        },
         ranges: ["10.43.0.0/16", "fd43::/112"]
             .map(|it| it.parse().unwrap())
             .into(),
@@ -165,7 +177,16 @@ services: tcp . 192.0.2.9 . 80 goto fw/ns/a/tcp/80
 ext/ns/a/tcp/80: jump to-masquerade; goto pick/1
 fw/ns/a/tcp/80: jump sources/ns/a; goto ext/ns/a/tcp/80
 sources/ns/a: ip saddr 198.51.100.0/24 return; drop"),
-        ("of the nodes' addresses only its own", vec![balancer("NodeAddresses", &["192.0.2.1", "192.0.2.2"], json!({}))], "\
+        ("every address of the machine where the port is free", vec![balancer("NodeAddresses", &["192.0.2.1", "192.0.2.2"], json!({}))], "\
+refused: tcp . 10.43.0.5 . 80 goto no-endpoint
+refused: tcp . 127.0.0.1 . 80 goto no-endpoint
+refused: tcp . 192.0.2.1 . 80 goto no-endpoint
+refused: tcp . 198.51.100.2 . 80 goto no-endpoint
+services: tcp . 127.0.0.1 . 80 goto ext/ns/a/tcp/80
+services: tcp . 192.0.2.1 . 80 goto ext/ns/a/tcp/80
+services: tcp . 198.51.100.2 . 80 goto ext/ns/a/tcp/80
+ext/ns/a/tcp/80: "),
+        ("only the address that it asks for", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"loadBalancerIP": "192.0.2.1"}))], "\
 refused: tcp . 10.43.0.5 . 80 goto no-endpoint
 refused: tcp . 192.0.2.1 . 80 goto no-endpoint
 services: tcp . 192.0.2.1 . 80 goto ext/ns/a/tcp/80
@@ -177,7 +198,7 @@ ext/ns/a/tcp/80: "),
         ("a port of the machine", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 81}]}))],
             "refused: tcp . 10.43.0.5 . 81 goto no-endpoint"),
         ("an external IP does not take a cluster IP",
-            vec![plain(), far(), service("0", json!({"clusterIP": "10.43.0.6", "externalIPs": ["10.43.0.5", "10.43.0.10"]}))], "\
+            vec![plain(), far(), service("0", json!({"clusterIP": "10.43.0.6", "externalIPs": ["10.43.0.5", "10.43.0.10", "10.42.1.254"]}))], "\
 pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080
 refused: tcp . 10.43.0.6 . 80 goto no-endpoint
 services: tcp . 10.43.0.5 . 80 goto pick/1"),

@@ -143,7 +143,7 @@ fn verdict(
             ("", mtu) => ("network-mtu", format!("packets of the pods' MTU {mtu} are lost"), "set a lower `mtu` on all nodes".into()),
             (fits, mtu) => ("network-mtu", format!("pods have the MTU {mtu}, but only {fits} bytes get through"), format!("set `mtu: {fits}` on all nodes, or raise the MTU of the links between them")),
         },
-        ("dns", _) => ("network-dns", "cluster DNS (port 53) does not answer".into(), "allow UDP and TCP port 53 from the pods' bridge in the machine's firewall, and stop other programs that bind port 53 on all addresses".into()),
+        ("dns", _) => ("network-dns", "cluster DNS (port 53) does not answer".into(), "allow UDP and TCP port 53 from the pods' range to the cluster DNS address in the machine's firewall, and see the node's log".into()),
         ("service", _) => ("network-service", "a Service's cluster IP does not answer".into(), "see `nft list table ip caravel` and the node's log".into()),
         ("nodeport", _) => ("network-port", format!("the node port TCP {} is blocked", detail.rsplit(':').next()?), "allow the range of --service-node-port-range to the nodes".into()),
         _ => return None,

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use caravel_ingress_rules::traffic::LISTENERS;
 use caravel_net::balancer::{self, Mode};
 use caravel_net::{Port, node};
-use caravel_network::services::{Catalog, HostPort};
+use caravel_network::listeners::{self, Listeners};
+use caravel_network::services::{Catalog, HostPort, Machine};
 
 /// A program that starts later has its port within this time.
 pub(super) const PERIOD: Duration = Duration::from_secs(2);
@@ -16,7 +17,7 @@ pub(super) const PERIOD: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct BusyPorts {
     wanted: BTreeSet<Port>,
-    listening: BTreeSet<Port>,
+    listening: Listeners,
     read_at: Option<Instant>,
 }
 
@@ -25,14 +26,14 @@ impl BusyPorts {
         !self.wanted.is_empty()
     }
 
-    /// Blocks. The Ingress proxy's own sockets do not count: the leader decides between it and a Service.
+    /// Fills in the machine's ports in use. Blocks. The Ingress proxy's own sockets do not count: the leader decides between it and a Service.
     pub fn find(
         &mut self,
         catalog: &Catalog,
-        addresses: &[IpAddr],
+        machine: &mut Machine,
         host_ports: &[HostPort],
         run_dir: &Path,
-    ) -> BTreeSet<Port> {
+    ) {
         let services = catalog.balancers().map(|it| it.0);
         let on_nodes = services
             .filter(|it| balancer::condition(it).is_some() && Mode::of(it) != Some(Mode::Pool));
@@ -46,18 +47,26 @@ impl BusyPorts {
             let inodes = files
                 .filter_map(|it| it.file_name().to_str()?.parse().ok())
                 .collect();
-            self.listening = caravel_network::listeners::ports(addresses, &inodes);
+            self.listening = listeners::read(&inodes);
             self.read_at = Some(Instant::now());
         }
         self.wanted = wanted;
-        let on_node =
-            (host_ports.iter()).filter(|it| it.host_ip.is_none_or(|ip| addresses.contains(&ip)));
-        let used = self
-            .listening
-            .iter()
-            .copied()
-            .chain(on_node.map(|it| it.port));
-        used.filter(|it| self.wanted.contains(it)).collect()
+        let in_use = |addresses: &[IpAddr]| {
+            let mut ports = self.listening.ports(addresses);
+            let is_there = |port: &&HostPort| port.host_ip.is_none_or(|ip| addresses.contains(&ip));
+            ports.extend(
+                host_ports
+                    .iter()
+                    .filter(is_there)
+                    .map(|host_port| host_port.port),
+            );
+            ports.retain(|port| self.wanted.contains(port));
+            ports
+        };
+        machine.ports_in_use = in_use(&machine.addresses);
+        for (address, ports) in &mut machine.other_addresses {
+            *ports = in_use(&[*address]);
+        }
     }
 }
 

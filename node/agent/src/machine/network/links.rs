@@ -15,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::guard::Guard;
+use super::host_routes::HostRoutes;
 use super::kernel::Events;
 use super::uplink::Uplink;
 use crate::machine::health::{self, Part};
@@ -43,6 +44,7 @@ struct Reconciler {
     refused_routes: Vec<String>,
     uplink: Uplink,
     guard: Guard,
+    host_routes: HostRoutes,
 }
 
 /// Until the daemon stops. `opened` gets the pod network once the node has a range, and again when the range changes.
@@ -62,7 +64,9 @@ pub(crate) async fn keep(
         refused_routes: Vec::new(),
         uplink,
         guard: Guard::default(),
+        host_routes: HostRoutes::default(),
     };
+    let mut service_ranges = world.network_facts.service_ranges.subscribe();
     let (mut last, mut due) = (None::<Wanted>, Instant::now());
     loop {
         let own = nodes.get(&ObjectRef::new(&world.config.name));
@@ -85,6 +89,7 @@ pub(crate) async fn keep(
             () = world.shutdown.cancelled() => return,
             () = nodes_changed.notified() => {}
             () = events.changed() => due = due.min(Instant::now() + SETTLE),
+            Ok(()) = service_ranges.changed() => due = Instant::now(),
             () = reconciler.guard.changed() => due = due.min(Instant::now() + SETTLE),
             () = tokio::time::sleep_until(due) => {}
         }
@@ -174,6 +179,9 @@ impl Reconciler {
             }
         }
         self.refused_routes = refused;
+        self.host_routes
+            .reconcile(&self.world, &self.uplink.interfaces)
+            .await;
         Ok(())
     }
 

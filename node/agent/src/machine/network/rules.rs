@@ -21,6 +21,7 @@ use super::announcements;
 use super::busy_ports::{self, BusyPorts};
 use super::kernel::Events;
 use crate::machine::health::{self, Part};
+use crate::machine::residents::publish;
 use crate::server::service_health::HealthPorts;
 use crate::tasks::blocking;
 use crate::world::World;
@@ -51,6 +52,7 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
     let mut busy = BusyPorts::default();
     let mut timer = tokio::time::interval(PERIOD);
     let mut failures = 0u32;
+    let mut dns_ports = world.config.residents.dns_ports.subscribe();
     loop {
         if let Some(mut machine) = machine(&world, &cluster) {
             if events.drain() {
@@ -62,8 +64,7 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
             let (result, has_table);
             (proxy, busy, machine, result, has_table) = blocking(move || {
                 proxy.catalog.observe(services, slices);
-                machine.ports_in_use =
-                    busy.find(&proxy.catalog, &machine.addresses, &host_ports, &run_dir);
+                busy.find(&proxy.catalog, &mut machine, &host_ports, &run_dir);
                 let result = proxy.sync(&machine, &host_ports);
                 let has_table =
                     result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
@@ -76,7 +77,12 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
                 node::PORTS_IN_USE,
                 busy_ports::annotation(&machine.ports_in_use),
             );
+            publish(&world.network_facts.service_ranges, machine.ranges.clone());
             if result.is_ok() {
+                publish(
+                    &world.config.residents.translated_to,
+                    Some(machine.dns_ports),
+                );
                 let new = announcements::candidates(&proxy.catalog, &cluster.nodes, &world.config);
                 (cluster.announced).send_if_modified(|it| {
                     std::mem::replace(&mut it.addresses, new.clone()) != new
@@ -104,6 +110,7 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
         tokio::select! {
             () = world.shutdown.cancelled() => return,
             () = cluster.changed.notified() => tokio::time::sleep(REST).await,
+            Ok(()) = dns_ports.changed() => {}
             () = events.changed() => {
                 tracing::warn!("another process changed the nftables table `caravel`: restoring it");
                 proxy.invalidate();
@@ -125,9 +132,15 @@ fn machine(world: &World, cluster: &Cluster) -> Option<Machine> {
         .nodes
         .get(&reflector::ObjectRef::new(&world.config.name));
     let external = own.iter().flat_map(|it| node::addresses(it, "ExternalIP"));
+    let assigned = own.as_deref().and_then(node::pod_ranges);
     (known && has_slices).then(|| Machine {
         addresses: world.config.node_ips().chain(external).collect(),
         ports_in_use: BTreeSet::new(),
+        other_addresses: (world.network_facts.other_addresses.borrow().iter())
+            .map(|address| (*address, BTreeSet::new()))
+            .collect(),
+        pod_ranges: assigned.or_else(|| Some(world.network.borrow().as_ref()?.ranges())),
+        dns_ports: *world.config.residents.dns_ports.borrow(),
         ranges: service_ranges(&cluster.ranges),
         zone: zone(&cluster.nodes, &world.config.name),
         node: world.config.name.clone(),
@@ -149,9 +162,6 @@ fn route_loopback(bridge: &str, enabled: bool) {
 
 async fn check(mut proxy: ServiceProxy<Nft>, pods: Cidrs) -> ServiceProxy<Nft> {
     blocking(move || {
-        if let Err(error) = pods.iter().try_for_each(caravel_network::forward::allow) {
-            tracing::error!(%error, "the FORWARD policy of iptables drops pods' packets");
-        }
         if let Err(error) = proxy.check(pods) {
             tracing::warn!(%error, "service rules not checked");
         }

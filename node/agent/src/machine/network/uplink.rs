@@ -1,11 +1,18 @@
 //! The links that carry the node's addresses: which segments they are on, and how large a packet they take.
 
+use std::net::{IpAddr, Ipv4Addr};
+
+use caravel_net::Family;
 use caravel_net::node::{self, MAX_SEGMENTS, Site};
 use caravel_network::links::{Interface, Links};
 use caravel_network::tunnel::Tunnel;
 
 use crate::NodeConfig;
+use crate::machine::residents::publish;
 use crate::world::World;
+
+/// Each multiplies the rules of every load balancer.
+const MAX_OTHER_ADDRESSES: usize = 32;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Uplink {
@@ -47,7 +54,32 @@ impl Uplink {
                 .tunnels
                 .map(|it| if it { "always" } else { "never" }.into()),
         );
+        let dns_family = Family::of(world.config.cluster_dns).name();
+        world.annotate(node::SERVES_DNS, Some(dns_family.to_owned()));
+        if publish(
+            &world.network_facts.other_addresses,
+            uplink.other_addresses(&world.config),
+        ) {
+            world.rules_changed.notify_one();
+        }
         uplink
+    }
+
+    /// With the Node's own, these are "this node's addresses", on which it serves node ports, host ports, load balancers and Ingresses:
+    /// 127.0.0.1 and every lasting address of the machine, except those that belong to the cluster.
+    fn other_addresses(&self, config: &NodeConfig) -> Vec<IpAddr> {
+        let all = self
+            .interfaces
+            .iter()
+            .flat_map(|link| &link.addresses)
+            .copied();
+        let is_other = |ip: &IpAddr| {
+            *ip != config.cluster_dns
+                && !config.cluster_cidr.contains(*ip)
+                && config.node_ips().all(|own| own != *ip)
+        };
+        let others = all.filter(is_other).take(MAX_OTHER_ADDRESSES);
+        others.chain([Ipv4Addr::LOCALHOST.into()]).collect()
     }
 
     fn of(config: &NodeConfig, interfaces: Vec<Interface>) -> Self {

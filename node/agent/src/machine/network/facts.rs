@@ -1,0 +1,15 @@
+//! What the network's reconcilers find out for each other.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use tokio::sync::watch;
+
+#[derive(Default)]
+pub(crate) struct NetworkFacts {
+    /// The machine's addresses beside those of the Node: see `Uplink::other_addresses`.
+    pub other_addresses: watch::Sender<Vec<IpAddr>>,
+    /// The ranges of cluster IPs.
+    pub service_ranges: watch::Sender<BTreeSet<IpNet>>,
+}

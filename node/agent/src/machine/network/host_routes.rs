@@ -1,0 +1,62 @@
+//! The cluster's ranges among the host's own routes: Services stay reachable without a default route, and an overlap is reported.
+
+use caravel_network::links::{Interface, LinkError, Links, Overlap};
+use ipnet::IpNet;
+
+use super::warnings::Warnings;
+use crate::world::World;
+
+const MAX_REPORTED: usize = 4;
+
+#[derive(Default)]
+pub(super) struct HostRoutes {
+    warnings: Warnings,
+}
+
+impl HostRoutes {
+    /// A failure is only logged: pods do not depend on any of this.
+    pub async fn reconcile(&mut self, world: &World, interfaces: &[Interface]) {
+        match reconcile(world, interfaces).await {
+            Ok(overlaps) => {
+                let reported = overlaps.iter().take(MAX_REPORTED);
+                let texts =
+                    reported.map(|overlap| (overlap.to_string(), Overlap::REMEDY.to_owned()));
+                self.warnings
+                    .set(world, "NetworkRangeOverlap", texts.collect());
+            }
+            Err(error) => tracing::warn!(%error, "the host's routes are not reconciled"),
+        }
+    }
+}
+
+async fn reconcile(world: &World, interfaces: &[Interface]) -> Result<Vec<Overlap>, LinkError> {
+    let config = &world.config;
+    let links = Links::open()?;
+    let mut ranges: Vec<IpNet> = world
+        .network_facts
+        .service_ranges
+        .borrow()
+        .iter()
+        .copied()
+        .collect();
+    // Until the ranges are known, the previous daemon's routes stay.
+    if !ranges.is_empty() {
+        let is_local = |ip: &_| interfaces.iter().any(|link| link.has(*ip));
+        let sources: Vec<_> = config.node_ips().filter(is_local).collect();
+        links
+            .route_services(&ranges, &sources, &config.bridge)
+            .await?;
+    }
+    ranges.extend(config.cluster_cidr.iter());
+    let mut overlaps = links.overlaps(&ranges, interfaces, &config.bridge).await?;
+    // With `overlay: never` the administrator routes the pod ranges.
+    let is_intended = |overlap: &Overlap| {
+        config.tunnels == Some(false)
+            && config.cluster_cidr.contains(overlap.host.addr())
+            && !interfaces
+                .iter()
+                .any(|link| link.segments.contains(&overlap.host))
+    };
+    overlaps.retain(|overlap| !is_intended(overlap));
+    Ok(overlaps)
+}

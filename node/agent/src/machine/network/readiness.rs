@@ -1,0 +1,189 @@
+//! Keeps the host's firewall open for pods, and makes the node NotReady while a pod would have no DNS, no API or no neighbours.
+//!
+//! The probe from the bridge runs at the start, when a firewall changes and while it fails; in between, the host only asks its DNS
+//! server. Nothing here depends on an API server, so a dead one or a partition changes nothing.
+
+mod verdict;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_network::Monitor;
+use caravel_network::firewall::{self, Needs};
+use caravel_network::probe::{Reached, Targets};
+use k8s_openapi::api::core::v1::Node;
+use kube::runtime::reflector::ObjectRef;
+use tokio::time::{Instant, sleep};
+
+use super::kernel::Events;
+use super::warnings::Warnings;
+use crate::machine::health::{self, Part};
+use crate::tasks::blocking;
+use crate::world::World;
+use verdict::Fault;
+
+const UNCHECKED: &str = "cluster DNS and the API have not been reached from the pods' bridge yet";
+/// Finds changes of the legacy iptables, which send no notification.
+const PERIOD: Duration = Duration::from_secs(30);
+/// Each probe from the bridge leaves a few lines in the kernel's log.
+const PROBE_PERIOD: Duration = Duration::from_secs(1800);
+/// A firewall that starts makes many changes.
+const SETTLE: Duration = Duration::from_secs(1);
+/// Doubles with each failure. At the start, the DNS server may be a moment away from listening.
+const FIRST_RETRY: Duration = Duration::from_millis(50);
+const LONGEST_RETRY: Duration = Duration::from_secs(5);
+
+/// A node that is not Ready yet becomes so only after its first probe. One that is stays so: its daemon has only restarted.
+pub(crate) fn start(world: Arc<World>, registered: &Node) -> impl Future<Output = ()> + use<> {
+    if !caravel_net::node::is_ready(registered) {
+        world.health.send_modify(|health| {
+            health
+                .problems
+                .insert(Part::Reachability, UNCHECKED.to_owned());
+        });
+    }
+    async move {
+        let both = async { tokio::join!(keep(&world), report_residents(&world)) };
+        world.shutdown.run_until_cancelled(Box::pin(both)).await;
+    }
+}
+
+async fn keep(world: &World) {
+    let events = Events::new(Monitor::firewall());
+    let mut listing = None;
+    let mut probed_at: Option<Instant> = None;
+    let mut failing: Option<(Instant, u32)> = None;
+    let mut network = world.network.clone();
+    loop {
+        let needs = needs(world);
+        let found =
+            blocking(move || firewall::allow(&needs).map_err(|error| error.to_string())).await;
+        // These are the node's own changes, and whatever else the probe is about to see.
+        events.drain();
+        if listing.as_ref() != Some(&found) {
+            if let Err(error) = &found {
+                tracing::warn!(%error, "the node cannot add its rules to iptables");
+            }
+            listing = Some(found);
+            probed_at = None;
+        }
+        let mut translated = world.config.residents.translated_to.subscribe();
+        drop(translated.wait_for(Option::is_some).await);
+        drop(network.wait_for(Option::is_some).await);
+
+        let targets = targets(world);
+        let is_fresh = probed_at.is_some_and(|at| at.elapsed() < PROBE_PERIOD);
+        let mut pause = PERIOD;
+        if !is_fresh || !targets.resolves().await {
+            if let Err(fault) = probe(world, &targets).await {
+                let (since, rounds) = failing.get_or_insert((Instant::now(), 0));
+                *rounds = rounds.saturating_add(1);
+                pause = LONGEST_RETRY.min(FIRST_RETRY * (1 << (*rounds - 1).min(8)));
+                tracing::debug!(?fault, "the probe of the pod network failed");
+                if fault.is_established(*rounds, since.elapsed()) {
+                    report(world, &fault).await;
+                }
+                probed_at = None;
+            } else {
+                health::report(&world.health, Part::Reachability, None);
+                failing = None;
+                probed_at = Some(Instant::now());
+            }
+        }
+        tokio::select! {
+            () = sleep(pause) => continue,
+            () = events.changed() => sleep(SETTLE).await,
+            Ok(()) = network.changed() => {}
+        }
+        probed_at = None;
+    }
+}
+
+async fn probe(world: &World, targets: &Targets) -> Result<(), Fault> {
+    let from_host = async || {
+        let direct = Targets {
+            api: world.config.api_for_pods,
+            ..targets.clone()
+        };
+        match direct.reach().await {
+            Reached::ALL => Ok(()),
+            reached => Err(Fault::Silent(reached)),
+        }
+    };
+    from_host().await?;
+    let Some(network) = world.network.borrow().clone() else {
+        return Ok(());
+    };
+    match network.probe(targets).await {
+        Ok(None | Some(Reached::ALL)) => Ok(()),
+        // Asked again: a process may have exited meanwhile.
+        Ok(Some(reached)) => from_host().await.and(Err(Fault::Blocked(reached))),
+        Err(error) => Err(Fault::NoProbe(error.to_string())),
+    }
+}
+
+async fn report(world: &World, fault: &Fault) {
+    let (needs, hooks) = (needs(world), fault.hooks());
+    let commands = blocking(move || firewall::remedy(&needs, &hooks)).await;
+    health::report(
+        &world.health,
+        Part::Reachability,
+        Some(fault.message(&commands)),
+    );
+}
+
+fn needs(world: &World) -> Needs {
+    Needs {
+        pods: world.config.cluster_cidr,
+        bridge: world.config.bridge.clone(),
+        dns: world.config.cluster_dns,
+        api_port: world.config.api_for_pods.port(),
+    }
+}
+
+/// The API is tried at the address of its Service, as pods reach it. An edit of that Service must not fail every node.
+fn targets(world: &World) -> Targets {
+    let config = &world.config;
+    let service = world
+        .services
+        .get(&ObjectRef::new("kubernetes").within("default"));
+    let api = service.and_then(|service| {
+        let spec = service.spec.as_ref()?;
+        let https = spec
+            .ports
+            .iter()
+            .flatten()
+            .find(|port| port.name.as_deref() == Some("https"))?;
+        let ip = spec.cluster_ip.as_ref()?.parse().ok()?;
+        Some(SocketAddr::new(ip, u16::try_from(https.port).ok()?))
+    });
+    Targets {
+        dns: config.cluster_dns,
+        name: format!("kubernetes.default.svc.{}", config.cluster_domain),
+        api: api.unwrap_or(config.api_for_pods),
+    }
+}
+
+/// Pods work without the Ingress proxy, so its failure is only a warning.
+async fn report_residents(world: &World) {
+    let mut failures = world.config.residents.failures.subscribe();
+    let mut warnings = Warnings::default();
+    loop {
+        let mut current = failures.borrow_and_update().clone();
+        let describe = |(command, error)| format!("`caravel {command}` keeps exiting: {error}");
+        let ingress = current.remove_entry("ingress").map(describe);
+        let remedy = |message| (message, "see the node's log".to_owned());
+        warnings.set(
+            world,
+            "IngressProxyFailed",
+            Vec::from_iter(ingress.map(remedy)),
+        );
+        let problems: Vec<String> = current.into_iter().map(describe).collect();
+        let problem = (!problems.is_empty()).then(|| problems.join("; "));
+        health::report(&world.health, Part::Residents, problem);
+        if failures.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Keeps the answers of upstream nameservers for their TTL, at most 30 s, as CoreDNS's `cache 30` does. Pure.
+//!
+//! It has two generations. When the young one is full the old one is dropped, and a hit moves an entry to the young one: names in
+//! use survive a flood of others.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::{RData, Record};
+
+use crate::message::{Question, Reply};
+
+const MAX_TTL: u32 = 30;
+/// For SERVFAIL, so that clients that retry do not multiply the load on a failing nameserver.
+const FAILURE_TTL: u32 = 5;
+/// Of one generation.
+const MAX_BYTES: usize = 4 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Entry {
+    reply: Reply,
+    received: Instant,
+    /// Seconds; 0 if it must not be cached.
+    ttl: u32,
+    bytes: usize,
+}
+
+#[derive(Default)]
+pub(crate) struct Cache {
+    young: HashMap<Question, Arc<Entry>>,
+    old: HashMap<Question, Arc<Entry>>,
+    young_bytes: usize,
+}
+
+impl Entry {
+    /// `size` is that of the message on the wire.
+    pub fn new(mut reply: Reply, size: usize, now: Instant) -> Self {
+        let negative = reply
+            .authorities
+            .iter()
+            .find_map(|record| match &record.data {
+                RData::SOA(soa) => Some(soa.minimum),
+                _ => None,
+            });
+        let limit = match reply.code {
+            _ if reply.truncated => 0,
+            ResponseCode::NoError if !reply.answers.is_empty() => negative.unwrap_or(MAX_TTL),
+            // Without an SOA record a denial has no lifetime (RFC 2308).
+            ResponseCode::NoError | ResponseCode::NXDomain => negative.unwrap_or(0),
+            ResponseCode::ServFail => FAILURE_TTL,
+            _ => 0,
+        };
+        let ttls = reply.records().map(|record| record.ttl);
+        let ttl = ttls.fold(limit.min(MAX_TTL), u32::min);
+        // A compressed name grows when it is decoded, so each record counts twice.
+        let records = 2 * reply.records().count() * size_of::<Record>();
+        Self {
+            reply,
+            received: now,
+            ttl,
+            bytes: size_of::<Self>() + size_of::<Question>() + size + records,
+        }
+    }
+
+    fn remaining(&self, now: Instant) -> u32 {
+        let age = now.saturating_duration_since(self.received).as_secs();
+        self.ttl.saturating_sub(age.try_into().unwrap_or(u32::MAX))
+    }
+
+    /// With the TTL that is left.
+    pub fn reply(&self, now: Instant) -> Reply {
+        let mut reply = self.reply.clone();
+        let remaining = self.remaining(now);
+        reply.records().for_each(|record| record.ttl = remaining);
+        reply
+    }
+
+    /// As CoreDNS labels it.
+    pub fn kind(&self) -> &'static str {
+        if self.reply.code == ResponseCode::NoError && !self.reply.answers.is_empty() {
+            "success"
+        } else {
+            "denial"
+        }
+    }
+}
+
+impl Cache {
+    pub fn get(&mut self, question: &Question, now: Instant) -> Option<Arc<Entry>> {
+        if let Some(entry) = self.young.get(question) {
+            return (entry.remaining(now) > 0).then(|| entry.clone());
+        }
+        let entry = self
+            .old
+            .remove(question)
+            .filter(|entry| entry.remaining(now) > 0)?;
+        self.insert(question.clone(), entry.clone());
+        Some(entry)
+    }
+
+    pub fn insert(&mut self, question: Question, entry: Arc<Entry>) {
+        if entry.ttl == 0 || entry.bytes > MAX_BYTES / 8 {
+            return;
+        }
+        if self.young_bytes + entry.bytes > MAX_BYTES {
+            self.old = std::mem::take(&mut self.young);
+            self.young_bytes = 0;
+        }
+        self.young_bytes += entry.bytes;
+        if let Some(replaced) = self.young.insert(question, entry) {
+            self.young_bytes -= replaced.bytes;
+        }
+    }
+
+    /// Live entries of one [`Entry::kind`].
+    pub fn count(&self, kind: &str, now: Instant) -> usize {
+        let all = self.young.values().chain(self.old.values());
+        all.filter(|entry| entry.kind() == kind && entry.remaining(now) > 0)
+            .count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use hickory_proto::rr::rdata::{A, SOA};
+    use hickory_proto::rr::{Name, RecordType};
+
+    use super::*;
+
+    fn reply(code: ResponseCode, answer: Option<u32>, negative: Option<u32>) -> Reply {
+        let soa = |minimum| RData::SOA(SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, minimum));
+        let record = |ttl, data| Record::from_rdata(Name::root(), ttl, data);
+        let mut reply = Reply::empty(code);
+        reply
+            .answers
+            .extend(answer.map(|ttl| record(ttl, RData::A(A::new(192, 0, 2, 1)))));
+        reply
+            .authorities
+            .extend(negative.map(|minimum| record(3600, soa(minimum))));
+        reply
+    }
+
+    fn question(number: usize) -> Question {
+        Question::new(
+            Name::from_ascii(format!("n{number}.")).unwrap(),
+            RecordType::A,
+        )
+    }
+
+    #[test]
+    fn an_entry_lives_for_its_ttl() {
+        use ResponseCode::{NXDomain, NoError, Refused, ServFail};
+        let start = Instant::now();
+        let after = |seconds: u32| start + Duration::from_secs(seconds.into());
+        for (code, answer, negative, ttl) in [
+            (NoError, Some(300), None, 30),
+            (NoError, Some(7), None, 7),
+            (NoError, Some(0), None, 0),
+            (NoError, None, Some(9), 9),
+            (NXDomain, None, Some(900), 30),
+            (NXDomain, None, None, 0),
+            (ServFail, None, None, 5),
+            (Refused, None, None, 0),
+        ] {
+            let mut cache = Cache::default();
+            let entry = Entry::new(reply(code, answer, negative), 50, start);
+            cache.insert(question(0), Arc::new(entry));
+            assert!(cache.get(&question(0), after(ttl)).is_none(), "{code}");
+            if let Some(last) = ttl.checked_sub(1).map(after) {
+                let mut reply = cache.get(&question(0), last).unwrap().reply(last);
+                assert!(reply.records().all(|record| record.ttl == 1), "{code}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_flood_is_bounded_and_spares_names_in_use() {
+        let now = Instant::now();
+        let entry = Arc::new(Entry::new(
+            reply(ResponseCode::NoError, Some(30), None),
+            4000,
+            now,
+        ));
+        let mut cache = Cache::default();
+        for number in 0..5000 {
+            cache.insert(question(number), entry.clone());
+            assert!(cache.get(&question(0), now).is_some());
+        }
+        assert!(cache.count("success", now) * entry.bytes <= 2 * MAX_BYTES);
+    }
+}

@@ -1,0 +1,136 @@
+//! One query to one nameserver. Its ID and source port are random and never the client's, and the response must repeat the question:
+//! what it says goes into a cache that all pods share.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use caravel_net::Family;
+use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::timeout;
+
+use crate::message::{MAX_DATAGRAM, Question, Reply, Transport};
+
+/// Fits every link without fragments.
+const ADVERTISED_DATAGRAM: u16 = 1232;
+/// Where TCP is filtered, the truncated response is better than none.
+const TCP_RETRY: Duration = Duration::from_secs(1);
+
+/// The reply, and its size on the wire.
+pub(super) async fn exchange(
+    question: &Question,
+    nameserver: SocketAddr,
+    transport: Transport,
+) -> io::Result<(Reply, usize)> {
+    let mut query = query(question);
+    let mut received = send(&query, nameserver, transport).await?;
+    if received.0.metadata.response_code == ResponseCode::FormErr {
+        // A nameserver without EDNS.
+        query.edns = None;
+        received = send(&query, nameserver, transport).await?;
+    }
+    if received.0.metadata.truncation
+        && transport == Transport::Udp
+        && let Ok(Ok(whole)) = timeout(TCP_RETRY, over_tcp(&query, nameserver)).await
+    {
+        received = whole;
+    }
+    let (response, size) = received;
+    let reply = Reply {
+        code: response.metadata.response_code,
+        authoritative: false,
+        authentic: response.metadata.authentic_data,
+        truncated: response.metadata.truncation,
+        answers: response.answers,
+        authorities: response.authorities,
+        additionals: response.additionals,
+    };
+    Ok((reply, size))
+}
+
+fn query(question: &Question) -> Message {
+    let mut asked = Query::query(question.name.to_lowercase(), question.kind);
+    asked.query_class = question.class;
+    let mut edns = Edns::new();
+    edns.set_max_payload(ADVERTISED_DATAGRAM)
+        .set_dnssec_ok(question.dnssec_ok);
+    let mut query = Message::query();
+    query.metadata.recursion_desired = true;
+    query.metadata.authentic_data = true;
+    query.metadata.checking_disabled = question.checking_disabled;
+    query.add_query(asked).set_edns(edns);
+    query
+}
+
+/// `None` for what is not the response to `query`.
+fn response_to(query: &Message, bytes: &[u8]) -> Option<(Message, usize)> {
+    if *bytes.first_chunk()? != query.metadata.id.to_be_bytes() {
+        return None;
+    }
+    let response = Message::from_vec(bytes)
+        .ok()
+        .or_else(|| cut_short(bytes, query))?;
+    let is_rejection = response.queries.is_empty()
+        && matches!(
+            response.metadata.response_code,
+            ResponseCode::FormErr | ResponseCode::Refused | ResponseCode::NotImp
+        );
+    let is_ours = response.queries == query.queries || is_rejection;
+    (is_ours && response.metadata.message_type == MessageType::Response)
+        .then_some((response, bytes.len()))
+}
+
+/// Some nameservers truncate in the middle of a record.
+fn cut_short(bytes: &[u8], query: &Message) -> Option<Message> {
+    let mut empty = query.clone().into_response();
+    empty.metadata.truncation = true;
+    (bytes.get(2)? & 0x02 != 0).then_some(empty)
+}
+
+async fn send(
+    query: &Message,
+    to: SocketAddr,
+    transport: Transport,
+) -> io::Result<(Message, usize)> {
+    match transport {
+        Transport::Udp => over_udp(query, to).await,
+        Transport::Tcp => over_tcp(query, to).await,
+    }
+}
+
+async fn over_udp(query: &Message, nameserver: SocketAddr) -> io::Result<(Message, usize)> {
+    let socket = UdpSocket::bind((Family::of(nameserver.ip()).unspecified(), 0)).await?;
+    socket.connect(nameserver).await?;
+    socket
+        .send(&query.to_vec().map_err(io::Error::other)?)
+        .await?;
+    let mut buffer = vec![0; MAX_DATAGRAM.into()];
+    loop {
+        let length = socket.recv(&mut buffer).await?;
+        if let Some(response) = response_to(query, &buffer[..length]) {
+            return Ok(response);
+        }
+    }
+}
+
+async fn over_tcp(query: &Message, nameserver: SocketAddr) -> io::Result<(Message, usize)> {
+    let mut stream = TcpStream::connect(nameserver).await?;
+    write_frame(&mut stream, &query.to_vec().map_err(io::Error::other)?).await?;
+    let bytes = read_frame(&mut stream).await?;
+    response_to(query, &bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+pub(crate) async fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut bytes).await?;
+    Ok(bytes)
+}
+
+pub(crate) async fn write_frame(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
+    let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
+    stream
+        .write_all(&[&length.to_be_bytes()[..], bytes].concat())
+        .await
+}

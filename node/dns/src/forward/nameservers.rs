@@ -1,0 +1,87 @@
+//! Where the node's own nameservers come from.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
+use std::path::PathBuf;
+
+use caravel_net::node::DNS_PORT;
+use caravel_net::{Nameserver, ResolvConf};
+
+use crate::settings::MAX_NAMESERVERS;
+
+#[derive(Clone, Debug)]
+pub enum Nameservers {
+    Fixed(Vec<SocketAddr>),
+    /// Read again while the server runs.
+    ResolvConf(PathBuf),
+}
+
+impl Nameservers {
+    /// The addresses, and the lines that were left out. `own` are this server's addresses, which it must not ask.
+    pub(crate) fn read(&self, own: &[IpAddr]) -> (Vec<SocketAddr>, Vec<String>) {
+        match self {
+            Self::Fixed(addresses) => (addresses.clone(), Vec::new()),
+            Self::ResolvConf(path) => {
+                let bytes = std::fs::read(path).unwrap_or_default();
+                select(ResolvConf::parse(&String::from_utf8_lossy(&bytes)), own)
+            }
+        }
+    }
+}
+
+fn select(mut conf: ResolvConf, own: &[IpAddr]) -> (Vec<SocketAddr>, Vec<String>) {
+    if conf.nameservers.is_empty() {
+        // libc's default.
+        conf.nameservers
+            .push(IpAddr::from(Ipv4Addr::LOCALHOST).into());
+    }
+    let mut addresses = Vec::new();
+    for server in conf
+        .nameservers
+        .iter()
+        .filter(|server| !own.contains(&server.ip))
+    {
+        match socket_address(server) {
+            Some(address) if addresses.contains(&address) => {}
+            Some(address) if addresses.len() < MAX_NAMESERVERS => addresses.push(address),
+            _ => conf.ignored.push(format!("nameserver {server}")),
+        }
+    }
+    (addresses, conf.ignored)
+}
+
+/// `None` while the interface of a link-local address does not exist.
+fn socket_address(server: &Nameserver) -> Option<SocketAddr> {
+    let (IpAddr::V6(ip), Some(scope)) = (server.ip, &server.scope) else {
+        return Some((server.ip, DNS_PORT).into());
+    };
+    let named = nix::net::if_::if_nametoindex(scope.as_str()).ok();
+    let index = named.filter(|index| *index > 0).or(scope.parse().ok())?;
+    Some(SocketAddrV6::new(ip, DNS_PORT, 0, index).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_usable_nameserver_but_this_one() {
+        for (text, expected, ignored) in [
+            (
+                "nameserver 10.43.0.10\nnameserver ::1 # a\nnameserver ::1",
+                "[[::1]:53]",
+                0,
+            ),
+            (
+                "nameserver fe80::53%lo\nnameserver fe80::54%7",
+                "[[fe80::53%1]:53, [fe80::54%7]:53]",
+                0,
+            ),
+            ("nameserver fe80::53%absent0\nnameserver x", "[]", 2),
+            ("", "[127.0.0.1:53]", 0),
+        ] {
+            let found = select(ResolvConf::parse(text), &[[10, 43, 0, 10].into()]);
+            assert_eq!(format!("{:?}", found.0), expected);
+            assert_eq!(found.1.len(), ignored, "{text}");
+        }
+    }
+}

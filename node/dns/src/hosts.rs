@@ -1,0 +1,37 @@
+//! Names with fixed addresses, and their reverse records: the nodes, and the administrator's hosts. Pure.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use crate::zone::{self, Answer, Asked, Data};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Hosts {
+    addresses: HashMap<String, Vec<IpAddr>>,
+    names: HashMap<IpAddr, Vec<String>>,
+}
+
+impl Hosts {
+    /// `name` is in lower case, without a trailing dot.
+    pub fn add(&mut self, name: &str, ip: IpAddr) {
+        let addresses = self.addresses.entry(name.to_owned()).or_default();
+        if !addresses.contains(&ip) {
+            addresses.push(ip);
+            self.names.entry(ip).or_default().push(name.to_owned());
+        }
+    }
+
+    /// `None` leaves the question to others, as CoreDNS's `hosts` with `fallthrough` does.
+    pub fn answer(&self, name: &str, asked: Asked) -> Option<Answer> {
+        match asked {
+            Asked::A | Asked::Aaaa => Some(zone::addresses(self.addresses.get(name)?, asked)),
+            Asked::Ptr => {
+                let names = self.names.get(&zone::reverse(name)?)?;
+                Some(Answer::Found(
+                    names.iter().cloned().map(Data::Ptr).collect(),
+                ))
+            }
+            _ => self.addresses.contains_key(name).then_some(Answer::NoData),
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Answers a question from what this server knows itself, or says what to ask the upstream nameservers. Pure.
+
+use std::sync::Arc;
+
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::rdata::{A, AAAA, CNAME, PTR, SOA, SRV, TXT};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+
+use crate::hosts::Hosts;
+use crate::message::{Question, Reply};
+use crate::settings::Settings;
+use crate::zone::{Answer, Asked, Data, Zone};
+
+/// Seconds for which a client may keep an answer, as in CoreDNS's `kubernetes` plugin.
+const TTL: u32 = 5;
+/// ExternalName Services that one query follows. A loop ends here too.
+const MAX_CHAIN: usize = 8;
+/// Beyond this many SRV records, their targets' addresses would not fit a datagram anyway.
+const MAX_GLUE: usize = 32;
+
+/// The names that this server knows, at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    domain: String,
+    soa: Option<Record>,
+    /// `None` until the cluster has been listed once.
+    pub zone: Option<Arc<Zone>>,
+    pub(crate) nodes: Arc<Hosts>,
+    pub settings: Arc<Settings>,
+}
+
+#[derive(Debug)]
+pub enum Lookup {
+    Local(Reply),
+    /// The answer follows `aliases`, the CNAME records that led to this question.
+    Forward {
+        aliases: Vec<Record>,
+        question: Question,
+    },
+}
+
+impl View {
+    pub fn new(domain: &str) -> Self {
+        let domain = domain.trim_end_matches('.').to_lowercase();
+        Self {
+            soa: soa(&domain),
+            domain,
+            ..Self::default()
+        }
+    }
+
+    pub fn lookup(&self, mut question: Question) -> Lookup {
+        let mut reply = Reply::empty(ResponseCode::NoError);
+        reply.authoritative = true;
+        for _ in 0..=MAX_CHAIN {
+            let Some(answer) = self.answer(&question) else {
+                break;
+            };
+            match answer {
+                Answer::NotOurs => {
+                    let aliases = reply.answers;
+                    return Lookup::Forward { aliases, question };
+                }
+                Answer::Found(data) => {
+                    let records = data.iter().filter_map(|one| record(&question.name, one));
+                    reply.answers.extend(records);
+                    if let [Data::Cname(target)] = &data[..]
+                        && question.kind != RecordType::CNAME
+                        && let Some(target) = absolute(target)
+                    {
+                        question.name = target;
+                        continue;
+                    }
+                    reply.additionals = self.glue(&data);
+                }
+                Answer::NoData => reply.authorities.extend(self.soa.clone()),
+                Answer::NoName => {
+                    reply.code = ResponseCode::NXDomain;
+                    reply.authorities.extend(self.soa.clone());
+                }
+            }
+            return Lookup::Local(reply);
+        }
+        Lookup::Local(Reply::empty(ResponseCode::ServFail))
+    }
+
+    /// `None` for a name of the cluster while nothing is known of it: such a name must not be denied.
+    fn answer(&self, question: &Question) -> Option<Answer> {
+        let name = question.text();
+        let asked = asked(question);
+        if let Some(fixed) = self.settings.hosts.answer(&name, asked) {
+            return Some(fixed);
+        }
+        let Some(zone) = &self.zone else {
+            let rest = name.strip_suffix(&self.domain);
+            let is_ours = rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+            return (!is_ours).then_some(Answer::NotOurs);
+        };
+        Some(match zone.answer(&name, asked) {
+            unknown @ (Answer::NotOurs | Answer::NoName) => {
+                self.nodes.answer(&name, asked).unwrap_or(unknown)
+            }
+            known => known,
+        })
+    }
+
+    /// The addresses of the targets of SRV records.
+    fn glue(&self, data: &[Data]) -> Vec<Record> {
+        let mut targets = Vec::new();
+        for one in data.iter().filter(|_| data.len() <= MAX_GLUE) {
+            if let Data::Srv { target, .. } = one {
+                targets.push(target);
+            }
+        }
+        targets.dedup();
+        let mut records = Vec::new();
+        for target in targets {
+            for asked in [Asked::A, Asked::Aaaa] {
+                if let (Some(zone), Some(name)) = (&self.zone, absolute(target))
+                    && let Answer::Found(addresses) = zone.answer(target, asked)
+                {
+                    records.extend(addresses.iter().filter_map(|one| record(&name, one)));
+                }
+            }
+        }
+        records
+    }
+}
+
+fn asked(question: &Question) -> Asked {
+    match question.kind {
+        _ if !matches!(question.class, DNSClass::IN | DNSClass::ANY) => Asked::Other,
+        RecordType::A => Asked::A,
+        RecordType::AAAA => Asked::Aaaa,
+        RecordType::SRV => Asked::Srv,
+        RecordType::PTR => Asked::Ptr,
+        RecordType::TXT => Asked::Txt,
+        RecordType::CNAME => Asked::Cname,
+        _ => Asked::Other,
+    }
+}
+
+fn absolute(name: &str) -> Option<Name> {
+    Name::from_ascii(format!("{name}.")).ok()
+}
+
+fn record(name: &Name, data: &Data) -> Option<Record> {
+    let data = match data {
+        Data::A(ip) => RData::A(A(*ip)),
+        Data::Aaaa(ip) => RData::AAAA(AAAA(*ip)),
+        Data::Cname(target) => RData::CNAME(CNAME(absolute(target)?)),
+        Data::Ptr(target) => RData::PTR(PTR(absolute(target)?)),
+        Data::Srv { port, target } => RData::SRV(SRV::new(0, 100, *port, absolute(target)?)),
+        Data::Txt(text) => RData::TXT(TXT::new(vec![text.clone()])),
+    };
+    Some(Record::from_rdata(name.clone(), TTL, data))
+}
+
+/// The record that tells how long a denial may be kept.
+fn soa(domain: &str) -> Option<Record> {
+    let server = absolute(&format!("ns.dns.{domain}"))?;
+    let mail = absolute(&format!("hostmaster.{domain}"))?;
+    let data = RData::SOA(SOA::new(server, mail, 1, 7200, 1800, 86400, TTL));
+    Some(Record::from_rdata(absolute(domain)?, TTL, data))
+}

@@ -1,0 +1,206 @@
+//! Parses a client's query, and encodes the response to fit its transport.
+
+use hickory_proto::op::{Edns, Message, Metadata, OpCode, ResponseCode};
+use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
+use rand::seq::SliceRandom as _;
+
+const HEADER: usize = 12;
+/// The largest response over UDP, for clients that say they take it.
+pub(crate) const MAX_DATAGRAM: u16 = 4096;
+/// Below the 65,535 bytes at which the library cuts a message in the middle of a record.
+const MAX_STREAMED: usize = 64_000;
+/// An A record with a compressed name.
+const SMALLEST_RECORD: usize = 16;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    Udp,
+    Tcp,
+}
+
+/// All that an answer depends on. A client's EDNS options are never passed on, so they cannot shape what others get from the cache.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Question {
+    pub(crate) name: Name,
+    pub(crate) kind: RecordType,
+    pub(crate) class: DNSClass,
+    pub(crate) dnssec_ok: bool,
+    pub(crate) checking_disabled: bool,
+}
+
+#[derive(Debug)]
+pub struct Request {
+    message: Message,
+    pub(crate) transport: Transport,
+    pub(crate) size: usize,
+}
+
+#[derive(Clone, Debug)]
+pub struct Reply {
+    pub(crate) code: ResponseCode,
+    pub(crate) authoritative: bool,
+    pub(crate) authentic: bool,
+    pub(crate) truncated: bool,
+    pub(crate) answers: Vec<Record>,
+    pub(crate) authorities: Vec<Record>,
+    pub(crate) additionals: Vec<Record>,
+}
+
+impl Question {
+    pub(crate) fn new(name: Name, kind: RecordType) -> Self {
+        Self {
+            name,
+            kind,
+            class: DNSClass::IN,
+            dnssec_ok: false,
+            checking_disabled: false,
+        }
+    }
+
+    /// The name in lower case, without a trailing dot.
+    pub(crate) fn text(&self) -> String {
+        let mut text = self.name.to_ascii();
+        text.make_ascii_lowercase();
+        text.truncate(text.strip_suffix('.').map_or(text.len(), str::len));
+        text
+    }
+}
+
+impl Reply {
+    pub fn empty(code: ResponseCode) -> Self {
+        Self {
+            code,
+            authoritative: false,
+            authentic: false,
+            truncated: false,
+            answers: Vec::new(),
+            authorities: Vec::new(),
+            additionals: Vec::new(),
+        }
+    }
+
+    pub(crate) fn records(&mut self) -> impl Iterator<Item = &mut Record> {
+        let first = self.answers.iter_mut().chain(&mut self.authorities);
+        first.chain(&mut self.additionals)
+    }
+}
+
+impl Request {
+    /// `None` for what deserves no response. A malformed query becomes one without a question.
+    pub fn parse(bytes: &[u8], transport: Transport) -> Option<Self> {
+        let header: &[u8; HEADER] = bytes.first_chunk()?;
+        if header[2] & 0x80 != 0 {
+            return None;
+        }
+        let word = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
+        // The library reserves memory for as many records as the header claims.
+        let is_plausible = word(4) == 1 && [6, 8, 10].into_iter().all(|at| word(at) <= 2);
+        let parsed = is_plausible.then(|| Message::from_vec(bytes).ok());
+        let message = parsed.flatten().unwrap_or_else(|| {
+            let mut blank = Message::query();
+            blank.metadata.id = word(0);
+            blank
+        });
+        Some(Self {
+            message,
+            transport,
+            size: bytes.len(),
+        })
+    }
+
+    /// # Errors
+    /// The code with which the query is refused.
+    pub fn question(&self) -> Result<Question, ResponseCode> {
+        let message = &self.message;
+        let query = message.queries.first().ok_or(ResponseCode::FormErr)?;
+        if message.metadata.op_code != OpCode::Query {
+            return Err(ResponseCode::NotImp);
+        }
+        if message.version() != 0 {
+            return Err(ResponseCode::BADVERS);
+        }
+        if matches!(query.query_type, RecordType::AXFR | RecordType::IXFR) {
+            return Err(ResponseCode::Refused);
+        }
+        Ok(Question {
+            name: query.name.clone(),
+            kind: query.query_type,
+            class: query.query_class,
+            dnssec_ok: self.is_dnssec_ok(),
+            checking_disabled: message.metadata.checking_disabled,
+        })
+    }
+
+    pub(crate) fn kind(&self) -> Option<RecordType> {
+        Some(self.message.queries.first()?.query_type)
+    }
+
+    pub(crate) fn is_dnssec_ok(&self) -> bool {
+        (self.message.edns.as_ref()).is_some_and(|edns| edns.flags().dnssec_ok)
+    }
+
+    /// The response, with each set of records in a random order, as CoreDNS's `loadbalance` has it.
+    pub fn respond(&self, mut reply: Reply) -> Vec<u8> {
+        let same_set =
+            |a: &Record, b: &Record| a.record_type() == b.record_type() && a.name == b.name;
+        for set in reply
+            .answers
+            .chunk_by_mut(same_set)
+            .filter(|set| set.len() > 1)
+        {
+            set.shuffle(&mut rand::rng());
+        }
+        let asked = &self.message;
+        let datagram = asked.max_payload().min(MAX_DATAGRAM);
+        let mut response = Message::response(asked.metadata.id, asked.metadata.op_code);
+        response.metadata = Metadata::response_from_request(&asked.metadata);
+        response.metadata.response_code = reply.code;
+        response.metadata.authoritative = reply.authoritative;
+        response.metadata.truncation = reply.truncated;
+        response.metadata.recursion_available = true;
+        response.metadata.authentic_data =
+            reply.authentic && (asked.metadata.authentic_data || self.is_dnssec_ok());
+        response.queries.clone_from(&asked.queries);
+        response.answers = reply.answers;
+        response.authorities = reply.authorities;
+        response.additionals = reply.additionals;
+        if asked.edns.is_some() {
+            let mut edns = Edns::new();
+            edns.set_max_payload(datagram)
+                .set_dnssec_ok(self.is_dnssec_ok());
+            response.edns = Some(edns);
+        }
+        match self.transport {
+            Transport::Udp => encode(response, datagram.into()),
+            Transport::Tcp => encode(response, MAX_STREAMED),
+        }
+    }
+}
+
+/// Drops whole records until the message fits: first the additional ones, which a client does not miss.
+fn encode(mut response: Message, room: usize) -> Vec<u8> {
+    let mut size = response.answers.len() * SMALLEST_RECORD;
+    loop {
+        if size <= room {
+            let Ok(bytes) = response.to_vec() else {
+                response.metadata.response_code = ResponseCode::ServFail;
+                drop(response.take_all_sections());
+                return response.to_vec().unwrap_or_default();
+            };
+            if bytes.len() <= room || response.all_sections().next().is_none() {
+                return bytes;
+            }
+            size = bytes.len();
+        }
+        if response.additionals.is_empty() {
+            let count = response.answers.len();
+            response.metadata.truncation = true;
+            response.authorities.clear();
+            response
+                .answers
+                .truncate((count * room / size).min(count * 7 / 8));
+        }
+        response.additionals.clear();
+        size = 0;
+    }
+}

@@ -1,0 +1,175 @@
+//! Takes a query to its response: from local names, from the cache, or from upstream nameservers.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Instant;
+
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::Record;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::OnceCell;
+
+use crate::cache::{Cache, Entry};
+use crate::forward::Forwarder;
+use crate::lookup::{Lookup, View};
+use crate::message::{Question, Reply, Request, Transport};
+use crate::metrics::Metrics;
+use crate::quota::{Permit, Quota};
+
+/// Queries that wait for a nameserver: CoreDNS's `max_concurrent` in Kubernetes, and one client's share of it.
+const MAX_WAITING: usize = 1000;
+const MAX_WAITING_PER_CLIENT: usize = 400;
+
+type Flight = Arc<OnceCell<Option<Arc<Entry>>>>;
+
+pub(crate) struct Resolver {
+    pub view: RwLock<View>,
+    pub forwarder: Forwarder,
+    pub metrics: Arc<Metrics>,
+    /// The node's own.
+    nameservers: RwLock<Vec<SocketAddr>>,
+    cache: Mutex<Cache>,
+    /// Equal questions share one upstream query. That also ends a loop through a nameserver that forwards to this one.
+    flights: Mutex<HashMap<Question, Flight>>,
+    waiting: Quota,
+}
+
+pub(crate) enum Progress {
+    Ignored,
+    Answered(Vec<u8>),
+    /// For [`Resolver::finish`].
+    Waiting(Box<Waiting>),
+}
+
+pub(crate) struct Waiting {
+    exchange: Exchange,
+    aliases: Vec<Record>,
+    question: Question,
+    _permit: Permit,
+}
+
+struct Exchange {
+    request: Request,
+    client: IpAddr,
+    start: Instant,
+}
+
+impl Resolver {
+    pub fn new(view: View, metrics: Metrics) -> Self {
+        let metrics = Arc::new(metrics);
+        Self {
+            view: RwLock::new(view),
+            forwarder: Forwarder::new(metrics.clone()),
+            metrics,
+            nameservers: RwLock::default(),
+            cache: Mutex::default(),
+            flights: Mutex::default(),
+            waiting: Quota::new(MAX_WAITING, MAX_WAITING_PER_CLIENT),
+        }
+    }
+
+    pub fn set_nameservers(&self, nameservers: Vec<SocketAddr>) {
+        *self.nameservers.write() = nameservers;
+        self.flush();
+    }
+
+    pub fn flush(&self) {
+        *self.cache.lock() = Cache::default();
+    }
+
+    pub fn cached(&self, kind: &str) -> usize {
+        self.cache.lock().count(kind, Instant::now())
+    }
+
+    /// Does all that needs no waiting.
+    pub fn begin(&self, bytes: &[u8], client: IpAddr, transport: Transport) -> Progress {
+        let start = Instant::now();
+        let Some(request) = Request::parse(bytes, transport) else {
+            return Progress::Ignored;
+        };
+        let lookup = match request.question() {
+            Ok(question) => self.view.read().lookup(question),
+            Err(code) => Lookup::Local(Reply::empty(code)),
+        };
+        let exchange = Exchange {
+            request,
+            client,
+            start,
+        };
+        let (aliases, question) = match lookup {
+            Lookup::Local(reply) => {
+                return Progress::Answered(self.respond(&exchange, reply, "kubernetes"));
+            }
+            Lookup::Forward { aliases, question } => (aliases, question),
+        };
+        let cached = self.cache.lock().get(&question, start);
+        self.metrics
+            .cache_lookup(cached.as_deref().map(Entry::kind));
+        if let Some(entry) = cached {
+            let reply = after(aliases, entry.reply(start));
+            return Progress::Answered(self.respond(&exchange, reply, "cache"));
+        }
+        let Some(permit) = self.waiting.acquire(client) else {
+            self.metrics.rejects.inc();
+            let refusal = Reply::empty(ResponseCode::Refused);
+            return Progress::Answered(self.respond(&exchange, refusal, "forward"));
+        };
+        Progress::Waiting(Box::new(Waiting {
+            exchange,
+            aliases,
+            question,
+            _permit: permit,
+        }))
+    }
+
+    /// Ends within the forwarder's deadline.
+    pub async fn finish(&self, waiting: Box<Waiting>) -> Vec<u8> {
+        let question = &waiting.question;
+        let flight = self
+            .flights
+            .lock()
+            .entry(question.clone())
+            .or_default()
+            .clone();
+        let transport = waiting.exchange.request.transport;
+        let entry = flight.get_or_init(|| self.fetch(question, transport)).await;
+        let reply = match entry {
+            Some(entry) => after(waiting.aliases.clone(), entry.reply(Instant::now())),
+            // The aliases alone would read as "this name has no address".
+            None => Reply::empty(ResponseCode::ServFail),
+        };
+        self.respond(&waiting.exchange, reply, "forward")
+    }
+
+    async fn fetch(&self, question: &Question, transport: Transport) -> Option<Arc<Entry>> {
+        let settings = self.view.read().settings.clone();
+        let nameservers = match settings.nameservers(&question.text()) {
+            Some(configured) => configured.to_vec(),
+            None => self.nameservers.read().clone(),
+        };
+        let received = self.forwarder.ask(question, &nameservers, transport).await;
+        let entry = received.map(|(reply, size)| Arc::new(Entry::new(reply, size, Instant::now())));
+        if let Some(entry) = &entry {
+            self.cache.lock().insert(question.clone(), entry.clone());
+        }
+        self.flights.lock().remove(question);
+        entry
+    }
+
+    fn respond(&self, exchange: &Exchange, reply: Reply, plugin: &str) -> Vec<u8> {
+        let code = reply.code;
+        let response = exchange.request.respond(reply);
+        self.metrics.received(&exchange.request, exchange.client);
+        let sent = (code, response.len(), plugin);
+        self.metrics
+            .responded(&exchange.request, sent, exchange.start.elapsed());
+        response
+    }
+}
+
+fn after(aliases: Vec<Record>, mut reply: Reply) -> Reply {
+    reply.authentic &= aliases.is_empty();
+    reply.answers.splice(0..0, aliases);
+    reply
+}

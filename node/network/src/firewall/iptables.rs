@@ -1,0 +1,309 @@
+//! Keeps a chain of accept rules at the end of INPUT and of FORWARD, whatever their policy is now: Docker or ufw may start later.
+//!
+//! The jump comes after the administrator's own rules, and before the first one that drops everything.
+
+use std::io::{self, Write as _};
+use std::process::{Command, Stdio};
+
+use caravel_net::Family;
+use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
+use ipnet::IpNet;
+
+use super::Needs;
+
+const HOOKS: [&str; 2] = ["INPUT", "FORWARD"];
+/// Ends the rules of release 0.3.0.
+const FORMER: &str = "-m comment --comment caravel-pods -j ACCEPT";
+/// Of jumps that are followed.
+const MAX_DEPTH: usize = 4;
+
+#[derive(Debug, thiserror::Error)]
+#[error("{program}: {source}")]
+pub struct IptablesError {
+    program: String,
+    source: io::Error,
+}
+
+/// Returns the rules as they were found, by which a caller notices changes. A machine without iptables needs none.
+pub fn allow(needs: &Needs) -> Result<String, IptablesError> {
+    let mut found = String::new();
+    let mut failure = None;
+    for pods in needs.pods.iter() {
+        for program in programs(Family::of(pods.addr())) {
+            match change(program, |listing| plan(listing, &accepts(needs, pods))) {
+                Ok(listing) => found += &listing,
+                Err(error) if error.source.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+    }
+    failure.map_or(Ok(found), Err)
+}
+
+pub(crate) fn remove() {
+    for program in Family::BOTH.into_iter().flat_map(programs) {
+        drop(change(program, removal));
+    }
+}
+
+/// The legacy tables filter beside nftables, if anything has loaded them.
+fn programs(family: Family) -> Vec<&'static str> {
+    let (default, legacy, tables) = match family {
+        Family::V4 => ("iptables", "iptables-legacy", "ip_tables_names"),
+        Family::V6 => ("ip6tables", "ip6tables-legacy", "ip6_tables_names"),
+    };
+    let loaded = std::fs::read_to_string(format!("/proc/thread-self/net/{tables}"));
+    if loaded.is_ok_and(|names| names.lines().any(|name| name == "filter")) {
+        vec![default, legacy]
+    } else {
+        vec![default]
+    }
+}
+
+/// Applies the commands that `plan` makes of the listing as one transaction, and returns the listing after that.
+fn change(program: &str, plan: impl Fn(&str) -> Vec<String>) -> Result<String, IptablesError> {
+    let listing = run(program, "-S", "")?;
+    let commands = plan(&listing);
+    if commands.is_empty() {
+        return Ok(listing);
+    }
+    let script = format!("*filter\n{}\nCOMMIT\n", commands.join("\n"));
+    run(&format!("{program}-restore"), "--noflush", &script)?;
+    run(program, "-S", "")
+}
+
+fn run(program: &str, argument: &str, input: &str) -> Result<String, IptablesError> {
+    let running = || {
+        let mut child = Command::new(program)
+            .args(["-w", "5", argument])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()?;
+        if let Some(mut stdin) = child.stdin.take() {
+            stdin.write_all(input.as_bytes())?;
+        }
+        let output = child.wait_with_output()?;
+        if !output.status.success() {
+            return Err(io::Error::other(
+                String::from_utf8_lossy(&output.stderr).trim(),
+            ));
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+    running().map_err(|source| IptablesError {
+        program: program.to_owned(),
+        source,
+    })
+}
+
+/// For each of [`HOOKS`], spelled as iptables lists them. Pods get no port of the host but Caravel's own.
+fn accepts(needs: &Needs, pods: IpNet) -> [Vec<String>; 2] {
+    let pods = pods.trunc();
+    let dns = IpNet::from(needs.dns);
+    let ports = [
+        ("udp", DNS_PORT),
+        ("tcp", DNS_PORT),
+        ("tcp", DNS_METRICS_PORT),
+        ("tcp", needs.api_port),
+    ];
+    let input = (ports
+        .iter()
+        .filter(|_| Family::of(pods.addr()).has(needs.dns)))
+    .map(|(protocol, port)| {
+        format!("-s {pods} -d {dns} -p {protocol} -m {protocol} --dport {port}")
+    });
+    let forward = [
+        format!("-s {pods}"),
+        format!("-d {pods}"),
+        // Services whose clients and endpoints are both outside the pod range: the first packet has the masquerade mark.
+        "-m mark --mark 0x4000/0x4000".to_owned(),
+        "-m conntrack --ctstate DNAT -m conntrack --ctstate RELATED,ESTABLISHED".to_owned(),
+    ];
+    let accept = |matches: String| format!("{matches} -j ACCEPT");
+    [input.map(accept).collect(), forward.map(accept).into()]
+}
+
+fn rules<'a>(listing: &'a str, chain: &str) -> Vec<&'a str> {
+    let prefix = format!("-A {chain} ");
+    listing
+        .lines()
+        .filter_map(|line| line.strip_prefix(&prefix))
+        .collect()
+}
+
+fn is_ours(rule: &str) -> bool {
+    rule.starts_with("-j CARAVEL-") || rule.ends_with(FORMER)
+}
+
+fn deletions(listing: &str, hook: &str) -> Vec<String> {
+    let ours = rules(listing, hook)
+        .into_iter()
+        .filter(|rule| is_ours(rule));
+    ours.map(|rule| format!("-D {hook} {rule}")).collect()
+}
+
+fn plan(listing: &str, accepts: &[Vec<String>; 2]) -> Vec<String> {
+    let mut commands = Vec::new();
+    for (hook, accepts) in HOOKS
+        .into_iter()
+        .zip(accepts)
+        .filter(|(_, rules)| !rules.is_empty())
+    {
+        let chain = format!("CARAVEL-{hook}");
+        if rules(listing, &chain) != *accepts {
+            // Creates the chain, or empties it.
+            commands.push(format!(":{chain} - [0:0]"));
+            commands.extend(accepts.iter().map(|rule| format!("-A {chain} {rule}")));
+        }
+        let jump = format!("-j {chain}");
+        let found = rules(listing, hook);
+        let mut wanted = found.clone();
+        wanted.retain(|rule| !is_ours(rule));
+        let last = wanted.iter().position(|rule| ends_chain(listing, rule));
+        wanted.insert(last.unwrap_or(wanted.len()), &jump);
+        if wanted != found {
+            commands.extend(deletions(listing, hook));
+            commands.push(match last {
+                Some(index) => format!("-I {hook} {} {jump}", index + 1),
+                None => format!("-A {hook} {jump}"),
+            });
+        }
+    }
+    commands
+}
+
+fn removal(listing: &str) -> Vec<String> {
+    let mut commands = Vec::new();
+    for hook in HOOKS {
+        commands.extend(deletions(listing, hook));
+        if listing
+            .lines()
+            .any(|line| line == format!("-N CARAVEL-{hook}"))
+        {
+            commands.extend(["-F", "-X"].map(|verb| format!("{verb} CARAVEL-{hook}")));
+        }
+    }
+    commands
+}
+
+/// Whether this rule of a built-in chain is the firewall's verdict on all that is left.
+fn ends_chain(listing: &str, rule: &str) -> bool {
+    // ufw logs as blocked whatever gets this far.
+    let ends = |target: &str| target == "RETURN" || target.contains("-after-logging-");
+    unconditional_target(rule)
+        .is_some_and(|target| ends(target) || drops(listing, target, MAX_DEPTH))
+}
+
+fn drops(listing: &str, target: &str, depth: usize) -> bool {
+    if matches!(target, "DROP" | "REJECT") {
+        return true;
+    }
+    // What a chain may return can still reach the jump.
+    let certain = rules(listing, target).into_iter().take_while(|rule| !rule.ends_with("-j RETURN"));
+    let mut targets = certain.filter_map(unconditional_target).take_while(|next| *next != "ACCEPT");
+    depth > 0 && targets.any(|next| drops(listing, next, depth - 1))
+}
+
+/// The target of a rule that matches every new connection.
+fn unconditional_target(rule: &str) -> Option<&str> {
+    let mut words = rule.split(' ');
+    loop {
+        match words.next()? {
+            "-j" | "-g" => return words.next(),
+            "-m" if matches!(words.next()?, "comment" | "conntrack" | "state") => {}
+            "--ctstate" | "--state" if words.next()?.split(',').any(|state| state == "NEW") => {}
+            "--comment" => {
+                let first = words.next()?;
+                if first.starts_with('"') && (first.len() == 1 || !first.ends_with('"')) {
+                    words.find(|word| word.ends_with('"'))?;
+                }
+            }
+            _ => return None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn needs() -> Needs {
+        Needs {
+            pods: "10.42.0.0/16,fd42::/56".parse().unwrap(),
+            bridge: "caravel0".into(),
+            dns: [10, 43, 0, 10].into(),
+            api_port: 6444,
+        }
+    }
+
+    /// Commands that set up a firewall, and how many rules of FORWARD come before the jump.
+    #[rustfmt::skip] // a table
+    const FIREWALLS: [(&str, usize); 9] = [
+        ("-P FORWARD DROP", 0),
+        ("-A FORWARD -d 192.0.2.0/24 -j DROP", 1),
+        ("-A FORWARD -i eth1 -j ACCEPT\n-A FORWARD -j DROP\n-A FORWARD -j DROP", 1),
+        ("-A FORWARD -m comment --comment \"all the rest\" -j DROP", 0),
+        ("-A FORWARD -m conntrack --ctstate INVALID -j DROP\n-A FORWARD -m conntrack --ctstate INVALID,NEW -j DROP", 1),
+        ("-N DOCKER-USER\n-A FORWARD -j DOCKER-USER\n-A DOCKER-USER -i eth0 -j RETURN\n-A DOCKER-USER -j DROP", 1),
+        ("-N user\n-N rest\n-A FORWARD -j user\n-A FORWARD -j rest\n-A rest -j DROP", 1),
+        ("-N ufw-after-logging-forward\n-A FORWARD -j ufw-after-logging-forward", 0),
+        ("-A FORWARD -s 10.42.0.0/16 -m comment --comment caravel-pods -j ACCEPT", 0),
+    ];
+
+    #[test]
+    fn the_jump_comes_before_the_rule_that_drops_everything() {
+        let accepts = accepts(&needs(), needs().pods.primary());
+        let rejects = ("-A FORWARD -j REJECT --reject-with icmp-host-prohibited", 0);
+        for (listing, before) in FIREWALLS.into_iter().chain([rejects]) {
+            let foreign = rules(listing, "FORWARD")
+                .iter()
+                .filter(|rule| !is_ours(rule))
+                .count();
+            let expected = if before == foreign {
+                "-A FORWARD -j CARAVEL-FORWARD".to_owned()
+            } else {
+                format!("-I FORWARD {} -j CARAVEL-FORWARD", before + 1)
+            };
+            assert_eq!(plan(listing, &accepts).last(), Some(&expected), "{listing}");
+        }
+    }
+
+    #[test]
+    fn iptables_converges_whoever_starts_first() {
+        if !nix::unistd::geteuid().is_root() || run("iptables", "-V", "").is_err() {
+            return;
+        }
+        for (index, (firewall, before)) in FIREWALLS.into_iter().enumerate() {
+            let in_namespace = std::thread::spawn(move || {
+                nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+                if index % 2 == 0 {
+                    allow(&needs()).unwrap();
+                }
+                change("iptables", |_| vec![firewall.to_owned()]).unwrap();
+                allow(&needs()).unwrap();
+                for (program, pods) in ["iptables", "ip6tables"]
+                    .into_iter()
+                    .zip(needs().pods.iter())
+                {
+                    let listing = run(program, "-S", "").unwrap();
+                    assert_eq!(
+                        plan(&listing, &accepts(&needs(), pods)),
+                        [""; 0],
+                        "{listing}"
+                    );
+                }
+                let listing = run("iptables", "-S", "").unwrap();
+                assert_eq!(rules(&listing, "FORWARD")[before], "-j CARAVEL-FORWARD");
+                remove();
+                assert!(
+                    !run("iptables", "-S", "")
+                        .unwrap()
+                        .to_lowercase()
+                        .contains("caravel")
+                );
+            });
+            in_namespace.join().unwrap();
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Tries what a pod needs of the host's network, from two network namespaces that are on the bridge for a moment.
+//!
+//! The kernel alone completes a TCP handshake, so those results do not depend on how busy the machine is, nor on any server.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use caravel_net::Family;
+use caravel_net::node::DNS_PORT;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::timeout;
+
+use crate::netns;
+use crate::pods::{NetworkError, PodNetwork, failed};
+
+/// Allows for a lost packet: TCP and ARP both repeat theirs after a second.
+const ATTEMPT: Duration = Duration::from_secs(1);
+const ATTEMPTS: u32 = 3;
+/// In place of a pod's UID.
+const NAMES: [&str; 2] = ["probe0", "probe1"];
+
+#[derive(Clone, Debug)]
+pub struct Targets {
+    pub dns: IpAddr,
+    /// A name that cluster DNS answers itself.
+    pub name: String,
+    pub api: SocketAddr,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reached {
+    /// Over UDP and TCP. Any response counts: a DNS server that has no API server is not the host's fault.
+    pub dns: bool,
+    pub api: bool,
+    /// One pod from another, which the host forwards.
+    pub neighbour: bool,
+}
+
+impl Reached {
+    pub const ALL: Self = Self {
+        dns: true,
+        api: true,
+        neighbour: true,
+    };
+}
+
+impl Targets {
+    /// From the calling thread's network namespace.
+    pub async fn reach(&self) -> Reached {
+        let dns = SocketAddr::new(self.dns, DNS_PORT);
+        let (tcp, api) = tokio::join!(connects(dns), connects(self.api));
+        Reached {
+            dns: tcp && self.resolves().await,
+            api,
+            neighbour: true,
+        }
+    }
+
+    /// Over UDP, from the calling thread's network namespace.
+    pub async fn resolves(&self) -> bool {
+        let mut query = b"\xca\x7e\x01\0\0\x01\0\0\0\0\0\0".to_vec();
+        for label in self.name.split_terminator('.') {
+            query.push(label.len() as u8);
+            query.extend(label.bytes());
+        }
+        query.extend(b"\0\0\x01\0\x01");
+        let exchange = async {
+            let socket = UdpSocket::bind((Family::of(self.dns).unspecified(), 0)).await?;
+            socket.connect((self.dns, DNS_PORT)).await?;
+            for _ in 0..ATTEMPTS {
+                socket.send(&query).await?;
+                if let Ok(received) = timeout(ATTEMPT, socket.recv(&mut [0; 512])).await {
+                    return received;
+                }
+            }
+            Err(io::Error::from(io::ErrorKind::TimedOut))
+        };
+        exchange.await.is_ok()
+    }
+}
+
+async fn connects(address: SocketAddr) -> bool {
+    matches!(
+        timeout(ATTEMPT * ATTEMPTS, TcpStream::connect(address)).await,
+        Ok(Ok(_))
+    )
+}
+
+impl PodNetwork {
+    /// `None` if the pod range has no addresses to spare. Must not run twice at once.
+    pub async fn probe(&self, targets: &Targets) -> Result<Option<Reached>, NetworkError> {
+        let Some(ips) = self.ipam.lock().await.reserve() else {
+            return Ok(None);
+        };
+        let create = async || {
+            netns::create()
+                .await
+                .map_err(failed("create a network namespace"))
+        };
+        let namespaces = [create().await?, create().await?];
+        let paths = namespaces
+            .each_ref()
+            .map(|file| PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())));
+        let reached = self.probe_from(&paths, ips, targets.clone()).await;
+        for name in NAMES {
+            self.disconnect(name).await?;
+        }
+        self.ipam.lock().await.unreserve();
+        reached.map(Some)
+    }
+
+    async fn probe_from(
+        &self,
+        namespaces: &[PathBuf; 2],
+        ips: [IpAddr; 2],
+        targets: Targets,
+    ) -> Result<Reached, NetworkError> {
+        for ((name, namespace), ip) in NAMES.into_iter().zip(namespaces).zip(ips) {
+            // A daemon that was killed may have left it.
+            self.disconnect(name).await?;
+            self.connect(namespace, name, ip).await?;
+        }
+        // The listener's side sends first, which replaces the host's neighbour entry from the last probe.
+        let first = netns::within(&namespaces[0], move || async move {
+            let listener = std::net::TcpListener::bind((ips[0], 0))?;
+            Ok((targets.reach().await, listener.local_addr()?, listener))
+        });
+        let (mut reached, address, _listener) = first
+            .await
+            .and_then(|result: io::Result<_>| result)
+            .map_err(failed("probe the pod network"))?;
+        let second = netns::within(&namespaces[1], move || connects(address));
+        reached.neighbour = second.await.map_err(failed("probe the pod network"))?;
+        Ok(reached)
+    }
+}
