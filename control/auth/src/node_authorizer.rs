@@ -89,6 +89,10 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             ("get", _) => no("cannot get subresource"),
             _ => no("can only get individual resources of this type"),
         },
+        // Credential provider plugins are given its annotations.
+        ("", "serviceaccounts") if request.verb == "get" && request.subresource.is_empty() => {
+            related(&|pod| in_namespace(pod) && service_account(pod) == request.name)
+        }
         ("", "serviceaccounts") if request.verb != "create" || request.name.is_empty() => {
             no("can only create tokens for individual service accounts")
         }
@@ -379,6 +383,7 @@ mod tests {
                 ask("patch", "persistentvolumeclaims", "p-0").sub("status"),
                 ask("get", "persistentvolumes", "pv-p-0"),
                 ask("create", "serviceaccounts", "default").sub("token"),
+                ask("get", "serviceaccounts", "default"),
             ] {
                 assert_eq!(
                     authorize(&request, &view).is_allowed(),

@@ -419,6 +419,8 @@ pub struct NodeSettings {
         default_value = "/etc/caravel/registries.yaml"
     )]
     pub registries: PathBuf,
+    #[command(flatten)]
+    pub images: crate::image_flags::ImageFlags,
     /// Parent cgroup of all pods.
     #[arg(long, env = "CARAVEL_CGROUP_PARENT", default_value = "/caravel")]
     pub cgroup_parent: String,
@@ -524,6 +526,8 @@ pub struct ImageStoreArgs {
         default_value = "/etc/caravel/registries.yaml"
     )]
     pub registries: PathBuf,
+    #[command(flatten)]
+    pub images: crate::image_flags::ImageFlags,
 }
 
 #[derive(Subcommand, Debug)]

@@ -1,7 +1,9 @@
 //! `caravel image`: the image store of this node, beside its daemon.
 
+use anyhow::Context;
+
 use crate::cli::{ImageCommand, ImageStoreArgs, Output};
-use caravel_images::{ImageStore, Registries};
+use caravel_images::{Image, ImageStore, Keyring, Reference, Registries};
 
 pub async fn run(command: ImageCommand) -> anyhow::Result<()> {
     match command {
@@ -18,14 +20,14 @@ pub async fn run(command: ImageCommand) -> anyhow::Result<()> {
                     }
                 }
             }
+            collect_leftovers(&store);
         }
         ImageCommand::List { store, output } => list(&open(&store)?, output)?,
         ImageCommand::Pull { store, reference } => {
-            let image = open(&store)?
-                .pull(&reference, &[])
-                .await
-                .map_err(|e| anyhow::anyhow!("pull {reference}: {}", e.message))?;
-            println!("{}", image.id);
+            let store = open(&store)?;
+            let image = pull(&store, &reference).await;
+            collect_leftovers(&store);
+            println!("{}", image.with_context(|| format!("pull {reference}"))?.id);
         }
         ImageCommand::Remove { store, reference } => {
             anyhow::ensure!(
@@ -37,9 +39,33 @@ pub async fn run(command: ImageCommand) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// With the node's own credentials, so every pod may use the image.
+async fn pull(store: &ImageStore, reference: &str) -> anyhow::Result<Image> {
+    let name = Reference::parse(reference)?;
+    let settings = store.settings();
+    let mut credentials = Keyring::of_node(&settings.docker_configs).lookup(&name);
+    for provider in settings.providers.matching(&name) {
+        match provider.credentials(&name, None).await {
+            Ok(provided) => credentials.extend(provided),
+            Err(error) => eprintln!("warning: credential provider {}: {error}", provider.name()),
+        }
+    }
+    Ok(store.pull(reference, &credentials).await?)
+}
+
+fn collect_leftovers(store: &ImageStore) {
+    if let Err(error) = store.collect_leftovers() {
+        eprintln!("warning: leftovers of earlier pulls not collected: {error}");
+    }
+}
+
 fn open(args: &ImageStoreArgs) -> anyhow::Result<ImageStore> {
     let registries = Registries::load(&args.registries)?;
-    Ok(ImageStore::of_node(&args.node_data_dir, registries)?)
+    Ok(ImageStore::of_node(
+        &args.node_data_dir,
+        registries,
+        args.images.settings()?,
+    )?)
 }
 
 fn list(store: &ImageStore, output: Output) -> anyhow::Result<()> {

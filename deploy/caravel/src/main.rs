@@ -18,6 +18,7 @@ mod eviction;
 mod explain_pending;
 mod file;
 mod image;
+mod image_flags;
 mod ingress;
 mod install;
 mod joining;

@@ -277,6 +277,7 @@ fn config(
             settings.image_gc_low_threshold,
         )?,
         registries: settings.registries,
+        image_settings: settings.images.settings()?,
         program: caravel_lab::daemon::program()?,
         cgroup_parent: settings.cgroup_parent,
         cluster_domain: identity.domain,

@@ -36,6 +36,7 @@ pub struct NodeConfig {
     pub image_thresholds: crate::ImageThresholds,
     /// `registries.yaml`; need not exist.
     pub registries: PathBuf,
+    pub image_settings: caravel_images::Settings,
     /// This program, which runs again as `shim`, `exec-helper`, `dns` and `balancer`.
     pub program: PathBuf,
     /// Cgroup below which pods live, `/caravel`.

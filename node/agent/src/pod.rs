@@ -5,6 +5,7 @@
 
 pub(crate) mod actor;
 pub(crate) mod backoff;
+pub(crate) mod image;
 pub(crate) mod logs;
 pub(crate) mod marker;
 pub(crate) mod observed;

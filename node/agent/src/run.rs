@@ -113,6 +113,7 @@ pub async fn run_with(
         machine,
         runtime,
         images,
+        verified_images: Default::default(),
         imported,
         api: api.clone(),
         events,
@@ -305,7 +306,8 @@ pub async fn run_with(
 async fn open_images(config: &NodeConfig) -> anyhow::Result<ImageStore> {
     let registries = Registries::load(&config.registries)?;
     let data_dir = config.data_dir.clone();
-    blocking(move || ImageStore::of_node(&data_dir, registries))
+    let settings = config.image_settings.clone();
+    blocking(move || ImageStore::of_node(&data_dir, registries, settings))
         .await
         .context("open the image store")
 }

@@ -8,3 +8,4 @@ pub(crate) mod followed;
 pub(crate) mod objects;
 pub(crate) mod policy_feed;
 pub(crate) mod static_pods;
+pub(crate) mod verified_images;

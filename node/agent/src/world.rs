@@ -30,6 +30,7 @@ pub(crate) struct World {
     pub machine: Machine,
     pub runtime: Arc<dyn Runtime>,
     pub images: ImageStore,
+    pub verified_images: crate::sources::verified_images::VerifiedImages,
     /// Whether the archives that the node began with are imported.
     pub imported: watch::Receiver<bool>,
     pub api: Api,

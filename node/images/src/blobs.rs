@@ -58,8 +58,9 @@ impl Blobs {
         }
     }
 
-    pub fn contains(&self, digest: &str) -> bool {
-        self.path(digest).is_ok_and(|path| path.exists())
+    /// The directory of files that are still being written.
+    pub fn ingest(&self) -> &Path {
+        &self.ingest
     }
 
     /// A small blob (a manifest, a configuration), checked again as it is read.
@@ -111,7 +112,7 @@ impl Blobs {
         writer
             .write_all(bytes)
             .map_err(|source| self.failed(source))?;
-        writer.finish(None)
+        writer.finish()
     }
 
     /// A writer that takes at most `most` bytes.
@@ -154,17 +155,9 @@ pub(crate) struct BlobWriter {
 }
 
 impl BlobWriter {
-    /// Makes the blob visible under its digest, if that is `expected` or nothing is expected.
-    pub fn finish(self, expected: Option<&str>) -> Result<String, BlobError> {
+    /// Makes the blob visible under its digest.
+    pub fn finish(self) -> Result<String, BlobError> {
         let actual = format!("sha256:{}", hex::encode(self.hash.finalize()));
-        if let Some(expected) = expected
-            && expected != actual
-        {
-            return Err(BlobError::WrongDigest {
-                expected: expected.to_owned(),
-                actual,
-            });
-        }
         let path = self.blobs.path(&actual)?;
         if !path.exists() {
             let failed = |source| BlobError::Io {

@@ -1,66 +1,114 @@
-//! Takes away what no image needs any more: blobs and layers without a name that leads to them.
+//! Deletes what no image needs: layers without a name that leads to them, and the leftovers of pulls and imports.
 //!
 //! Never touches a layer that a container stands on, whatever became of the image it came from, nor anything while an
 //! image is being added. Which images lose their names is decided by the node's agent.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, DirEntry};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::FlockOperation;
 
-use crate::store::{ImageStore, StoreError, lock};
+use crate::store::{ImageStore, StoreError};
+use crate::tasks::lock;
+use crate::unpack::STAGED;
+
+/// How long an interrupted pull can be resumed. A pod retries every 5 minutes at the latest.
+const RESUMABLE: Duration = Duration::from_secs(3600);
 
 impl ImageStore {
-    /// Deletes blobs and layers that belong to no image with a name; the layer directories `in_use` stay. Bytes freed.
+    /// Deletes everything that belongs to no image with a name; the layer directories `in_use` stay. Bytes freed.
     pub fn gc(&self, in_use: &BTreeSet<PathBuf>) -> Result<u64, StoreError> {
-        // Somebody is adding an image just now: next time.
-        let Some(_alone) = self
-            .inner
-            .lock("users.lock", FlockOperation::NonBlockingLockExclusive)?
+        self.collect(Some(in_use))
+    }
+
+    /// Deletes abandoned downloads, half-unpacked layers and the blobs of unpacked ones, but no complete layer. Bytes freed.
+    pub fn collect_leftovers(&self) -> Result<u64, StoreError> {
+        self.collect(None)
+    }
+
+    fn collect(&self, in_use: Option<&BTreeSet<PathBuf>>) -> Result<u64, StoreError> {
+        let store = &self.inner;
+        // An image is being added just now: next time.
+        let Some(_alone) = store.lock("users.lock", FlockOperation::NonBlockingLockExclusive)?
         else {
             return Ok(0);
         };
         let mut blobs = BTreeSet::new();
-        let mut layers = in_use.clone();
-        let named: BTreeSet<String> = self.inner.index()?.references.into_values().collect();
+        let mut layers = in_use.cloned().unwrap_or_default();
+        let named: BTreeSet<String> = store.index()?.references.into_values().collect();
         for digest in &named {
-            let (document, config) = self.inner.documents(digest)?;
+            let (document, config) = store.documents(digest)?;
             blobs.insert(digest.clone());
-            layers.insert(self.inner.layer(digest)?);
-            blobs.extend(document.config.map(|c| c.digest));
-            blobs.extend(document.layers.into_iter().map(|l| l.digest));
-            for diff in &config.rootfs.diff_ids {
-                layers.insert(self.inner.layer(diff)?);
+            blobs.extend(document.config.map(|config| config.digest));
+            for diff in config.rootfs.diff_ids.iter().chain([digest]) {
+                layers.insert(store.layer(diff)?);
             }
         }
-        lock(&self.inner.cache)
+        lock(&store.cache)
             .images
             .retain(|digest, _| named.contains(digest));
-        let mut freed = 0;
-        for digest in self.inner.blobs.digests() {
-            if !blobs.contains(&digest) {
-                let path = self.inner.blobs.path(&digest)?;
-                freed += self.inner.blobs.size(&digest);
-                removed(&path, fs::remove_file(&path))?;
+
+        let mut garbage = Vec::new();
+        for digest in store
+            .blobs
+            .digests()
+            .iter()
+            .filter(|digest| !blobs.contains(*digest))
+        {
+            garbage.push(store.blobs.path(digest)?);
+        }
+        let is_pressed = in_use.is_some();
+        for entry in entries(store.blobs.ingest()) {
+            let is_temporary = entry.file_name().as_encoded_bytes().starts_with(b".");
+            if is_pressed || is_temporary || is_abandoned(&entry) {
+                garbage.push(entry.path());
             }
         }
-        for entry in fs::read_dir(self.inner.layers()).into_iter().flatten() {
-            let Ok(entry) = entry else { continue };
-            let path = entry.path();
-            if !layers.contains(&path) {
-                freed += caravel_tree::usage(&path).bytes;
-                removed(&path, caravel_tree::remove(&path))?;
+        for entry in entries(&store.layers()) {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let is_leftover =
+                name.starts_with('.') && (!name.starts_with(&*STAGED) || is_abandoned(&entry));
+            if is_leftover || is_pressed && !layers.contains(&entry.path()) {
+                garbage.push(entry.path());
             }
         }
-        Ok(freed)
+        garbage.into_iter().map(delete).sum()
     }
 }
 
-fn removed(path: &Path, result: std::io::Result<()>) -> Result<(), StoreError> {
-    result.map_err(|source| StoreError::Io {
+fn entries(directory: &Path) -> impl Iterator<Item = DirEntry> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+/// Also if it is dated far in the future, after the clock was set back.
+fn is_abandoned(entry: &DirEntry) -> bool {
+    let modified = entry.metadata().and_then(|metadata| metadata.modified());
+    modified.is_ok_and(|time| time.elapsed().unwrap_or_else(|ahead| ahead.duration()) > RESUMABLE)
+}
+
+/// Bytes freed.
+fn delete(path: PathBuf) -> Result<u64, StoreError> {
+    let deleted = path.symlink_metadata().and_then(|metadata| {
+        if !metadata.is_dir() {
+            return fs::remove_file(&path).map(|()| metadata.size());
+        }
+        let bytes = caravel_tree::usage(&path).bytes;
+        // A half-deleted layer must not keep the name of a complete one.
+        let doomed = tempfile::Builder::new()
+            .prefix(".delete-")
+            .tempdir_in(path.parent().unwrap_or(&path));
+        let doomed = doomed
+            .map(tempfile::TempDir::keep)
+            .ok()
+            .filter(|doomed| fs::rename(&path, doomed).is_ok());
+        caravel_tree::remove(doomed.as_ref().unwrap_or(&path)).map(|()| bytes)
+    });
+    deleted.map_err(|source| StoreError::Io {
         operation: "remove",
-        path: path.to_owned(),
+        path,
         source,
     })
 }

@@ -11,7 +11,7 @@ pub struct Image {
     pub id: String,
     /// Every name and digest reference under which it is known, normalised.
     pub references: Vec<String>,
-    /// Bytes of its blobs as stored.
+    /// Bytes of its manifest and its compressed layers.
     pub size: u64,
     pub config: ImageConfig,
     /// Unpacked layers, topmost first: the `lowerdir` list of an overlay.

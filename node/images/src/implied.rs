@@ -1,105 +1,187 @@
-//! Directories that a layer needs and does not carry: `tmp/file` without `tmp/`.
+//! Directories that a layer needs and has no entry for: `tmp/file` without `tmp/`.
 //!
-//! They must keep the mode and owner that the layers below gave them, but overlayfs shows the topmost one's. A layer is
-//! shared by images with different layers below it, so such an image gets one more layer that holds only these directories.
+//! containerd copies their mode, owner and attributes from the lower layers (`mkparent`). Here a layer is shared by images with
+//! different lower layers, so such an image gets one more layer on top, which holds only these directories.
 
 use std::collections::BTreeMap;
-use std::fs::{self, Metadata};
+use std::ffi::OsString;
+use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
+
+use crate::rooted;
 
 /// The attribute that marks such a directory when it is unpacked.
 pub(crate) const IMPLIED: &str = "trusted.caravel.implied";
+/// Replaces it if an entry for the directory follows after all. Only the extended attributes are then inherited.
+pub(crate) const LISTED_LATE: &str = "trusted.caravel.listed-late";
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
 
 /// Longer paths, joined to the layer's own, might not fit into `PATH_MAX`. Such directories stay as they were unpacked.
 const LONGEST_PATH: usize = 3072;
+const SET_GROUP_ID: u32 = 0o2000;
 
-struct Directory {
-    meant: Metadata,
-    /// The topmost layer shows another mode or owner.
-    hidden: bool,
+#[derive(PartialEq, Eq)]
+struct Attributes {
+    mode: u32,
+    uid: u32,
+    gid: u32,
+    xattrs: BTreeMap<OsString, Vec<u8>>,
 }
 
-/// Makes the layer `top` if `layers` (lowest first) need it.
-pub(crate) fn restore(layers: &[PathBuf], top: &Path) -> io::Result<()> {
-    if layers.len() < 2 || top.exists() {
-        return Ok(());
+impl Attributes {
+    fn of(directory: &Path) -> io::Result<Self> {
+        let metadata = directory.symlink_metadata()?;
+        let names = xattr::list(directory).into_iter().flatten();
+        let names = names.filter(|name| !name.as_encoded_bytes().starts_with(b"trusted."));
+        let xattrs = names.filter_map(|name| {
+            let value = xattr::get(directory, &name).ok()??;
+            Some((name, value))
+        });
+        Ok(Self {
+            mode: metadata.mode(),
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+            xattrs: xattrs.collect(),
+        })
     }
-    let mut directories = BTreeMap::new();
-    for layer in layers {
-        overlay(layer, &mut directories)?;
-    }
-    if !directories.values().any(|directory| directory.hidden) {
-        return Ok(());
-    }
-    let work = crate::scratch::Scratch(tempfile::tempdir_in(top.parent().unwrap_or(top))?.keep());
-    let root = work.0.join("root");
-    for (path, _) in directories.iter().filter(|(_, directory)| directory.hidden) {
-        fs::create_dir_all(root.join(path))?;
-        for (path, Directory { meant, .. }) in path
-            .ancestors()
-            .filter_map(|path| directories.get_key_value(path))
-        {
-            chown(root.join(path), Some(meant.uid()), Some(meant.gid()))?;
-            fs::set_permissions(root.join(path), meant.permissions())?;
+
+    fn apply(&self, directory: &Path) -> io::Result<()> {
+        chown(directory, Some(self.uid), Some(self.gid))?;
+        // Inherited from the parent's default ACL, if any.
+        for name in ["system.posix_acl_access", "system.posix_acl_default"] {
+            let _ = xattr::remove(directory, name);
         }
+        for (name, value) in &self.xattrs {
+            xattr::set(directory, name, value)?;
+        }
+        fs::set_permissions(directory, Permissions::from_mode(self.mode))
     }
-    rustix::fs::syncfs(fs::File::open(&root)?)?;
-    fs::rename(root, top).or_else(|error| if top.exists() { Ok(()) } else { Err(error) })
 }
 
-fn overlay(layer: &Path, directories: &mut BTreeMap<PathBuf, Directory>) -> io::Result<()> {
-    let has = |path: &Path, name| matches!(xattr::get(layer.join(path), name), Ok(Some(_)));
-    let rights = |of: &Metadata| (of.mode(), of.uid(), of.gid());
-    let mut waiting = vec![PathBuf::new()];
-    while let Some(parent) = waiting.pop() {
-        if has(&parent, OPAQUE) {
-            forget_below(directories, &parent);
+/// Fills the empty directory `top` for `layers`, lowest first. False if they need no such layer.
+pub(crate) fn restore(layers: &[PathBuf], top: &Path) -> io::Result<bool> {
+    let mut is_needed = false;
+    for (level, layer) in layers.iter().enumerate() {
+        let (up_to_here, upper) = layers.split_at(level + 1);
+        let mut pending = vec![PathBuf::new()];
+        while let Some(path) = pending.pop() {
+            let directory = layer.join(&path);
+            let mut has_whiteout = false;
+            for entry in fs::read_dir(&directory)? {
+                let entry = entry?;
+                let kind = entry.file_type()?;
+                if kind.is_dir() && path.as_os_str().len() <= LONGEST_PATH {
+                    pending.push(path.join(entry.file_name()));
+                }
+                has_whiteout |= kind.is_char_device() && entry.metadata()?.rdev() == 0;
+            }
+            // overlayfs lists the whiteouts of a directory that only one layer has.
+            let shows_whiteout = level == 0 && has_whiteout && path.parent().is_some();
+            let is_wrong = level > 0
+                && inherits(&directory)
+                && intended(up_to_here, &path)? != Attributes::of(&directory)?;
+            if (shows_whiteout || is_wrong) && !upper.iter().any(|layer| covers(layer, &path)) {
+                create(layers, &path, top)?;
+                is_needed = true;
+            }
         }
-        for entry in fs::read_dir(layer.join(&parent))? {
-            let entry = entry?;
-            let path = parent.join(entry.file_name());
-            if !entry.file_type()?.is_dir() {
-                if directories.remove(&path).is_some() {
-                    forget_below(directories, &path);
-                }
-                continue;
-            }
-            if path.as_os_str().len() > LONGEST_PATH {
-                continue;
-            }
-            let own = entry.metadata()?;
-            match directories.get_mut(&path) {
-                Some(below) if has(&path, IMPLIED) => {
-                    below.hidden = rights(&below.meant) != rights(&own)
-                }
-                _ => {
-                    directories.insert(
-                        path.clone(),
-                        Directory {
-                            meant: own,
-                            hidden: false,
-                        },
-                    );
-                }
-            }
-            waiting.push(path);
+    }
+    fs::set_permissions(top, Permissions::from_mode(0o755))?;
+    Ok(is_needed)
+}
+
+/// Creates the visible directory `path` and its ancestors in `top`, each as its topmost layer intends it.
+fn create(layers: &[PathBuf], path: &Path, top: &Path) -> io::Result<()> {
+    let mut ancestor = PathBuf::new();
+    for name in path {
+        ancestor.push(name);
+        if !top.join(&ancestor).exists() {
+            let level = layers
+                .iter()
+                .rposition(|layer| is_directory(&layer.join(&ancestor)));
+            let attributes = intended(&layers[..=level.unwrap_or_default()], &ancestor)?;
+            fs::create_dir(top.join(&ancestor))?;
+            attributes.apply(&top.join(&ancestor))?;
         }
     }
     Ok(())
 }
 
-fn forget_below(directories: &mut BTreeMap<PathBuf, Directory>, parent: &Path) {
-    let from_here = directories
-        .range(parent.to_owned()..)
-        .map(|(path, _)| path.clone());
-    let below: Vec<PathBuf> = from_here
-        .take_while(|path| path.starts_with(parent))
-        .filter(|path| path != parent)
-        .collect();
-    for path in below {
-        directories.remove(&path);
+/// The attributes that containerd gives to the directory `path` of the last of `layers`.
+fn intended(layers: &[PathBuf], path: &Path) -> io::Result<Attributes> {
+    let mut sources = sources(layers, path);
+    let (level, lowest) = sources.pop().ok_or(io::ErrorKind::NotFound)?;
+    let directory = layers[level].join(&lowest);
+    let mut attributes = Attributes::of(&directory)?;
+    // A new directory takes the group of a set-group-ID parent, whose own attributes may come from below.
+    if has(&directory, IMPLIED)
+        && let Some(parent) = lowest.parent()
+        && let Some((level, parent)) = self::sources(&layers[..=level], parent).pop()
+        && let Ok(parent) = Attributes::of(&layers[level].join(parent))
+        && parent.mode & SET_GROUP_ID != 0
+    {
+        attributes.gid = parent.gid;
     }
+    for (level, path) in sources.iter().rev() {
+        let directory = layers[*level].join(path);
+        if has(&directory, LISTED_LATE) {
+            let inherited = std::mem::replace(&mut attributes, Attributes::of(&directory)?);
+            for (name, value) in inherited.xattrs {
+                attributes.xattrs.entry(name).or_insert(value);
+            }
+        }
+    }
+    Ok(attributes)
+}
+
+/// The directory `path` of the last layer, then each that the one before copies from, as levels and paths.
+fn sources(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
+    let mut sources: Vec<(usize, PathBuf)> = Vec::new();
+    for (level, layer) in layers.iter().enumerate().rev() {
+        let wanted = sources.last().map_or(path, |(_, path)| path);
+        let Ok(resolved) = rooted::resolve(wanted, |link| fs::read_link(layer.join(link))) else {
+            break;
+        };
+        let candidate = layer.join(&resolved);
+        match candidate.symlink_metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Ok(metadata) if metadata.is_dir() => {
+                sources.push((level, resolved));
+                if !inherits(&candidate) {
+                    break;
+                }
+            }
+            _ => break,
+        }
+    }
+    sources
+}
+
+fn inherits(directory: &Path) -> bool {
+    has(directory, IMPLIED) || has(directory, LISTED_LATE)
+}
+
+/// Whether `layer` has `path` itself, or hides it in the layers below.
+fn covers(layer: &Path, path: &Path) -> bool {
+    let mut ancestor = layer.to_owned();
+    for name in path {
+        ancestor.push(name);
+        match ancestor.symlink_metadata() {
+            Err(_) => return false,
+            Ok(metadata) if !metadata.is_dir() || has(&ancestor, OPAQUE) => return true,
+            Ok(_) => {}
+        }
+    }
+    true
+}
+
+fn is_directory(path: &Path) -> bool {
+    path.symlink_metadata()
+        .is_ok_and(|metadata| metadata.is_dir())
+}
+
+fn has(path: &Path, attribute: &str) -> bool {
+    matches!(xattr::get(path, attribute), Ok(Some(_)))
 }

@@ -1,47 +1,41 @@
 //! Unpacks one layer's tar stream into a directory that overlayfs takes as a lower directory.
 //!
-//! Every path is opened beneath the layer's own root by the kernel (`openat2` with `RESOLVE_BENEATH`), so neither
-//! `..` nor a symbolic link of the layer itself leads outside: such a layer is refused, not repaired. Whiteouts become
-//! overlay's own (character device 0/0, `trusted.overlay.opaque`). Never creates a device that is not one of the
-//! harmless ones, and never sets an attribute that steers overlayfs.
+//! The files are those that containerd's overlay snapshotter creates (pkg/archive/tar.go), except for what is unsafe, which is left
+//! out: most devices, and attributes that steer overlayfs. Nothing is ever created or changed outside the layer's root.
 //! Format: OCI image-spec, layer.md.
 
-use std::collections::BTreeMap;
+mod content;
+mod root;
+
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Read};
-use std::os::fd::{AsFd, OwnedFd};
+use std::io::{self, BufRead};
+use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
-use rustix::fs::{
-    self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid,
-};
-use tar::{Archive, Entry, EntryType};
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Uid};
+use rustix::io::Errno;
 
-use crate::implied::{IMPLIED, OPAQUE};
+use crate::implied::{IMPLIED, LISTED_LATE, OPAQUE};
+use crate::rooted::clean;
+use crate::tarball::{Header, Kind, Reader};
+use root::{Root, file_type, mark, set_mtime};
 
 /// What one layer may cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Entries of the archive.
     pub entries: u64,
-    /// Bytes of the uncompressed archive.
+    /// Bytes of the archive, compressed or not.
     pub bytes: u64,
 }
 
-impl Limits {
-    pub const ENTRIES: u64 = 1_000_000;
-    pub const BYTES: u64 = 32 << 30;
-    /// Real layers compress three to ten times; two hundred is a bomb.
-    const RATIO: u64 = 200;
-    const FREE: u64 = 256 << 20;
-
-    /// The limits of a layer that takes `compressed` bytes as stored.
-    pub fn of(compressed: u64) -> Self {
+impl Default for Limits {
+    fn default() -> Self {
         Self {
-            entries: Self::ENTRIES,
-            bytes: Self::BYTES.min(Self::FREE + compressed.saturating_mul(Self::RATIO)),
+            entries: 10_000_000,
+            bytes: 256 << 30,
         }
     }
 }
@@ -50,518 +44,224 @@ impl Limits {
 pub enum LayerError {
     #[error("read the layer: {0}")]
     Read(#[source] io::Error),
-    #[error("layer unpacks to more than {0} bytes: refused as a decompression bomb")]
+    #[error("the layer is larger than {0} bytes; the limit is set by --image-max-layer-size")]
     TooLarge(u64),
-    #[error("layer has more than {0} entries: refused")]
+    #[error("the layer has more than {0} entries; the limit is set by --image-max-layer-entries")]
     TooMany(u64),
-    #[error("layer entry {path:?}: {why}: refused")]
-    Refused { path: PathBuf, why: &'static str },
     #[error("create layer entry {path:?}: {source}")]
     Create { path: PathBuf, source: io::Error },
 }
 
-/// Unpacks the uncompressed `tar` into `root`, an existing empty directory.
-pub(crate) fn unpack(tar: impl Read, root: &Path, limits: Limits) -> Result<(), LayerError> {
-    let root_fd = fs::open(
-        root,
-        OFlags::DIRECTORY | OFlags::PATH | OFlags::CLOEXEC,
-        Mode::empty(),
-    )
-    .map_err(|source| LayerError::Create {
+/// Unpacks the uncompressed `tar` into `root`, an empty directory that nobody else writes to. Reads `tar` to its end.
+pub(crate) fn unpack(tar: impl BufRead, root: &Path, limits: Limits) -> Result<(), LayerError> {
+    let mut tar = tar.take(limits.bytes.saturating_add(1));
+    let unpacked = entries(&mut Reader::new(&mut tar), root, limits);
+    // What follows the end marker still counts for the layer's digest.
+    let drained =
+        unpacked.and_then(|()| io::copy(&mut tar, &mut io::sink()).map_err(LayerError::Read));
+    if tar.limit() == 0 {
+        return Err(LayerError::TooLarge(limits.bytes));
+    }
+    drained.map(drop)
+}
+
+fn entries(
+    reader: &mut Reader<impl BufRead>,
+    root: &Path,
+    limits: Limits,
+) -> Result<(), LayerError> {
+    let failed = |source| LayerError::Create {
         path: root.to_owned(),
-        source: source.into(),
-    })?;
-    let mut archive = Archive::new(Capped {
-        inner: tar,
-        left: limits.bytes,
-    });
-    archive.set_ignore_zeros(false);
+        source,
+    };
     let mut unpacker = Unpacker {
-        root: root_fd,
-        directories: BTreeMap::new(),
+        root: Root::open(root).map_err(failed)?,
+        has_left_out_devices: false,
     };
     let mut count = 0;
-    for entry in archive.entries().map_err(|e| read_error(e, limits))? {
-        let mut entry = entry.map_err(|e| read_error(e, limits))?;
+    while let Some(header) = reader.next_header().map_err(LayerError::Read)? {
         count += 1;
         if count > limits.entries {
             return Err(LayerError::TooMany(limits.entries));
         }
-        unpacker.entry(&mut entry, limits)?;
+        let path = clean(Path::new(OsStr::from_bytes(&header.name)));
+        if let Err(source) = unpacker.entry(&path, &header, reader) {
+            return Err(LayerError::Create { path, source });
+        }
     }
-    // What follows the end mark still counts for the layer's digest.
-    io::copy(&mut archive.into_inner(), &mut io::sink()).map_err(|e| read_error(e, limits))?;
-    unpacker.finish()
-}
-
-fn read_error(error: io::Error, limits: Limits) -> LayerError {
-    if error
-        .get_ref()
-        .is_some_and(|inner| inner.is::<CapReached>())
-    {
-        LayerError::TooLarge(limits.bytes)
-    } else {
-        LayerError::Read(error)
-    }
+    unpacker.root.leave().map_err(failed)
 }
 
 struct Unpacker {
-    root: OwnedFd,
-    /// Modification times of directories, set at the end because creating entries changes them.
-    directories: BTreeMap<PathBuf, i64>,
+    root: Root,
+    has_left_out_devices: bool,
 }
 
 impl Unpacker {
-    fn entry<R: Read>(
-        &mut self,
-        entry: &mut Entry<'_, R>,
-        limits: Limits,
-    ) -> Result<(), LayerError> {
-        let kind = entry.header().entry_type();
-        if matches!(kind, EntryType::XGlobalHeader) {
-            return Ok(());
-        }
-        let written = entry.path().map_err(LayerError::Read)?.into_owned();
-        let refuse = |why| LayerError::Refused {
-            path: written.clone(),
-            why,
-        };
-        let path = relative(&written).ok_or_else(|| refuse("its path leads outside the layer"))?;
-        let Some(name) = path.file_name() else {
-            return self.directory(Path::new("."), entry, &written);
-        };
-        let parent_path = path.parent().unwrap_or(Path::new(""));
-        let parent = self.parent(parent_path, &written)?;
-        let create = |source: rustix::io::Errno| LayerError::Create {
-            path: written.clone(),
-            source: source.into(),
-        };
-
-        if let Some(hidden) = name.as_bytes().strip_prefix(b".wh.") {
-            return match hidden {
-                b".wh..opq" => {
-                    xattr::FileExt::set_xattr(&readable(&parent, &written)?, OPAQUE, b"y").map_err(
-                        |source| LayerError::Create {
-                            path: written.clone(),
-                            source,
-                        },
-                    )
-                }
-                b"" | b"." | b".." => Err(refuse("it is not a valid whiteout")),
-                other if other.starts_with(b".wh.") => Ok(()), // aufs' own bookkeeping
-                other => {
-                    let hidden = OsStr::from_bytes(other);
-                    // A whiteout hides only what lies below: a directory of this layer stays.
-                    if mark(&parent, hidden, OPAQUE).is_ok() {
-                        return Ok(());
-                    }
-                    clear(&parent, hidden).map_err(create)?;
-                    fs::mknodat(&parent, hidden, FileType::CharacterDevice, Mode::empty(), 0)
-                        .map_err(create)
-                }
-            };
-        }
-
-        let header = entry.header();
-        let mode = Mode::from_raw_mode(header.mode().map_err(LayerError::Read)? & 0o7777);
-        match kind {
-            EntryType::Directory => return self.directory(&path, entry, &written),
-            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                clear(&parent, name).map_err(create)?;
-                let file = fs::openat(
-                    &parent,
-                    name,
-                    OFlags::CREATE
-                        | OFlags::EXCL
-                        | OFlags::WRONLY
-                        | OFlags::NOFOLLOW
-                        | OFlags::CLOEXEC,
-                    Mode::from_raw_mode(0o600),
-                )
-                .map_err(create)?;
-                let mut file = File::from(file);
-                io::copy(entry, &mut file).map_err(|e| read_error(e, limits))?;
-            }
-            EntryType::Symlink => {
-                let target = link(entry, &written)?;
-                clear(&parent, name).map_err(create)?;
-                fs::symlinkat(&target, &parent, name).map_err(create)?;
-            }
-            EntryType::Link => {
-                let target = link(entry, &written)?;
-                let target = relative(&target)
-                    .ok_or_else(|| refuse("its hard link leads outside the layer"))?;
-                let source_name = target
-                    .file_name()
-                    .ok_or_else(|| refuse("its hard link names no file"))?
-                    .to_owned();
-                let source = self
-                    .open_directory(target.parent().unwrap_or(Path::new("")))
-                    .map_err(|e| {
-                        if e == rustix::io::Errno::XDEV || e == rustix::io::Errno::LOOP {
-                            refuse("its hard link leads outside the layer")
-                        } else {
-                            create(e)
-                        }
-                    })?;
-                let same = fs::fstat(&source)
-                    .and_then(|a| {
-                        fs::fstat(&parent).map(|b| (a.st_dev, a.st_ino) == (b.st_dev, b.st_ino))
-                    })
-                    .map_err(create)?;
-                if same && source_name == name {
-                    return Ok(());
-                }
-                let about =
-                    fs::statat(&source, &source_name, AtFlags::SYMLINK_NOFOLLOW).map_err(create)?;
-                if FileType::from_raw_mode(about.st_mode) == FileType::CharacterDevice {
-                    return Err(refuse("it is a hard link to a device"));
-                }
-                clear(&parent, name).map_err(create)?;
-                // The link shares its target's inode: owner, mode and attributes are the target's.
-                return fs::linkat(&source, &source_name, &parent, name, AtFlags::empty())
-                    .map_err(create);
-            }
-            EntryType::Fifo => {
-                clear(&parent, name).map_err(create)?;
-                fs::mknodat(&parent, name, FileType::Fifo, Mode::from_raw_mode(0o600), 0)
-                    .map_err(create)?;
-            }
-            EntryType::Char => {
-                let major = header
-                    .device_major()
-                    .map_err(LayerError::Read)?
-                    .unwrap_or(0);
-                let minor = header
-                    .device_minor()
-                    .map_err(LayerError::Read)?
-                    .unwrap_or(0);
-                if (major, minor) == (0, 0) {
-                    return Err(refuse("it is a device that steers the overlay"));
-                }
-                // null, zero, full, random, urandom; tty, console, ptmx: what old base images carry in /dev.
-                if !matches!((major, minor), (1, 3 | 5 | 7 | 8 | 9) | (5, 0..=2)) {
-                    return Ok(());
-                }
-                clear(&parent, name).map_err(create)?;
-                fs::mknodat(
-                    &parent,
-                    name,
-                    FileType::CharacterDevice,
-                    Mode::from_raw_mode(0o600),
-                    fs::makedev(major, minor),
-                )
-                .map_err(create)?;
-            }
-            // Left out, as other devices are: a container gets its own /dev.
-            EntryType::Block => return Ok(()),
-            _ => return Err(refuse("it is of a kind that images may not carry")),
-        }
-        self.attributes(
-            &parent,
-            name,
-            entry,
-            (kind != EntryType::Symlink).then_some(mode),
-            &written,
-        )
-    }
-
-    fn directory<R: Read>(
+    fn entry(
         &mut self,
         path: &Path,
-        entry: &mut Entry<'_, R>,
-        written: &Path,
-    ) -> Result<(), LayerError> {
-        let create = |source: rustix::io::Errno| LayerError::Create {
-            path: written.to_owned(),
-            source: source.into(),
-        };
-        let mode = Mode::from_raw_mode(entry.header().mode().map_err(LayerError::Read)? & 0o7777);
-        let mtime = entry.header().mtime().unwrap_or(0) as i64;
-        let Some(name) = path.file_name() else {
-            let root = self.root.try_clone().map_err(|source| LayerError::Create {
-                path: written.to_owned(),
-                source,
-            })?;
-            self.directories.insert(PathBuf::from("."), mtime);
-            return self.attributes(&root, OsStr::new("."), entry, Some(mode), written);
-        };
-        let parent = self.parent(path.parent().unwrap_or(Path::new("")), written)?;
-        match fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(about) if FileType::from_raw_mode(about.st_mode) == FileType::Directory => {
-                let _ = open_entry(&parent, name).and_then(|own| fs::fremovexattr(own, IMPLIED));
-            }
-            Ok(_) => replace_by_directory(&parent, name).map_err(create)?,
-            Err(_) => fs::mkdirat(&parent, name, Mode::from_raw_mode(0o755)).map_err(create)?,
-        }
-        self.directories.insert(path.to_owned(), mtime);
-        self.attributes(&parent, name, entry, Some(mode), written)
-    }
-
-    /// Owner, then mode (changing the owner clears set-id bits), then extended attributes, then times.
-    fn attributes<R: Read>(
-        &self,
-        parent: &OwnedFd,
-        name: &OsStr,
-        entry: &mut Entry<'_, R>,
-        mode: Option<Mode>,
-        written: &Path,
-    ) -> Result<(), LayerError> {
-        let create = |source: rustix::io::Errno| LayerError::Create {
-            path: written.to_owned(),
-            source: source.into(),
-        };
-        let header = entry.header();
-        let uid = u32::try_from(header.uid().unwrap_or(0))
-            .ok()
-            .filter(|id| *id != u32::MAX);
-        let gid = u32::try_from(header.gid().unwrap_or(0))
-            .ok()
-            .filter(|id| *id != u32::MAX);
-        let (Some(uid), Some(gid)) = (uid, gid) else {
-            return Err(LayerError::Refused {
-                path: written.to_owned(),
-                why: "its owner is out of range",
-            });
-        };
-        let mtime = header.mtime().unwrap_or(0) as i64;
-        match fs::chownat(
-            parent,
-            name,
-            Some(Uid::from_raw(uid)),
-            Some(Gid::from_raw(gid)),
-            AtFlags::SYMLINK_NOFOLLOW,
-        ) {
-            // Without the privilege (a test run by a user) files stay their creator's.
-            Err(rustix::io::Errno::PERM) if !nix::unistd::geteuid().is_root() => {}
-            other => other.map_err(create)?,
-        }
-        let Some(mode) = mode else {
+        header: &Header,
+        content: &mut impl BufRead,
+    ) -> io::Result<()> {
+        // The root's own entry is ignored.
+        let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok(());
         };
-        // The entry is not a symbolic link: it was created above, in a directory that nobody else writes.
-        fs::chmodat(parent, name, mode, AtFlags::empty()).map_err(create)?;
-        let mut attributes = Vec::new();
-        if let Some(extensions) = entry.pax_extensions().map_err(LayerError::Read)? {
-            for extension in extensions {
-                let extension = extension.map_err(LayerError::Read)?;
-                let Ok(key) = extension.key() else { continue };
-                if let Some(attribute) = key.strip_prefix("SCHILY.xattr.") {
-                    if attribute.starts_with("trusted.") || attribute.starts_with("user.overlay.") {
-                        return Err(LayerError::Refused {
-                            path: written.to_owned(),
-                            why: "it sets an attribute that steers the overlay",
-                        });
-                    }
-                    attributes.push((attribute.to_owned(), extension.value_bytes().to_vec()));
-                }
+        let parent = self.root.enter(directory)?;
+        if let Some(hidden) = name.as_bytes().strip_prefix(b".wh.") {
+            self.root.invalidate();
+            return whiteout(parent.fd(), hidden);
+        }
+        let at = parent.fd();
+        let existing = file_type(at, name);
+        let is_merged = header.kind == Kind::Directory && existing == Some(FileType::Directory);
+        if is_merged {
+            if fs::fremovexattr(root::open_child(at, name)?, IMPLIED).is_ok() {
+                mark(at, name, LISTED_LATE)?;
             }
-        }
-        if !attributes.is_empty() {
-            let fd = fs::openat(
-                parent,
-                name,
-                OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC,
-                Mode::empty(),
-            )
-            .map_err(create)?;
-            let file = File::from(fd);
-            for (attribute, value) in attributes {
-                match xattr::FileExt::set_xattr(&file, &attribute, &value) {
-                    Err(error)
-                        if attribute.starts_with("security.capability")
-                            || attribute.starts_with("user.") =>
-                    {
-                        // The file system may lack them; the kubelet's own runtimes go on as well.
-                        tracing::debug!(path = %written.display(), attribute, %error, "extended attribute not kept");
-                    }
-                    Err(error) => {
-                        tracing::debug!(path = %written.display(), attribute, %error, "extended attribute not kept")
-                    }
-                    Ok(()) => {}
-                }
+        } else if header.kind == Kind::HardLink {
+            self.root.invalidate();
+            if !self.hard_link(at, &parent.path.join(name), header)? {
+                return Ok(());
             }
-        }
-        set_mtime(parent, name, mtime).map_err(create)
-    }
-
-    /// The directory that an entry lies in, created where the layer does not carry it.
-    fn parent(&self, path: &Path, written: &Path) -> Result<OwnedFd, LayerError> {
-        let fail = |error: rustix::io::Errno| match error {
-            rustix::io::Errno::XDEV | rustix::io::Errno::LOOP => LayerError::Refused {
-                path: written.to_owned(),
-                why: "a symbolic link on its path leads outside the layer",
-            },
-            rustix::io::Errno::NOTDIR => LayerError::Refused {
-                path: written.to_owned(),
-                why: "its parent is not a directory",
-            },
-            other => LayerError::Create {
-                path: written.to_owned(),
-                source: other.into(),
-            },
-        };
-        match self.open_directory(path) {
-            Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => {}
-            other => return other.map_err(fail),
-        }
-        let mut so_far = PathBuf::new();
-        for part in path.components() {
-            let above = self.open_directory(&so_far).map_err(fail)?;
-            match fs::mkdirat(&above, part.as_os_str(), Mode::from_raw_mode(0o755)) {
-                Ok(()) => {
-                    let _ = mark(&above, part.as_os_str(), IMPLIED);
-                }
-                Err(rustix::io::Errno::EXIST) if is_whiteout(&above, part.as_os_str()) => {
-                    replace_by_directory(&above, part.as_os_str()).map_err(fail)?
-                }
-                Err(rustix::io::Errno::EXIST) => {}
-                Err(error) => return Err(fail(error)),
-            }
-            so_far.push(part);
-        }
-        self.open_directory(path).map_err(fail)
-    }
-
-    fn open_directory(&self, path: &Path) -> rustix::io::Result<OwnedFd> {
-        let path = if path.as_os_str().is_empty() {
-            Path::new(".")
         } else {
-            path
+            if existing.is_some() || header.kind == Kind::Symlink {
+                self.root.invalidate();
+            }
+            if existing.is_some() {
+                caravel_tree::remove_at(at, name)?;
+            }
+            if !create(at, name, header, content)? {
+                self.has_left_out_devices = true;
+                return Ok(());
+            }
+        }
+        set_metadata(at, name, header, || {
+            self.root.absolute(&parent.path.join(name))
+        })
+    }
+
+    /// False if the link is left out: its target is outside the layer, or was left out itself.
+    fn hard_link(&self, at: BorrowedFd<'_>, path: &Path, header: &Header) -> io::Result<bool> {
+        let written = Path::new(OsStr::from_bytes(&header.link));
+        let (Some(directory), Some(target_name)) = (written.parent(), written.file_name()) else {
+            return Ok(false);
         };
-        fs::openat2(
-            &self.root,
-            path,
-            OFlags::DIRECTORY | OFlags::PATH | OFlags::CLOEXEC,
-            Mode::empty(),
-            ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS,
-        )
+        let target = self.root.resolve(directory)?.join(target_name);
+        if target == path {
+            return Ok(false);
+        }
+        let name = path.file_name().unwrap_or_default();
+        if file_type(at, name).is_some() {
+            caravel_tree::remove_at(at, name)?;
+        }
+        let leads_outside = written.starts_with("..") || target != clean(written);
+        match fs::linkat(self.root.fd(), &target, at, name, AtFlags::empty()) {
+            Ok(()) => Ok(true),
+            Err(Errno::NOENT) if leads_outside || self.has_left_out_devices => Ok(false),
+            Err(Errno::NOENT) => Err(io::Error::other(format!(
+                "its hard link target {target:?} is not in the same layer"
+            ))),
+            Err(error) => Err(error.into()),
+        }
     }
+}
 
-    fn finish(self) -> Result<(), LayerError> {
-        // Deepest first: setting a child's time does not change its parent's, but the order costs nothing.
-        for (path, mtime) in self.directories.iter().rev() {
-            set_mtime(&self.root, path.as_os_str(), *mtime).map_err(|source| {
-                LayerError::Create {
-                    path: path.clone(),
-                    source: source.into(),
+fn whiteout(at: BorrowedFd<'_>, hidden: &[u8]) -> io::Result<()> {
+    let name = OsStr::from_bytes(hidden);
+    match hidden {
+        b".wh..opq" => Ok(fs::fsetxattr(at, OPAQUE, b"y", fs::XattrFlags::empty())?),
+        // Invalid names, and the bookkeeping of aufs.
+        b"" | b"." | b".." | [b'.', b'w', b'h', b'.', ..] => Ok(()),
+        _ => match file_type(at, name) {
+            // It hides only what the lower layers have there.
+            Some(FileType::Directory) => mark(at, name, OPAQUE),
+            existing => {
+                if existing.is_some() {
+                    fs::unlinkat(at, name, AtFlags::empty())?;
                 }
-            })?;
-        }
-        Ok(())
-    }
-}
-
-fn open_entry(parent: &OwnedFd, directory: &OsStr) -> rustix::io::Result<OwnedFd> {
-    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    fs::openat(parent, directory, flags, Mode::empty())
-}
-
-fn mark(parent: &OwnedFd, directory: &OsStr, attribute: &str) -> rustix::io::Result<()> {
-    let own = open_entry(parent, directory)?;
-    fs::fsetxattr(own, attribute, b"y", fs::XattrFlags::empty())
-}
-
-fn is_whiteout(parent: &OwnedFd, name: &OsStr) -> bool {
-    fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|about| {
-        FileType::from_raw_mode(about.st_mode) == FileType::CharacterDevice && about.st_rdev == 0
-    })
-}
-
-/// What was there hid the layers below, and so must the directory.
-fn replace_by_directory(parent: &OwnedFd, name: &OsStr) -> rustix::io::Result<()> {
-    fs::unlinkat(parent, name, AtFlags::empty())?;
-    fs::mkdirat(parent, name, Mode::from_raw_mode(0o755))?;
-    mark(parent, name, OPAQUE)
-}
-
-fn set_mtime(parent: &impl AsFd, name: &OsStr, seconds: i64) -> rustix::io::Result<()> {
-    let time = Timespec {
-        tv_sec: seconds,
-        tv_nsec: 0,
-    };
-    fs::utimensat(
-        parent,
-        name,
-        &Timestamps {
-            last_access: time,
-            last_modification: time,
+                Ok(fs::mknodat(
+                    at,
+                    name,
+                    FileType::CharacterDevice,
+                    Mode::empty(),
+                    0,
+                )?)
+            }
         },
-        AtFlags::SYMLINK_NOFOLLOW,
-    )
-}
-
-/// Takes away what lies under `name`, unless it is a directory with content.
-fn clear(parent: &OwnedFd, name: &OsStr) -> rustix::io::Result<()> {
-    match fs::unlinkat(parent, name, AtFlags::empty()) {
-        Ok(()) | Err(rustix::io::Errno::NOENT) => Ok(()),
-        Err(rustix::io::Errno::ISDIR) => fs::unlinkat(parent, name, AtFlags::REMOVEDIR),
-        Err(error) => Err(error),
     }
 }
 
-fn readable(directory: &OwnedFd, written: &Path) -> Result<File, LayerError> {
-    fs::openat(
-        directory,
-        ".",
-        OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )
-    .map(File::from)
-    .map_err(|source| LayerError::Create {
-        path: written.to_owned(),
-        source: source.into(),
-    })
-}
-
-fn link<R: Read>(entry: &Entry<'_, R>, written: &Path) -> Result<PathBuf, LayerError> {
-    match entry.link_name().map_err(LayerError::Read)? {
-        Some(target) if !target.as_os_str().is_empty() => Ok(target.into_owned()),
-        _ => Err(LayerError::Refused {
-            path: written.to_owned(),
-            why: "it is a link to nothing",
-        }),
-    }
-}
-
-/// The path without leading `/` and `./`; `None` where it climbs.
-fn relative(path: &Path) -> Option<PathBuf> {
-    let mut clean = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::Normal(part) => clean.push(part),
-            Component::CurDir | Component::RootDir => {}
-            Component::ParentDir | Component::Prefix(_) => return None,
+/// False for a device that is left out.
+fn create(
+    at: BorrowedFd<'_>,
+    name: &OsStr,
+    header: &Header,
+    content: &mut impl BufRead,
+) -> io::Result<bool> {
+    let mode = Mode::from_raw_mode(header.mode & 0o777);
+    match (header.kind, header.device) {
+        (Kind::Directory, _) => fs::mkdirat(at, name, mode)?,
+        (Kind::File, _) => {
+            let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+            content::write(
+                content,
+                header,
+                &File::from(fs::openat(at, name, flags, mode)?),
+            )?;
+        }
+        (Kind::Symlink, _) => fs::symlinkat(OsStr::from_bytes(&header.link), at, name)?,
+        (Kind::Fifo, _) => fs::mknodat(at, name, FileType::Fifo, mode, 0)?,
+        // A whiteout; null, zero, full, random, urandom; tty, console, ptmx.
+        (Kind::CharDevice, (0, 0) | (1, 3 | 5 | 7 | 8 | 9) | (5, 0..=2)) => {
+            let device = fs::makedev(header.device.0 as u32, header.device.1 as u32);
+            fs::mknodat(at, name, FileType::CharacterDevice, mode, device)?;
+        }
+        (Kind::CharDevice | Kind::BlockDevice | Kind::HardLink, _) => return Ok(false),
+        (Kind::Other(flag), _) => {
+            return Err(io::Error::other(format!(
+                "unhandled tar header type {flag}"
+            )));
         }
     }
-    Some(clean)
+    Ok(true)
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("limit reached")]
-struct CapReached;
-
-struct Capped<R> {
-    inner: R,
-    left: u64,
-}
-
-impl<R: Read> Read for Capped<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.left == 0 {
-            // One more byte tells "exactly at the limit" from "over it".
-            return match self.inner.read(&mut [0])? {
-                0 => Ok(0),
-                _ => Err(io::Error::other(CapReached)),
-            };
-        }
-        let most = buffer
-            .len()
-            .min(usize::try_from(self.left).unwrap_or(usize::MAX));
-        let read = self.inner.read(&mut buffer[..most])?;
-        self.left -= read as u64;
-        Ok(read)
+/// The owner comes first, since changing it clears set-ID bits and capabilities. The mode follows the ACL, whose mask it sets.
+fn set_metadata(
+    at: BorrowedFd<'_>,
+    name: &OsStr,
+    header: &Header,
+    absolute: impl Fn() -> PathBuf,
+) -> io::Result<()> {
+    // The kernel takes 32 bits, and -1 for "unchanged".
+    let id = |id: i64| Some(id as u32).filter(|id| *id != u32::MAX);
+    let owner = id(header.uid).map(Uid::from_raw);
+    let group = id(header.gid).map(Gid::from_raw);
+    match fs::chownat(at, name, owner, group, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::PERM) if !nix::unistd::geteuid().is_root() => {}
+        other => other?,
     }
+    for (key, value) in &header.xattrs {
+        if key.starts_with(b"trusted.") || key.starts_with(b"user.overlay.") {
+            continue;
+        }
+        let key = OsStr::from_bytes(key);
+        if let Err(error) = fs::lsetxattr(absolute(), key, value, fs::XattrFlags::empty()) {
+            tracing::debug!(?name, ?key, %error, "extended attribute ignored");
+        }
+    }
+    // chmod follows symlinks, and a hard link may name one.
+    let is_symlink = match header.kind {
+        Kind::HardLink => file_type(at, name).is_none_or(|kind| kind == FileType::Symlink),
+        kind => kind == Kind::Symlink,
+    };
+    if !is_symlink {
+        fs::chmodat(at, name, Mode::from_raw_mode(header.mode), AtFlags::empty())?;
+    }
+    let is_in_range = (0..=i64::MAX / 1_000_000_000).contains(&header.mtime.0);
+    set_mtime(at, name, if is_in_range { header.mtime } else { (0, 0) })
 }
 
 #[cfg(test)]

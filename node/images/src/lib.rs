@@ -1,33 +1,50 @@
-//! Container images on one machine: a content-addressed store of blobs, layers unpacked once and shared by every
-//! container as overlay lower directories, import of archives, and pulls from registries.
+//! Container images on one machine: pulls from registries, import of archives, and layers that are unpacked once and shared by
+//! every container as overlay lower directories. See docs/images.md.
 //!
-//! Never trusts an archive or a registry: every blob is verified against its digest, every layer is unpacked beneath
-//! one directory with limits on entries and bytes. Names are normalised as docker does, errors carry the kubelet's
-//! reasons (upstream: pkg/kubelet/images).
+//! Accepts what containerd and the kubelet accept, but trusts no archive or registry: every blob is verified against its digest,
+//! and every layer is unpacked beneath one directory with limits on entries and bytes.
 
 mod archive;
 mod blobs;
 mod collection;
+mod compression;
+mod config_file;
+mod credentials;
+mod flights;
 mod image;
 mod implied;
+mod index;
+mod ingest;
+mod json;
 mod layer;
 mod manifest;
+mod platform;
 mod pull;
 mod reference;
 mod registries;
 mod repository;
+mod rooted;
 mod scratch;
+mod settings;
+mod space;
 mod store;
+mod tarball;
 mod tasks;
+mod unpack;
 
 pub use archive::ImportError;
 pub use blobs::BlobError;
+pub use config_file::ConfigError;
+pub use credentials::keyring::{Credential, Keyring, KeyringError, Owner};
+pub use credentials::provider::{Account, Provider, ProviderError, Providers, TokenAttributes};
+pub use flights::{PullError, Reason};
 pub use image::{Image, ImageConfig};
 pub use layer::{LayerError, Limits};
-pub use pull::{Credential, PullError, Reason};
 pub use reference::{InvalidReference, Reference};
-pub use registries::{Registries, RegistriesError};
+pub use registries::Registries;
+pub use settings::Settings;
 pub use store::{ImageStore, StoreError};
+pub use tarball::count_entries;
 
 #[cfg(test)]
 mod tests;

@@ -1,77 +1,32 @@
-//! Pulls an image from a registry: one transfer per image however many ask, mirrors in order, every byte verified.
+//! Pulls an image from a registry: mirrors in order, every byte verified, nothing visible before the whole image is there.
 //!
-//! An unreachable registry costs a short connect time-out and delays no other pull. Nothing is visible in the store
-//! before the whole image is there. Reasons follow the kubelet's (pkg/kubelet/images/types.go).
+//! A tag is checked with HEAD, which registries do not count against their limits. What the store has from one repository is no
+//! answer for another: a registry that merely names the digest of a private image does not get it.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+mod download;
+
+use std::path::PathBuf;
+use std::sync::Mutex;
 
 use futures::{StreamExt, TryStreamExt};
-use tokio::sync::OnceCell;
 
 use crate::blobs::digest_of;
+use crate::credentials::{Credential, Login};
+use crate::flights::{PullError, Reason};
 use crate::image::Image;
-use crate::manifest::{Descriptor, Document};
-use crate::reference::Reference;
-use crate::registries::Endpoint;
-use crate::repository::{Login, Repository};
-use crate::store::{ImageStore, lock};
-use crate::tasks;
-
-const MANIFEST: Duration = Duration::from_secs(60);
-/// Layers of one image in flight at once.
-const PARALLEL: usize = 3;
-const MAX_LAYER: u64 = 32 << 30;
-
-/// A login for one registry (a host, with its port if it has one), as `imagePullSecrets` carry it.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Credential {
-    pub registry: String,
-    pub username: String,
-    pub password: String,
-}
-
-impl std::fmt::Debug for Credential {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Credential({}@{})", self.username, self.registry)
-    }
-}
-
-/// The kubelet's word for why a container waits for its image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
-    InvalidImageName,
-    ErrImagePull,
-    RegistryUnavailable,
-}
-
-impl Reason {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::InvalidImageName => "InvalidImageName",
-            Self::ErrImagePull => "ErrImagePull",
-            Self::RegistryUnavailable => "RegistryUnavailable",
-        }
-    }
-}
-
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{message}")]
-pub struct PullError {
-    pub reason: Reason,
-    pub message: String,
-}
-
-/// One cell per pull that is under way; whoever asks for the same image with the same logins waits on it.
-#[derive(Default)]
-pub(crate) struct Flights(Mutex<BTreeMap<Flight, Arc<Outcome>>>);
-
-type Flight = (String, Vec<Credential>);
-type Outcome = OnceCell<Result<Image, PullError>>;
+use crate::ingest;
+use crate::manifest::Descriptor;
+use crate::platform::{self, Documents};
+use crate::reference::{Reference, is_digest};
+use crate::repository::Repository;
+use crate::store::ImageStore;
+use crate::tasks::{blocking, lock};
+use crate::unpack::PARALLEL_LAYERS;
+use download::Failure;
 
 impl ImageStore {
-    /// Pulls `reference`, also if it is already here (a tag may have moved; blobs that are here are not fetched again).
+    /// Pulls `reference`, also if it is already here: the tag may have moved, and the credentials are checked.
+    /// They are tried in order, then the login of `registries.yaml`, or none.
     pub async fn pull(
         &self,
         reference: &str,
@@ -81,173 +36,225 @@ impl ImageStore {
             reason: Reason::InvalidImageName,
             message: error.to_string(),
         })?;
-        let mut logins: Vec<Credential> = credentials
-            .iter()
-            .filter(|c| serves(&c.registry, &name.registry))
-            .cloned()
-            .collect();
-        logins.dedup();
-        let flight = (name.to_string(), logins.clone());
-        let cell = lock(&self.inner.flights.0)
-            .entry(flight.clone())
-            .or_default()
-            .clone();
-        let result = cell
-            .get_or_init(|| self.pull_once(&name, &logins))
-            .await
-            .clone();
-        let mut flights = lock(&self.inner.flights.0);
-        if flights
-            .get(&flight)
-            .is_some_and(|current| Arc::ptr_eq(current, &cell))
-        {
-            flights.remove(&flight);
+        if is_digest(reference) {
+            return Err(PullError {
+                reason: Reason::ErrImagePull,
+                message: format!("{reference} is an image ID, which cannot be pulled"),
+            });
         }
-        result
+        let key = (name.to_string(), credentials.to_vec());
+        self.inner
+            .flights
+            .join(key, Box::pin(self.pull_from_any(&name, credentials)))
+            .await
     }
 
-    async fn pull_once(&self, name: &Reference, logins: &[Credential]) -> Result<Image, PullError> {
+    async fn pull_from_any(
+        &self,
+        name: &Reference,
+        credentials: &[Credential],
+    ) -> Result<Image, PullError> {
+        let registries = lock(&self.inner.registries).clone();
         let mut failures = Vec::new();
-        let registries = crate::store::lock(&self.inner.registries).clone();
-        for endpoint in registries.endpoints(&name.registry) {
-            // Without a secret anonymously, or with the machine's own login; a secret is tried first.
-            let mut auths: Vec<Option<Login>> = logins
+        'endpoints: for endpoint in
+            registries.endpoints(&name.registry, self.inner.settings.disable_default_endpoint)
+        {
+            let mut attempts: Vec<(Option<Login>, Vec<String>)> = credentials
                 .iter()
-                .map(|c| Some((c.username.clone(), c.password.clone())))
+                .map(|credential| (Some(credential.login.clone()), credential.proofs()))
                 .collect();
-            auths.push(endpoint.login.clone());
-            for auth in auths {
-                match self.pull_from(&endpoint, name, auth).await {
-                    Ok(image) => return Ok(image),
-                    Err(failure) => {
-                        tracing::debug!(image = %name, endpoint = endpoint.host, failure, "pull failed");
-                        failures.push(format!("{}: {failure}", endpoint.host));
+            attempts.push((endpoint.login.clone(), Vec::new()));
+            for (login, proofs) in attempts {
+                let pulled = match Repository::new(&endpoint, name, login).await {
+                    Ok(repository) => {
+                        Pull {
+                            store: self,
+                            name,
+                            repository,
+                            documents: Mutex::default(),
+                        }
+                        .run(proofs)
+                        .await
                     }
+                    Err(error) => Err(error.into()),
+                };
+                let failure = match pulled {
+                    Ok(image) => return Ok(image),
+                    Err(failure) => failure,
+                };
+                tracing::debug!(image = %name, endpoint = endpoint.host, %failure, "pull failed");
+                let text = format!("{}: {failure}", endpoint.host);
+                if !failures.contains(&text) {
+                    failures.push(text);
+                }
+                match failure {
+                    Failure::Registry(error) if error.may_depend_on_login() => {}
+                    Failure::Store(_) | Failure::Disk { .. } => break 'endpoints,
+                    _ => break,
                 }
             }
         }
-        failures.dedup();
-        let message = format!(
-            "failed to pull and unpack image \"{name}\": {}",
-            failures.join("; ")
-        );
         Err(PullError {
             reason: Reason::ErrImagePull,
-            message,
+            message: format!(
+                "failed to pull and unpack image \"{name}\": {}",
+                failures.join("; ")
+            ),
         })
     }
+}
 
-    async fn pull_from(
-        &self,
-        endpoint: &Endpoint,
-        name: &Reference,
-        login: Option<Login>,
-    ) -> Result<Image, String> {
-        let repository = Repository::new(endpoint, name, login)?;
-        let fetch = async |reference: String| -> Result<(String, Document), String> {
-            let pulled = tokio::time::timeout(MANIFEST, repository.manifest(&reference)).await;
-            let bytes = pulled.map_err(|_| "the registry did not answer in time".to_owned())??;
-            let digest = digest_of(&bytes);
-            if reference.contains(':') && reference != digest {
-                return Err(format!(
-                    "manifest has the digest {digest}, not {reference} as asked: refused"
-                ));
+/// One attempt, at one endpoint with one login.
+struct Pull<'a> {
+    store: &'a ImageStore,
+    name: &'a Reference,
+    repository: Repository,
+    /// Manifests are kept in `ingest/` until the pull succeeds: fetching them at each retry would use up Docker Hub's limit.
+    documents: Mutex<Vec<PathBuf>>,
+}
+
+impl Pull<'_> {
+    async fn run(self, mut proofs: Vec<String>) -> Result<Image, Failure> {
+        let lease = self.store.lease().await?;
+        let (top, manifest) = match self.resolve().await? {
+            (top, Some(manifest)) => (top, manifest),
+            (top, None) => {
+                let manifest = self.fetch_documents(&top).await?;
+                let layers = futures::stream::iter(self.store.layers_of(&manifest).await?);
+                let source = download::Source {
+                    store: self.store,
+                    repository: &self.repository,
+                    name: self.name.name(),
+                    lease: &lease,
+                };
+                layers
+                    .map(|(blob, diff)| source.layer(blob, diff))
+                    .buffer_unordered(PARALLEL_LAYERS)
+                    .try_collect::<()>()
+                    .await?;
+                (top, manifest)
             }
-            let document = serde_json::from_slice(&bytes)
-                .map_err(|e| format!("its manifest cannot be read: {e}"))?;
-            let blobs = self.inner.blobs.clone();
-            tasks::blocking(move || blobs.put(&bytes))
-                .await
-                .map_err(|e| e.to_string())?;
-            Ok((digest, document))
         };
+        let mut references = vec![self.name.at(&top)];
+        if self.name.digest.is_none() {
+            references.push(self.name.to_string());
+        }
+        if !self.repository.has_sent_login() {
+            proofs.clear();
+        }
+        let image = self
+            .store
+            .commit(manifest, references, proofs, &lease)
+            .await?;
+        let documents = std::mem::take(&mut *lock(&self.documents));
+        blocking(move || {
+            documents
+                .iter()
+                .for_each(|path| _ = std::fs::remove_file(path))
+        })
+        .await;
+        Ok(image)
+    }
 
-        let store = self.clone();
-        let _using = tasks::blocking(move || store.inner.using())
-            .await
-            .map_err(|e| e.to_string())?;
-        let reference = name
+    /// The digest that the reference has now, and that of its manifest for this machine if the store has the image.
+    async fn resolve(&self) -> Result<(String, Option<String>), Failure> {
+        let wanted = self
+            .name
             .digest
             .as_deref()
-            .or(name.tag.as_deref())
+            .or(self.name.tag.as_deref())
             .unwrap_or("latest");
-        let (asked, mut document) = fetch(reference.to_owned()).await?;
-        let mut manifest = asked.clone();
-        if document.config.is_none() {
-            let inner = document
-                .for_this_machine()
-                .ok_or("no match for platform in manifest: not found")?
-                .digest
-                .clone();
-            (manifest, document) = fetch(inner).await?;
+        let announced = self.repository.head(wanted).await?;
+        if let Some(digest) = announced.and_then(|header| self.name.digest.clone().or(header)) {
+            let manifest = self.known(&digest).await?;
+            if manifest.is_some() || self.kept(&digest).await.is_some() {
+                return Ok((digest, manifest));
+            }
         }
-        let config = document.config.clone().ok_or("it is not an image")?;
-        let fetches = document
-            .layers
-            .iter()
-            .chain([&config])
-            .map(|blob| self.fetch(&repository, blob));
-        futures::stream::iter(fetches.collect::<Vec<_>>())
-            .buffer_unordered(PARALLEL)
-            .try_collect::<Vec<()>>()
-            .await?;
-
-        let mut references = vec![name.at(&asked)];
-        if name.digest.is_none() {
-            references.insert(0, name.to_string());
-        }
-        let store = self.clone();
-        tasks::blocking(move || store.inner.add(&manifest, &references))
-            .await
-            .map_err(|e| e.to_string())
+        let bytes = self.repository.manifest(wanted).await?;
+        let digest = self
+            .name
+            .digest
+            .clone()
+            .unwrap_or_else(|| digest_of(&bytes));
+        self.keep(&digest, bytes).await?;
+        let manifest = self.known(&digest).await?;
+        Ok((digest, manifest))
     }
 
-    async fn fetch(&self, repository: &Repository, blob: &Descriptor) -> Result<(), String> {
-        if self.inner.blobs.contains(&blob.digest) {
-            return Ok(());
-        }
-        if blob.size > MAX_LAYER {
-            return Err(format!("layer {} is too large", blob.digest));
-        }
-        self.inner
-            .blobs
-            .path(&blob.digest)
-            .map_err(|e| e.to_string())?;
-        let mut writer = self
-            .inner
-            .blobs
-            .writer(blob.size)
-            .map_err(|e| e.to_string())?;
-        repository
-            .blob(&blob.digest, &mut writer)
-            .await
-            .map_err(|e| format!("layer {}: {e}", blob.digest))?;
-        let expected = blob.digest.clone();
-        tasks::blocking(move || writer.finish(Some(&expected)))
-            .await
-            .map(drop)
-            .map_err(|e| e.to_string())
+    async fn known(&self, digest: &str) -> Result<Option<String>, Failure> {
+        let store = self.store.clone();
+        let mut index = blocking(move || store.inner.index()).await?;
+        Ok(index.references.remove(&self.name.at(digest)))
     }
-}
 
-/// Whether a secret for `host` is meant for `registry`; docker's files name Docker Hub by an old URL.
-fn serves(host: &str, registry: &str) -> bool {
-    let host = host
-        .trim_start_matches("https://")
-        .trim_start_matches("http://");
-    let host = host.split('/').next().unwrap_or(host);
-    let host = if matches!(host, "index.docker.io" | "registry-1.docker.io") {
-        "docker.io"
-    } else {
-        host
-    };
-    host == registry
-        || host.strip_prefix("*.").is_some_and(|suffix| {
-            registry
-                .split_once('.')
-                .is_some_and(|(_, rest)| rest == suffix)
+    /// Stores the manifest for this machine and its configuration. Returns the manifest's digest.
+    async fn fetch_documents(&self, top: &str) -> Result<String, Failure> {
+        let (digest, document) = platform::select(self, top).await?;
+        let manifest = self.manifest(&digest).await?;
+        let config = self.config(&document.config.unwrap_or_default()).await?;
+        let blobs = self.store.inner.blobs.clone();
+        Ok(blocking(move || blobs.put(&config).and_then(|_| blobs.put(&manifest))).await?)
+    }
+
+    fn document_path(&self, digest: &str) -> PathBuf {
+        let path = ingest::path(self.store.inner.blobs.ingest(), &self.name.name(), digest)
+            .with_extension("json");
+        lock(&self.documents).push(path.clone());
+        path
+    }
+
+    async fn kept(&self, digest: &str) -> Option<Vec<u8>> {
+        let path = self.document_path(digest);
+        let digest = digest.to_owned();
+        blocking(move || {
+            std::fs::read(path)
+                .ok()
+                .filter(|bytes| digest_of(bytes) == digest)
         })
+        .await
+    }
+
+    /// Verifies `bytes`.
+    async fn keep(&self, digest: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
+        let path = self.document_path(digest);
+        let expected = digest.to_owned();
+        blocking(move || {
+            download::verify(&expected, digest_of(&bytes))?;
+            std::fs::write(&path, &bytes).map_err(|source| Failure::Disk { path, source })?;
+            Ok(bytes)
+        })
+        .await
+    }
 }
 
+impl Documents for Pull<'_> {
+    type Error = Failure;
+
+    async fn manifest(&self, digest: &str) -> Result<Vec<u8>, Failure> {
+        self.store.inner.blobs.path(digest)?;
+        match self.kept(digest).await {
+            Some(bytes) => Ok(bytes),
+            None => {
+                self.keep(digest, self.repository.manifest(digest).await?)
+                    .await
+            }
+        }
+    }
+
+    async fn config(&self, blob: &Descriptor) -> Result<Vec<u8>, Failure> {
+        self.store.inner.blobs.path(&blob.digest)?;
+        match self.kept(&blob.digest).await {
+            Some(bytes) => Ok(bytes),
+            None => {
+                self.keep(&blob.digest, self.repository.config(&blob.digest).await?)
+                    .await
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod testing;
 #[cfg(test)]
 mod tests;

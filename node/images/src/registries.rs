@@ -1,215 +1,193 @@
-//! `registries.yaml`: mirrors, plain HTTP, trust and credentials per registry.
+//! `registries.yaml`: the endpoints to try for a registry, with their trust and credentials.
 //!
-//! The file's shape is k3s's (`mirrors: {host: {endpoint: [url]}}`, `configs: {host: {auth, tls}}`), because that is
-//! what people already have. An endpoint written with `http://` is the only way to plain HTTP.
+//! The format and its meaning are k3s's (pkg/agent/containerd/config.go). Plain HTTP needs an endpoint with `http://`, except on loopback.
+
+mod file;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
+use crate::config_file::{self, ConfigError};
+use crate::credentials::Login;
+use file::{Address, File, RegistryConfig};
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Registries {
-    #[serde(default)]
-    pub mirrors: BTreeMap<String, Mirror>,
-    #[serde(default)]
-    pub configs: BTreeMap<String, RegistryConfig>,
-}
+const HUB: &str = "registry-1.docker.io";
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Mirror {
-    /// URLs, tried in order, before the registry itself.
-    #[serde(default, alias = "endpoints")]
-    pub endpoint: Vec<String>,
-    /// Regular expression -> replacement, for the names of repositories on these endpoints.
-    #[serde(default)]
-    pub rewrite: BTreeMap<String, String>,
-}
+#[derive(Clone, Debug, Default)]
+pub struct Registries(File);
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RegistryConfig {
-    #[serde(default)]
-    pub auth: Option<RegistryLogin>,
-    #[serde(default)]
-    pub tls: Option<RegistryTls>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RegistryLogin {
-    #[serde(default)]
-    pub username: String,
-    #[serde(default)]
-    pub password: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RegistryTls {
-    #[serde(default)]
-    pub ca_file: Option<PathBuf>,
-    #[serde(default)]
-    pub insecure_skip_verify: bool,
-    /// A client certificate and its key.
-    #[serde(default)]
-    pub cert_file: Option<PathBuf>,
-    #[serde(default)]
-    pub key_file: Option<PathBuf>,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum RegistriesError {
-    #[error("{path}: a rewrite is no regular expression: {source}")]
-    Rewrite { path: PathBuf, source: regex::Error },
-    #[error("read {path}: {source}")]
-    Read {
-        path: PathBuf,
-        source: std::io::Error,
-    },
-    #[error("{path} is not a valid registries file: {source}")]
-    Parse {
-        path: PathBuf,
-        source: caravel_yaml::Error,
-    },
-    #[error(
-        "{path}: mirror of {registry}: endpoint {endpoint:?} must begin with https:// or http:// and name a host"
-    )]
-    Endpoint {
-        path: PathBuf,
-        registry: String,
-        endpoint: String,
-    },
-}
-
-/// Where a pull is tried: a host, and how it is spoken to.
+/// Where a pull is tried.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     pub host: String,
-    pub plain_http: bool,
+    plain_http: bool,
     /// Where the registry's API begins: `/v2`.
-    pub path: String,
-    pub rewrite: BTreeMap<String, String>,
-    /// PEM files of the client's certificate and key.
+    path: String,
+    /// It is another host than the image's registry.
+    pub is_mirror: bool,
+    rewrite: BTreeMap<String, String>,
+    pub tls: TlsFiles,
+    pub login: Option<Login>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TlsFiles {
+    pub ca: Option<PathBuf>,
+    /// The client's certificate and key.
     pub identity: Vec<PathBuf>,
-    pub ca_file: Option<PathBuf>,
     pub skip_verify: bool,
-    pub login: Option<(String, String)>,
 }
 
 impl Registries {
     /// The file's content, or nothing where there is no such file.
-    pub fn load(path: &Path) -> Result<Self, RegistriesError> {
-        let text = match caravel_yaml::read_file(path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Ok(Self::default());
+    pub fn load(path: &Path) -> Result<Self, ConfigError> {
+        match config_file::load(path) {
+            Err(ConfigError::Read { source, .. })
+                if source.kind() == std::io::ErrorKind::NotFound =>
+            {
+                Ok(Self::default())
             }
-            Err(source) => {
-                return Err(RegistriesError::Read {
-                    path: path.to_owned(),
-                    source,
-                });
-            }
-        };
-        let registries: Self =
-            caravel_yaml::from_str(&text).map_err(|source| RegistriesError::Parse {
-                path: path.to_owned(),
-                source,
-            })?;
-        for (registry, mirror) in &registries.mirrors {
-            for pattern in mirror.rewrite.keys() {
-                regex::Regex::new(pattern).map_err(|source| RegistriesError::Rewrite {
-                    path: path.to_owned(),
-                    source,
-                })?;
-            }
-            if let Some(endpoint) = mirror.endpoint.iter().find(|url| split(url).is_none()) {
-                return Err(RegistriesError::Endpoint {
-                    path: path.to_owned(),
-                    registry: registry.clone(),
-                    endpoint: endpoint.clone(),
-                });
-            }
+            loaded => loaded.map(Self),
         }
-        Ok(registries)
     }
 
-    /// The endpoints to try for `registry`, in order; the last one is the registry itself.
-    pub(crate) fn endpoints(&self, registry: &str) -> Vec<Endpoint> {
-        let mirror = self.mirrors.get(registry).or_else(|| self.mirrors.get("*"));
-        let mut endpoints: Vec<Endpoint> = mirror
-            .into_iter()
-            .flat_map(|m| &m.endpoint)
-            .filter_map(|url| split(url))
-            .map(|(host, path, plain)| Endpoint {
-                path,
-                rewrite: mirror
-                    .map(|mirror| mirror.rewrite.clone())
-                    .unwrap_or_default(),
-                ..self.endpoint(&host, plain)
-            })
-            .collect();
-        let own = if registry == "docker.io" {
-            "registry-1.docker.io"
-        } else {
-            registry
-        };
-        if !endpoints.iter().any(|e| e.host == own) {
-            let mut endpoint = self.endpoint(own, false);
-            if let Some(config) = self.configs.get(registry).filter(|_| own != registry) {
-                endpoint.login = endpoint.login.or_else(|| login(config));
+    /// The endpoints to try for `registry`, in order: its mirrors, then the registry itself.
+    pub(crate) fn endpoints(&self, registry: &str, disable_default: bool) -> Vec<Endpoint> {
+        let mirror = entries(&self.0.mirrors, registry).into_iter().next();
+        let mut endpoints = Vec::new();
+        if let Some(mirror) = mirror {
+            for address in mirror.endpoint.iter().filter_map(|url| Address::parse(url).ok()) {
+                let base = Endpoint { rewrite: mirror.rewrite.clone(), ..self.endpoint(registry, &address.host) };
+                endpoints.extend(readings(&address, &base));
             }
-            endpoints.push(endpoint);
         }
+        let own = self.endpoint(registry, registry);
+        let is_listed = endpoints.iter().any(|listed| {
+            !listed.is_mirror && listed.path == own.path && listed.rewrite.is_empty()
+        });
+        if is_listed || disable_default && !endpoints.is_empty() {
+            return endpoints;
+        }
+        if !is_loopback(registry) || own.tls.ca.is_some() || !own.tls.identity.is_empty() {
+            endpoints.push(own);
+            return endpoints;
+        }
+        // As with containerd, a registry on this machine may speak either, with any certificate.
+        let tls = TlsFiles {
+            skip_verify: true,
+            ..TlsFiles::default()
+        };
+        let first = prefers_http(registry);
+        endpoints.extend([first, !first].map(|plain_http| Endpoint {
+            plain_http,
+            tls: tls.clone(),
+            ..own.clone()
+        }));
         endpoints
     }
 
-    fn endpoint(&self, host: &str, plain_http: bool) -> Endpoint {
-        let config = self.configs.get(host);
-        let tls = config.and_then(|c| c.tls.as_ref());
+    fn endpoint(&self, registry: &str, host: &str) -> Endpoint {
+        let configs = entries(&self.0.configs, host);
+        let login = configs
+            .iter()
+            .find_map(|config| config.auth.as_ref()?.login());
         Endpoint {
-            host: host.to_owned(),
-            plain_http,
+            host: if host == "docker.io" { HUB } else { host }.to_owned(),
+            plain_http: false,
             path: "/v2".into(),
+            is_mirror: canonical(host) != canonical(registry),
             rewrite: BTreeMap::new(),
-            identity: tls
-                .into_iter()
-                .flat_map(|t| [&t.cert_file, &t.key_file])
-                .flatten()
-                .cloned()
-                .collect(),
-            ca_file: tls.and_then(|t| t.ca_file.clone()),
-            skip_verify: tls.is_some_and(|t| t.insecure_skip_verify),
-            login: config.and_then(login),
+            tls: configs.into_iter().find_map(tls_files).unwrap_or_default(),
+            login: login.or_else(|| {
+                entries(&self.0.auths, host)
+                    .into_iter()
+                    .find_map(|auth| auth.login())
+            }),
         }
     }
 }
 
-fn login(config: &RegistryConfig) -> Option<(String, String)> {
-    config
-        .auth
-        .as_ref()
-        .map(|auth| (auth.username.clone(), auth.password.clone()))
+/// What a mirror's address may mean, the likeliest first.
+fn readings(address: &Address, base: &Endpoint) -> Vec<Endpoint> {
+    let schemes = match address.plain_http {
+        Some(plain_http) => vec![plain_http],
+        None if !prefers_http(&address.host) => vec![false],
+        None if base.tls == TlsFiles::default() => vec![true, false],
+        None => vec![false, true],
+    };
+    // k3s takes a path as it is, and release 0.3 added /v2 to it.
+    let has_version = address.path.split('/').any(|part| part == "v2");
+    let mut paths = Vec::from_iter((!has_version).then(|| format!("{}/v2", address.path)));
+    paths.extend((!address.path.is_empty()).then(|| address.path.clone()));
+    let mut endpoints = Vec::new();
+    for plain_http in schemes {
+        endpoints.extend(paths.iter().map(|path| Endpoint { plain_http, path: path.clone(), ..base.clone() }));
+    }
+    endpoints
 }
 
-/// Host (with port), path, and whether it is plain HTTP.
-fn split(url: &str) -> Option<(String, String, bool)> {
-    let (rest, plain) = match url.strip_prefix("http://") {
-        Some(rest) => (rest, true),
-        None => (url.strip_prefix("https://")?, false),
+fn tls_files(config: &RegistryConfig) -> Option<TlsFiles> {
+    let tls = config.tls.as_ref()?;
+    let path = |text: &String| Some(PathBuf::from(text)).filter(|_| !text.is_empty());
+    Some(TlsFiles {
+        ca: path(&tls.ca_file),
+        identity: [&tls.cert_file, &tls.key_file]
+            .into_iter()
+            .filter_map(path)
+            .collect(),
+        skip_verify: tls.insecure_skip_verify,
+    })
+}
+
+/// The entries for `host`, its own spelling first; if there is none, that for `*`.
+fn entries<'a, T>(section: &'a BTreeMap<String, T>, host: &str) -> Vec<&'a T> {
+    let is_alias = |key: &str| {
+        Address::parse(key).is_ok_and(|address| canonical(&address.host) == canonical(host))
     };
-    let host = rest.split('/').next().filter(|host| !host.is_empty())?;
-    let mut path = rest[host.len()..].trim_end_matches('/').to_owned();
-    if !path.split('/').any(|part| part == "v2") {
-        path.push_str("/v2");
+    let aliases = section
+        .iter()
+        .filter(|(key, _)| is_alias(key))
+        .map(|(_, entry)| entry);
+    let found: Vec<&T> = section.get(host).into_iter().chain(aliases).collect();
+    if found.is_empty() {
+        Vec::from_iter(section.get("*"))
+    } else {
+        found
     }
-    Some((host.to_owned(), path, plain))
+}
+
+fn canonical(host: &str) -> &str {
+    match host.strip_suffix(":443").unwrap_or(host) {
+        "docker.io" | "index.docker.io" => HUB,
+        other => other,
+    }
+}
+
+fn split_port(host: &str) -> (&str, Option<&str>) {
+    match host.rsplit_once(':') {
+        Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
+        _ => (host, None),
+    }
+}
+
+fn is_loopback(host: &str) -> bool {
+    let name = split_port(host).0.trim_matches(['[', ']']);
+    name == "localhost"
+        || name
+            .parse::<std::net::IpAddr>()
+            .is_ok_and(|address| address.is_loopback())
+}
+
+fn prefers_http(host: &str) -> bool {
+    is_loopback(host) && split_port(host).1.is_some_and(|port| port != "443")
 }
 
 impl Endpoint {
+    pub fn url(&self) -> String {
+        let scheme = if self.plain_http { "http" } else { "https" };
+        format!("{scheme}://{}{}", self.host, self.path)
+    }
+
     /// The name that a repository has here: the first rewrite that matches applies.
     pub fn repository(&self, name: &str) -> String {
         let rewritten = self.rewrite.iter().find_map(|(pattern, to)| {
@@ -223,35 +201,11 @@ impl Endpoint {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn endpoints_in_order() {
-        let registries: Registries = caravel_yaml::from_str(
-            "mirrors: {docker.io: {endpoint: ['http://10.0.0.1:5000/v2', 'https://mirror']}}\nconfigs: {mirror: {auth: {username: u, password: p}, tls: {insecure_skip_verify: true}}}",
-        )
-        .unwrap();
-        let shown = |registry| {
-            registries
-                .endpoints(registry)
-                .iter()
-                .map(|e| {
-                    format!(
-                        "{} {} {} {:?}",
-                        e.host, e.plain_http, e.skip_verify, e.login
-                    )
-                })
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(
-            shown("docker.io"),
-            [
-                "10.0.0.1:5000 true false None",
-                "mirror false true Some((\"u\", \"p\"))",
-                "registry-1.docker.io false false None"
-            ]
-        );
-        assert_eq!(shown("quay.io"), ["quay.io false false None"]);
+impl Registries {
+    pub(crate) fn parse(text: &str) -> Result<Self, Vec<String>> {
+        config_file::parse(text).map(Self)
     }
 }
+
+#[cfg(test)]
+mod tests;

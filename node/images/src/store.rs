@@ -4,23 +4,31 @@
 //! file, replaced atomically under a lock and read again when it changed. A layer directory exists only complete.
 //! Never deletes a layer of an image that somebody names in use.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use rustix::fs::FlockOperation;
-use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 
-use crate::blobs::{BlobError, Blobs, Hashing};
+use crate::blobs::{BlobError, Blobs};
+use crate::credentials::Credential;
+use crate::flights::Flights;
 use crate::image::{Image, ImageConfig};
-use crate::layer::{self, LayerError, Limits};
-use crate::manifest::{self, Config, Document, MAX_DOCUMENT};
-use crate::pull::Flights;
+use crate::index::Index;
+use crate::json;
+use crate::layer::LayerError;
+use crate::manifest::{Config, Document, MAX_DOCUMENT};
 use crate::reference::{InvalidReference, Reference, is_digest};
 use crate::registries::Registries;
+use crate::settings::Settings;
+use crate::tasks::lock;
+
+/// Layers that one process unpacks at a time, at most.
+const MAX_UNPACKS: usize = 4;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
@@ -62,10 +70,11 @@ pub(crate) struct Inner {
     root: PathBuf,
     pub(crate) blobs: Blobs,
     pub(crate) registries: Mutex<Arc<Registries>>,
+    pub(crate) settings: Settings,
     pub(crate) flights: Flights,
     pub(crate) cache: Mutex<Cache>,
-    /// One unpack at a time and process: two would only fight for the disk, and may want the same layer.
-    unpacking: Mutex<()>,
+    /// A permit is held only for local work, never while a registry is awaited.
+    pub(crate) unpacks: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -75,16 +84,18 @@ pub(crate) struct Cache {
     pub images: BTreeMap<String, Image>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Index {
-    /// Normalised reference -> manifest digest.
-    pub references: BTreeMap<String, String>,
-}
-
 impl ImageStore {
     /// Opens the store of the node whose data directory is `data_dir`: the daemon's and `caravel image`'s is the same one.
-    pub fn of_node(data_dir: &Path, registries: Registries) -> Result<Self, StoreError> {
-        Self::open(&data_dir.join("image-store"), registries)
+    pub fn of_node(
+        data_dir: &Path,
+        registries: Registries,
+        settings: Settings,
+    ) -> Result<Self, StoreError> {
+        Self::open(&data_dir.join("image-store"), registries, settings)
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.inner.settings
     }
 
     /// Replaces the mirrors and credentials, for the pulls that start from now on.
@@ -93,7 +104,12 @@ impl ImageStore {
     }
 
     /// Opens, or creates, the store in `root`. Reads disks: not for async threads.
-    pub fn open(root: &Path, registries: Registries) -> Result<Self, StoreError> {
+    pub fn open(
+        root: &Path,
+        registries: Registries,
+        settings: Settings,
+    ) -> Result<Self, StoreError> {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let blobs = Blobs::open(root)?;
         let layers = root.join("layers");
         std::fs::create_dir_all(&layers).map_err(|source| StoreError::Io {
@@ -107,7 +123,8 @@ impl ImageStore {
             registries: Mutex::new(Arc::new(registries)),
             flights: Flights::default(),
             cache: Mutex::default(),
-            unpacking: Mutex::default(),
+            settings,
+            unpacks: Arc::new(Semaphore::new((cores + 1).min(MAX_UNPACKS))),
         };
         Ok(Self {
             inner: Arc::new(inner),
@@ -115,26 +132,55 @@ impl ImageStore {
     }
 
     /// The image under `reference` (a name, a name with digest, or an image's id), if it is complete on this machine.
+    /// Checks no credentials: see [`Self::get_for`].
     pub fn get(&self, reference: &str) -> Result<Option<Image>, StoreError> {
+        self.find(reference, |_, _, _| true)
+    }
+
+    /// As [`Self::get`], but a private image is found only with one of the credentials that pulled it.
+    pub fn get_for(
+        &self,
+        reference: &str,
+        credentials: &[Credential],
+    ) -> Result<Option<Image>, StoreError> {
+        let proofs: Vec<String> = credentials.iter().flat_map(Credential::proofs).collect();
+        self.find(reference, |index, name, manifest| {
+            index.allows(name, manifest, &proofs)
+        })
+    }
+
+    fn find(
+        &self,
+        reference: &str,
+        is_allowed: impl Fn(&Index, &str, &str) -> bool,
+    ) -> Result<Option<Image>, StoreError> {
         let index = self.inner.index()?;
         if is_digest(reference) {
-            for digest in index.references.values().collect::<BTreeSet<_>>() {
-                let image = self.inner.image(digest)?;
-                if image.id == reference || digest == reference {
+            for (name, manifest) in &index.references {
+                let image = self.inner.image(manifest)?;
+                if (image.id == reference || manifest == reference)
+                    && is_allowed(&index, name, manifest)
+                {
                     return Ok(Some(image));
                 }
             }
             return Ok(None);
         }
         let name = Reference::parse(reference)?;
-        let key = match &name.digest {
-            Some(digest) => name.at(digest),
-            None => name.to_string(),
-        };
-        match index.references.get(&key) {
-            Some(digest) => self.inner.image(digest).map(Some),
-            None => Ok(None),
+        // Earlier releases stored an archive's NAME:TAG@DIGEST as it was.
+        let keys = name
+            .digest
+            .iter()
+            .map(|digest| name.at(digest))
+            .chain([name.to_string()]);
+        for key in keys {
+            if let Some(manifest) = index.references.get(&key)
+                && is_allowed(&index, &key, manifest)
+            {
+                return self.inner.image(manifest).map(Some);
+            }
         }
+        Ok(None)
     }
 
     /// Every image, by identity. One that cannot be read is left out, with a warning.
@@ -158,22 +204,12 @@ impl ImageStore {
             Reference::parse(reference)?.to_string()
         };
         let mut removed = false;
-        self.inner.change(|index| {
-            let digest = index.references.remove(&name);
-            removed = digest.is_some();
-            // The digest reference that a pull left beside the tag goes with the last tag.
-            if let Some(digest) = digest
-                && !index
-                    .references
-                    .iter()
-                    .any(|(name, other)| *other == digest && !name.contains('@'))
-            {
-                index.references.retain(|_, other| *other != digest);
-            }
-        })?;
+        self.inner.change(|index| removed = index.remove(&name))?;
         Ok(removed)
     }
 }
+
+pub(crate) type Lease = Arc<Option<File>>;
 
 impl Inner {
     pub(crate) fn layers(&self) -> PathBuf {
@@ -184,9 +220,10 @@ impl Inner {
         &self.root
     }
 
-    /// Held while an image is being added, so that a collection in another process leaves its blobs alone.
-    pub(crate) fn using(&self) -> Result<Option<File>, StoreError> {
+    /// Held while an image is being added, so that a collection, also in another process, leaves its files alone.
+    pub(crate) fn using(&self) -> Result<Lease, StoreError> {
         self.lock("users.lock", FlockOperation::LockShared)
+            .map(Arc::new)
     }
 
     pub(crate) fn lock(
@@ -245,7 +282,7 @@ impl Inner {
         Ok(cache.index.clone())
     }
 
-    fn change(&self, change: impl FnOnce(&mut Index)) -> Result<(), StoreError> {
+    pub(crate) fn change(&self, change: impl FnOnce(&mut Index)) -> Result<(), StoreError> {
         let _alone = self.lock("index.lock", FlockOperation::LockExclusive)?;
         // Another process may have written a file of the same length within one tick of the clock.
         lock(&self.cache).read_at = None;
@@ -271,7 +308,7 @@ impl Inner {
     }
 
     pub(crate) fn documents(&self, digest: &str) -> Result<(Document, Config), StoreError> {
-        let document: Document = serde_json::from_slice(&self.blobs.read(digest, MAX_DOCUMENT)?)
+        let document: Document = json::from_slice(&self.blobs.read(digest, MAX_DOCUMENT)?)
             .map_err(|source| StoreError::Document {
                 what: "manifest",
                 digest: digest.to_owned(),
@@ -285,26 +322,21 @@ impl Inner {
             .config
             .as_ref()
             .ok_or_else(|| malformed("its manifest names no configuration"))?;
-        let config: Config = serde_json::from_slice(
-            &self.blobs.read(&config.digest, MAX_DOCUMENT)?,
-        )
-        .map_err(|source| StoreError::Document {
-            what: "configuration",
-            digest: config.digest.clone(),
-            source,
-        })?;
-        if config.rootfs.diff_ids.len() != document.layers.len() {
+        let config: Config = json::from_slice(&self.blobs.read(&config.digest, MAX_DOCUMENT)?)
+            .map_err(|source| StoreError::Document {
+                what: "configuration",
+                digest: config.digest.clone(),
+                source,
+            })?;
+        if document.layers(&config).is_none() {
             return Err(malformed(
                 "its configuration and its manifest differ in the number of layers",
             ));
         }
-        if !config.architecture.is_empty() && manifest::rank(&config.architecture, "").is_none() {
-            return Err(malformed("it is made for another architecture"));
-        }
         Ok((document, config))
     }
 
-    fn image(&self, digest: &str) -> Result<Image, StoreError> {
+    pub(crate) fn image(&self, digest: &str) -> Result<Image, StoreError> {
         if let Some(image) = lock(&self.cache).images.get(digest) {
             return Ok(image.clone());
         }
@@ -325,12 +357,8 @@ impl Inner {
             .filter(|(_, other)| other == digest)
             .map(|(name, _)| name)
             .collect();
-        let size = document
-            .layers
-            .iter()
-            .map(|l| self.blobs.size(&l.digest))
-            .sum::<u64>()
-            + self.blobs.size(digest);
+        let sizes = document.layers.iter().map(|layer| layer.size);
+        let size = sizes.fold(self.blobs.size(digest), u64::saturating_add);
         let defaults = config.config;
         let image = Image {
             id: document.config.map(|c| c.digest).unwrap_or_default(),
@@ -342,7 +370,7 @@ impl Inner {
                 env: defaults.env,
                 user: defaults.user,
                 working_dir: defaults.working_dir,
-                volumes: defaults.volumes.into_keys().collect(),
+                volumes: defaults.volumes.into_keys().map(PathBuf::from).collect(),
                 stop_signal: defaults.stop_signal.filter(|s| !s.is_empty()),
             },
             layers,
@@ -359,96 +387,4 @@ impl Inner {
             _ => Err(BlobError::NotADigest(diff.to_owned()).into()),
         }
     }
-
-    /// Makes the image of `manifest`, whose blobs are all here, usable under `references`.
-    pub(crate) fn add(&self, manifest: &str, references: &[String]) -> Result<Image, StoreError> {
-        let (document, config) = self.documents(manifest)?;
-        for (blob, diff) in document.layers.iter().zip(&config.rootfs.diff_ids) {
-            self.unpack(&blob.digest, diff)?;
-        }
-        let layers: Vec<PathBuf> = config
-            .rootfs
-            .diff_ids
-            .iter()
-            .map(|diff| self.layer(diff))
-            .collect::<Result<_, _>>()?;
-        let path = self.layer(manifest)?;
-        crate::implied::restore(&layers, &path).map_err(|source| StoreError::Io {
-            operation: "create",
-            path,
-            source,
-        })?;
-        self.change(|index| {
-            index.references.extend(
-                references
-                    .iter()
-                    .map(|name| (name.clone(), manifest.to_owned())),
-            )
-        })?;
-        self.index()?;
-        self.image(manifest)
-    }
-
-    fn unpack(&self, blob: &str, diff: &str) -> Result<(), StoreError> {
-        let path = self.layer(diff)?;
-        let _one = lock(&self.unpacking);
-        if path.exists() {
-            return Ok(());
-        }
-        let failed = |source| StoreError::Io {
-            operation: "unpack into",
-            path: self.layers(),
-            source,
-        };
-        let work = tempfile::Builder::new()
-            .prefix(".unpack-")
-            .tempdir_in(self.layers())
-            .map(|work| crate::scratch::Scratch(work.keep()))
-            .map_err(failed)?;
-        let root = work.0.join("root");
-        std::fs::create_dir(&root).map_err(failed)?;
-        let mut tar = Hashing::new(decompressed(self.blobs.file(blob)?).map_err(failed)?);
-        layer::unpack(&mut tar, &root, Limits::of(self.blobs.size(blob))).map_err(|source| {
-            StoreError::Layer {
-                digest: blob.to_owned(),
-                source,
-            }
-        })?;
-        let actual = tar.digest();
-        if actual != diff {
-            return Err(StoreError::WrongDiff {
-                digest: blob.to_owned(),
-                expected: diff.to_owned(),
-                actual,
-            });
-        }
-        // A layer that exists is complete, also after a power cut.
-        rustix::fs::syncfs(File::open(&root).map_err(failed)?).map_err(|e| failed(e.into()))?;
-        match std::fs::rename(&root, &path) {
-            Err(_) if path.exists() => Ok(()), // another process was faster
-            other => other.map_err(failed),
-        }
-    }
-}
-
-/// The content of a tar that may be compressed by gzip or zstd, told apart by their first bytes.
-pub(crate) fn decompressed<R: Read + 'static>(raw: R) -> io::Result<Box<dyn Read>> {
-    use std::io::BufRead;
-    let mut raw = BufReader::with_capacity(128 << 10, raw);
-    let start = raw.fill_buf()?;
-    Ok(if start.starts_with(&[0x1f, 0x8b]) {
-        Box::new(flate2::bufread::MultiGzDecoder::new(raw))
-    } else if start.starts_with(&[0x28, 0xb5, 0x2f, 0xfd]) {
-        let mut decoder = zstd::Decoder::with_buffer(raw)?;
-        // 128 MiB of window: the most that a decoder of zstd's command line takes by default.
-        decoder.window_log_max(27)?;
-        Box::new(decoder)
-    } else {
-        Box::new(raw)
-    })
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Every change under these locks is a single assignment: a panic elsewhere leaves them consistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 
-use crate::{ImageStore, Registries};
+use crate::{ImageStore, Limits, Registries, Settings};
 
-fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
+pub(crate) fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (name, body) in files {
         let mut header = tar::Header::new_gnu();
@@ -35,10 +36,21 @@ struct Case {
     dir: tempfile::TempDir,
 }
 
+fn settings() -> Settings {
+    Settings {
+        limits: Limits {
+            entries: 100,
+            bytes: 20 << 20,
+        },
+        ..Settings::default()
+    }
+}
+
 fn case() -> Case {
     let dir = tempfile::tempdir().unwrap();
     Case {
-        store: ImageStore::open(&dir.path().join("store"), Registries::default()).unwrap(),
+        store: ImageStore::open(&dir.path().join("store"), Registries::default(), settings())
+            .unwrap(),
         dir,
     }
 }
@@ -52,7 +64,7 @@ impl Case {
 }
 
 fn config(diff: &str) -> Vec<u8> {
-    format!(r#"{{"architecture":"{}","os":"linux","config":{{"Env":["A=1"],"Cmd":["sh"],"Entrypoint":null,"WorkingDir":"/w","StopSignal":"SIGQUIT"}},"rootfs":{{"type":"layers","diff_ids":["sha256:{diff}"]}}}}"#, crate::manifest::architecture()).into_bytes()
+    format!(r#"{{"architecture":"{}","os":"linux","config":{{"Env":["A=1"],"Cmd":["sh"],"Entrypoint":null,"WorkingDir":"/w","StopSignal":"SIGQUIT"}},"rootfs":{{"type":"layers","diff_ids":["sha256:{diff}"]}}}}"#, crate::platform::architecture()).into_bytes()
 }
 
 fn docker_archive(layer: &[u8], diff: &str) -> Vec<u8> {
@@ -125,8 +137,16 @@ async fn docker_archives_and_layouts_are_imported() {
         .unwrap()[0];
     assert_eq!(other.layers, image.layers);
 
+    let pinned = format!("other:3@sha256:{}", sha(&manifest));
+    assert_eq!(case.store.get(&pinned).unwrap().as_ref(), Some(other));
+
     // A second process sees it; a collection takes only what nobody names.
-    let again = ImageStore::open(&case.dir.path().join("store"), Registries::default()).unwrap();
+    let again = ImageStore::open(
+        &case.dir.path().join("store"),
+        Registries::default(),
+        settings(),
+    )
+    .unwrap();
     assert_eq!(again.list().unwrap().len(), 1, "two names of one identity");
     assert!(case.store.remove("busybox:1.36").unwrap());
     assert!(again.get("busybox:1.36").unwrap().is_none());
@@ -185,10 +205,10 @@ async fn what_lies_is_refused() {
         (
             "bomb.tar",
             docker_archive(
-                &gzip(&tar_of(&[("zeros", &vec![0; 300 << 20])])),
+                &gzip(&tar_of(&[("zeros", &vec![0; 21 << 20])])),
                 &sha(&layer),
             ),
-            "bomb",
+            "--image-max-layer-size",
         ),
         ("empty.tar", tar_of(&[("x", b"")]), "neither"),
         (
@@ -278,5 +298,65 @@ async fn a_registry_that_refuses_fails_at_once() {
             .reason
             .as_str(),
         "InvalidImageName"
+    );
+}
+
+#[tokio::test]
+async fn any_compression_and_any_ratio_is_unpacked() {
+    let layer = tar_of(&[("zeros", &vec![0; 16 << 20])]);
+    let zstd = |window| {
+        let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
+        encoder.window_log(window).unwrap();
+        encoder.write_all(&layer).unwrap();
+        encoder.finish().unwrap()
+    };
+    let skippable = [b"\x5a\x2a\x4d\x18\x01\0\0\0x".to_vec(), zstd(20)].concat();
+    let members = [gzip(&layer[..700]), gzip(&layer[700..])].concat();
+    for blob in [members, skippable, zstd(28)] {
+        let case = case();
+        let archive = case.file("a.tar", &docker_archive(&blob, &sha(&layer)));
+        let image = &case.store.import(&archive).await.unwrap()[0];
+        let file = image.layers[0].join("zeros").metadata().unwrap();
+        assert_eq!(file.len(), 16 << 20);
+        assert!(file.blocks() * 512 < 4 << 20, "zeros are holes");
+    }
+}
+
+#[tokio::test]
+async fn leftovers_are_collected_and_recent_downloads_stay() {
+    let case = case();
+    let layer = tar_of(&[("bin/sh", b"#!")]);
+    case.store
+        .import(&case.file("a.tar", &docker_archive(&layer, &sha(&layer))))
+        .await
+        .unwrap();
+    let staged = format!("layers/{}a", *crate::unpack::STAGED);
+    let blob = format!("blobs/sha256/{}", sha(&layer));
+    let files = [
+        ("ingest/recent", 60, true),
+        ("ingest/old", 7200, false),
+        ("ingest/.tmp1", 60, false),
+        ("layers/.unpack-1", 60, false),
+        ("layers/.staged-of-another-boot", 60, false),
+        ("layers/unnamed", 7200, true),
+        (&staged, 60, true),
+        (&blob, 60, false),
+    ];
+    let root = case.dir.path().join("store");
+    for (name, age, _) in files {
+        let modified = std::time::SystemTime::now() - std::time::Duration::from_secs(age);
+        std::fs::File::create(root.join(name))
+            .unwrap()
+            .set_modified(modified)
+            .unwrap();
+    }
+    case.store.collect_leftovers().unwrap();
+    for (name, _, stays) in files {
+        assert_eq!(root.join(name).exists(), stays, "{name}");
+    }
+    assert!(
+        case.store.get("busybox:1.36").unwrap().unwrap().layers[0]
+            .join("bin/sh")
+            .exists()
     );
 }

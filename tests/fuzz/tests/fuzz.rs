@@ -413,3 +413,46 @@ fn id_tokens() {
         }),
     );
 }
+
+/// The headers of an image's layer. The input is that of a pax header, and of the file that follows it.
+#[test]
+fn image_layers() {
+    let seeds = [
+        "27 SCHILY.xattr.user.a=b\nc\n13 mtime=1.5\n10 path=a\n|",
+        "21 GNU.sparse.size=9\n22 GNU.sparse.map=7,2\n|xy",
+        "22 GNU.sparse.major=1\n25 GNU.sparse.realsize=9\n|1\n7\n0\n",
+    ];
+    fuzz("image-layers", 64, &seeds, |bytes| {
+        let mut archive = Vec::new();
+        for (flag, content) in [b'x', b'0']
+            .into_iter()
+            .zip(bytes.splitn(2, |byte| *byte == b'|'))
+        {
+            let size = if content.contains(&b'\n') && flag == b'0' {
+                content.len().next_multiple_of(512)
+            } else {
+                content.len()
+            };
+            let mut header = [0; 512];
+            header[124..135].copy_from_slice(format!("{size:011o}").as_bytes());
+            header[148..156].fill(b' ');
+            header[156] = flag;
+            let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
+            header[148..154].copy_from_slice(format!("{sum:06o}").as_bytes());
+            archive.extend(header.iter().chain(content));
+            archive.resize(archive.len().next_multiple_of(512), 0);
+        }
+        _ = caravel_images::count_entries(&archive);
+    });
+}
+
+#[test]
+fn pull_secrets() {
+    let seed = r#"{"auths": {"https://*.a*.io:5000/v2/team": {"auth": "dTpw\n", "Username": null}, "[::1]": {"username": "u", "password": "p"}}}"#;
+    let image = caravel_images::Reference::parse("b.ab.io:5000/team/app").unwrap();
+    fuzz("pull-secrets", JSON, &[seed], |bytes| {
+        let mut keyring = caravel_images::Keyring::default();
+        _ = keyring.add_config_json(bytes, &caravel_images::Owner::Secret(String::new()));
+        keyring.lookup(&image);
+    });
+}

@@ -36,8 +36,7 @@ const KEYS: &[(&str, &str)] = &[
     ("tls-san-security", "remove it; the certificate names only the server's addresses and \"tls-san\""),
     ("advertise-port supervisor-port apiserver-port", "use \"https-listen-port\""),
     ("node-external-ip node-external-dns node-internal-dns egress-selector-mode embedded-registry vpn-auth vpn-auth-file selinux rootless \
-      protect-kernel-defaults nonroot-devices enable-pprof disable-apiserver disable-apiserver-lb disable-controller-manager disable-scheduler \
-      disable-default-registry-endpoint", "remove it; Caravel has no equivalent"),
+      protect-kernel-defaults nonroot-devices enable-pprof disable-apiserver disable-apiserver-lb disable-controller-manager disable-scheduler", "remove it; Caravel has no equivalent"),
 ];
 
 /// What to do instead, if `key` is one of k3s. `known` has Caravel's keys.

@@ -39,6 +39,7 @@ fn load_files(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Server(args) => load_server_files(*args),
         Command::Node(args) => {
+            args.settings.images.settings()?;
             Ok(caravel_images::Registries::load(&args.settings.registries).map(drop)?)
         }
         _ => Ok(()),

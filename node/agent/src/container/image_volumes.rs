@@ -41,16 +41,14 @@ pub(crate) async fn mount(
     source: &ImageVolumeSource,
 ) -> Result<PathBuf, String> {
     let (directory, volume) = (pod_directory(world, pod), volume.to_owned());
-    let (store, reference) = (
-        world.images.clone(),
-        source.reference.clone().unwrap_or_default(),
-    );
+    let reference = source.reference.as_deref().unwrap_or_default();
+    let lookup = world.verified_images.lookup(&world.images, pod, reference);
     blocking(move || {
         let _one = MOUNTING.lock();
         if let Some(path) = image::mounted(&directory, &volume, &mut KernelMounter) {
             return Ok(path);
         }
-        let found = store.get(&reference).map_err(|error| error.to_string())?;
+        let found = lookup().map_err(|error| error.to_string())?;
         let found = found.ok_or(format!(
             "the image of volume {volume:?} is no longer on this machine"
         ))?;

@@ -155,11 +155,8 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
     )
     .map_err(|e| SpecError::config(e.0))?;
 
-    let (store, name) = (
-        world.images.clone(),
-        container.image.clone().unwrap_or_default(),
-    );
-    let image = match blocking(move || store.get(&name)).await {
+    let name = container.image.as_deref().unwrap_or_default();
+    let image = match blocking(world.verified_images.lookup(&world.images, pod, name)).await {
         Ok(Some(image)) => image,
         _ => {
             return Err(SpecError {

@@ -8,20 +8,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_images::{Image, Reason, StoreError};
 use caravel_network::PodNetwork;
 use caravel_volumes::KernelMounter;
-use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Preconditions};
-use tokio::time::Instant;
 
-use super::plan::PullPolicy;
+pub(crate) use super::image::{NoImage, ensure as image};
 use crate::container::{apparmor, handler, hosts, qos, spec};
 use crate::csi;
 use crate::machine::network::policies;
 use crate::sources::api::code;
 use crate::sources::claims;
-use crate::sources::credentials;
 use crate::status::events::Kind;
 use crate::tasks::blocking;
 use crate::world::World;
@@ -162,149 +159,6 @@ pub(crate) async fn refresh(world: &World, pod: &Arc<Pod>, ips: &[IpAddr]) -> Re
         .map_err(|e| e.to_string())
 }
 
-/// Why a container has no image, with the reason it waits for.
-pub(crate) struct NoImage {
-    pub reason: &'static str,
-    pub message: String,
-}
-
-async fn find(world: &World, image: &str) -> Result<Option<Image>, StoreError> {
-    let (store, name) = (world.images.clone(), image.to_owned());
-    blocking(move || store.get(&name)).await
-}
-
-pub(crate) async fn image(
-    world: &World,
-    pod: &Pod,
-    container: &str,
-    image: &str,
-    policy: PullPolicy,
-) -> Result<(), NoImage> {
-    let event = |kind, reason: &str, message: String| {
-        world
-            .events
-            .container(pod, container, kind, reason, message)
-    };
-    let mut found = find(world, image).await;
-    if let Ok(None) = found {
-        // It may be in an archive that is being imported. Nobody is left to say so when the node ends.
-        let _ = world.imported.clone().wait_for(|done| *done).await;
-        found = find(world, image).await;
-    }
-    let present = match found {
-        Ok(present) => present.is_some(),
-        Err(StoreError::Reference(error)) => {
-            let message = format!("Failed to apply default image tag \"{image}\": {error}");
-            event(Kind::Warning, "InspectFailed", message.clone());
-            event(Kind::Warning, "Failed", "Error: InvalidImageName".into());
-            return Err(NoImage {
-                reason: "InvalidImageName",
-                message,
-            });
-        }
-        Err(error) => {
-            event(
-                Kind::Warning,
-                "InspectFailed",
-                format!("Failed to inspect image \"{image}\": {error}"),
-            );
-            return Err(NoImage {
-                reason: "ImageInspectError",
-                message: format!("Failed to inspect image \"{image}\": {error}"),
-            });
-        }
-    };
-    match policy {
-        PullPolicy::Never | PullPolicy::IfNotPresent if present => {
-            event(
-                Kind::Normal,
-                "Pulled",
-                format!("Container image \"{image}\" already present on machine"),
-            );
-            return Ok(());
-        }
-        PullPolicy::Never => {
-            let message =
-                format!("Container image \"{image}\" is not present with pull policy of Never");
-            event(Kind::Warning, "ErrImageNeverPull", message.clone());
-            event(Kind::Warning, "Failed", "Error: ErrImageNeverPull".into());
-            return Err(NoImage {
-                reason: "ErrImageNeverPull",
-                message,
-            });
-        }
-        PullPolicy::Always | PullPolicy::IfNotPresent => {}
-    }
-    event(
-        Kind::Normal,
-        "Pulling",
-        format!("Pulling image \"{image}\""),
-    );
-    let begun = Instant::now();
-    let credentials = pull_secrets(world, pod).await;
-    match world.images.pull(image, &credentials).await {
-        Ok(pulled) => {
-            let took = begun.elapsed().as_millis();
-            event(
-                Kind::Normal,
-                "Pulled",
-                format!(
-                    "Successfully pulled image \"{image}\" in {took}ms ({took}ms including waiting). Image size: {} bytes.",
-                    pulled.size
-                ),
-            );
-            Ok(())
-        }
-        Err(error) => {
-            event(
-                Kind::Warning,
-                "Failed",
-                format!("Failed to pull image \"{image}\": {error}"),
-            );
-            let reason = match error.reason {
-                Reason::InvalidImageName => "InvalidImageName",
-                Reason::ErrImagePull | Reason::RegistryUnavailable => "ErrImagePull",
-            };
-            event(Kind::Warning, "Failed", format!("Error: {reason}"));
-            Err(NoImage {
-                reason,
-                message: error.message,
-            })
-        }
-    }
-}
-
-/// Logins of the pod's `imagePullSecrets`; one that is missing is passed over, as upstream does.
-async fn pull_secrets(world: &World, pod: &Pod) -> Vec<caravel_images::Credential> {
-    let mut found = Vec::new();
-    let secrets = world
-        .api
-        .namespaced::<Secret>(pod.metadata.namespace.as_deref().unwrap_or_default());
-    for reference in pod
-        .spec
-        .iter()
-        .flat_map(|s| s.image_pull_secrets.iter().flatten())
-    {
-        match world.api.request(secrets.get(&reference.name)).await {
-            Ok(secret) => found.extend(credentials::of_secret(&secret)),
-            Err(error) => {
-                tracing::debug!(secret = reference.name, %error, "image pull secret not used");
-                let message = format!(
-                    "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
-                    reference.name
-                );
-                world.events.pod(
-                    pod,
-                    Kind::Warning,
-                    "FailedToRetrieveImagePullSecret",
-                    message,
-                );
-            }
-        }
-    }
-    found
-}
-
 /// Gives back everything the pod holds; goes on until it is done.
 pub(crate) async fn clean_up(world: &World, pod: &Pod, containers: Vec<String>) {
     until_done(pod, || clean_up_once(world, pod, &containers)).await;
@@ -366,6 +220,7 @@ async fn clean_up_once(world: &World, pod: &Pod, containers: &[String]) -> Resul
         ));
     }
     world.objects.forget(&world.api, &uid);
+    world.verified_images.forget(&uid);
     world.rules_changed.notify_one();
     world.policy_feed.changed.notify_one();
     Ok(())

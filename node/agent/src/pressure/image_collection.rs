@@ -85,7 +85,7 @@ fn plan(
         if plan.eligible >= wanted {
             break;
         }
-        plan.eligible += image.size;
+        plan.eligible = plan.eligible.saturating_add(image.size);
         plan.images.push(image.id);
     }
     Some(plan)
@@ -151,6 +151,10 @@ pub(crate) async fn keep(world: Arc<World>, collector: Arc<Collector>) {
         tokio::select! {
             () = world.shutdown.cancelled() => return,
             _ = tick.tick() => {}
+        }
+        let store = world.images.clone();
+        if let Err(error) = blocking(move || store.collect_leftovers()).await {
+            tracing::warn!(%error, "leftovers of image pulls not collected");
         }
         let limits = world.config.image_thresholds;
         match once(&world, &mut *collector.0.lock().await, limits).await {

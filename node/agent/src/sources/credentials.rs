@@ -1,66 +1,128 @@
-//! Logins for registries out of Secrets of type `kubernetes.io/dockerconfigjson` (and the older `dockercfg`). Pure.
+//! The registry credentials that a pod has for an image, in the kubelet's order: its pull secrets, the node's Docker configuration,
+//! credential provider plugins. A source that fails is reported in an event and passed over.
 
-use base64::Engine;
-use caravel_images::Credential;
-use k8s_openapi::api::core::v1::Secret;
-use serde::Deserialize;
-use std::collections::BTreeMap;
+use caravel_images::{Account, Credential, Keyring, KeyringError, Owner, Provider, Reference};
+use k8s_openapi::api::core::v1::{Pod, Secret, ServiceAccount};
 
-#[derive(Deserialize)]
-struct DockerConfig {
-    #[serde(default)]
-    auths: BTreeMap<String, Auth>,
-}
+use crate::status::events::Kind;
+use crate::tasks::blocking;
+use crate::world::World;
 
-#[derive(Deserialize)]
-struct Auth {
-    #[serde(default)]
-    username: String,
-    #[serde(default)]
-    password: String,
-    #[serde(default)]
-    auth: String,
-}
-
-pub(crate) fn of_secret(secret: &Secret) -> Vec<Credential> {
-    let data = |key: &str| {
-        secret
-            .data
-            .as_ref()
-            .and_then(|d| d.get(key))
-            .map(|v| v.0.as_slice())
-    };
-    let auths = if let Some(bytes) = data(".dockerconfigjson") {
-        serde_json::from_slice::<DockerConfig>(bytes)
-            .map(|c| c.auths)
-            .unwrap_or_default()
-    } else if let Some(bytes) = data(".dockercfg") {
-        serde_json::from_slice(bytes).unwrap_or_default()
-    } else {
-        BTreeMap::new()
-    };
-    auths
-        .into_iter()
-        .filter_map(|(registry, auth)| credential(registry, &auth))
-        .collect()
-}
-
-fn credential(registry: String, auth: &Auth) -> Option<Credential> {
-    if !auth.username.is_empty() {
-        return Some(Credential {
-            registry,
-            username: auth.username.clone(),
-            password: auth.password.clone(),
-        });
+pub(crate) async fn of_pod(world: &World, pod: &Pod, image: &Reference) -> Vec<Credential> {
+    let settings = world.images.settings();
+    let mut credentials = pull_secrets(world, pod).await.lookup(image);
+    let files = settings.docker_configs.clone();
+    credentials.extend(
+        blocking(move || Keyring::of_node(&files))
+            .await
+            .lookup(image),
+    );
+    for provider in settings.providers.matching(image) {
+        match provided(world, pod, provider, image).await {
+            Ok(provided) => credentials.extend(provided),
+            Err(error) => {
+                // A plugin's messages are for the node's administrator, not for the pod's owner.
+                let provider = provider.name();
+                tracing::error!(provider, %image, error = format!("{error:#}"), "credential provider failed");
+                let message =
+                    format!("Credential provider {provider} failed; the node's log has the cause.");
+                world.events.pod(
+                    pod,
+                    Kind::Warning,
+                    "FailedToRetrieveImagePullSecret",
+                    message,
+                );
+            }
+        }
     }
-    let decoded = base64::engine::general_purpose::STANDARD
-        .decode(&auth.auth)
-        .ok()?;
-    let text = String::from_utf8(decoded).ok()?;
-    let (username, password) = text.split_once(':')?;
-    Some(Credential {
-        registry,
-        username: username.to_owned(),
-        password: password.to_owned(),
-    })
+    credentials
+}
+
+async fn pull_secrets(world: &World, pod: &Pod) -> Keyring {
+    let mut keyring = Keyring::default();
+    let secrets = world
+        .api
+        .namespaced::<Secret>(pod.metadata.namespace.as_deref().unwrap_or_default());
+    let references = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.image_pull_secrets.iter().flatten());
+    for name in references
+        .map(|reference| &reference.name)
+        .filter(|name| !name.is_empty())
+    {
+        let problem = match world.api.request(secrets.get(name)).await {
+            Ok(secret) => {
+                let added;
+                (added, keyring) =
+                    blocking(move || (add_secret(&mut keyring, &secret), keyring)).await;
+                added
+                    .err()
+                    .map(|error| format!("Unable to read image pull secret {name}: {error}"))
+            }
+            Err(error) => {
+                tracing::debug!(secret = name, %error, "image pull secret not used");
+                Some(format!(
+                    "Unable to retrieve some image pull secrets ({name})"
+                ))
+            }
+        };
+        if let Some(problem) = problem {
+            let message = format!("{problem}; attempting to pull the image may not succeed.");
+            world.events.pod(
+                pod,
+                Kind::Warning,
+                "FailedToRetrieveImagePullSecret",
+                message,
+            );
+        }
+    }
+    keyring
+}
+
+fn add_secret(keyring: &mut Keyring, secret: &Secret) -> Result<(), KeyringError> {
+    let data = |key: &str| secret.data.as_ref()?.get(key);
+    let owner = Owner::Secret(secret.metadata.uid.clone().unwrap_or_default());
+    match (data(".dockerconfigjson"), data(".dockercfg")) {
+        (Some(config), _) => keyring.add_config_json(&config.0, &owner),
+        (None, Some(config)) => keyring.add_dockercfg(&config.0, &owner),
+        (None, None) => Ok(()),
+    }
+}
+
+async fn provided(
+    world: &World,
+    pod: &Pod,
+    provider: &Provider,
+    image: &Reference,
+) -> anyhow::Result<Vec<Credential>> {
+    let name = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.service_account_name.as_deref());
+    let (Some(attributes), Some(name)) = (
+        provider.token_attributes(),
+        name.filter(|name| !name.is_empty()),
+    ) else {
+        return Ok(provider.credentials(image, None).await?);
+    };
+    let accounts = world
+        .api
+        .namespaced::<ServiceAccount>(pod.metadata.namespace.as_deref().unwrap_or_default());
+    let metadata = world.api.request(accounts.get(name)).await?.metadata;
+    let Some(annotations) = attributes.annotations(&metadata.annotations.unwrap_or_default())
+    else {
+        return Ok(Vec::new());
+    };
+    let request = caravel_volumes::TokenRequest {
+        audience: attributes.service_account_token_audience.clone(),
+        expiration_seconds: 3600,
+    };
+    let (_, token) = world.objects.token(&world.api, pod, request).await;
+    let account = Account {
+        uid: metadata.uid.unwrap_or_default(),
+        token: token.map_err(anyhow::Error::msg)?,
+        annotations,
+    };
+    Ok(provider.credentials(image, Some(&account)).await?)
 }

@@ -130,7 +130,7 @@ impl ObjectCache {
         self.tokens.lock().retain(|(pod, _), _| pod != uid);
     }
 
-    async fn token(
+    pub async fn token(
         &self,
         api: &Api,
         pod: &Pod,

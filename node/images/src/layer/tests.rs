@@ -1,11 +1,16 @@
-//! Layers that are good, and layers that must be refused.
+//! Layers become the files that containerd makes of them, and nothing outside their root changes.
 
+use std::io::Read;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
 use tar::{Builder, EntryType, Header};
 
 use super::*;
 
+#[derive(Debug)]
 enum Item {
     File(&'static str, &'static str, u32),
     Dir(&'static str),
@@ -42,6 +47,8 @@ fn tar_of(items: &[Item]) -> Vec<u8> {
             }
             Hard(name, target) => {
                 header.set_entry_type(EntryType::Link);
+                // A link's header repeats its target's mode, and is applied to it.
+                header.set_mode(0o4755);
                 (name, Some(target), "")
             }
             Dev(name, kind, major, minor) => {
@@ -52,7 +59,7 @@ fn tar_of(items: &[Item]) -> Vec<u8> {
             }
             Attribute(name, key) => {
                 builder
-                    .append_pax_extensions([(*key, b"y".as_slice())])
+                    .append_pax_extensions([(*key, b"a\nb".as_slice())])
                     .unwrap();
                 header.set_entry_type(EntryType::Regular);
                 (name, None, "")
@@ -143,45 +150,223 @@ fn whiteouts_become_overlays_own() {
     );
 }
 
+/// Every path below `root`, with `/` after a directory, `@` after a symlink and `%` after a device.
+fn listing(root: &Path) -> String {
+    let mut found = Vec::new();
+    let mut pending = vec![root.to_owned()];
+    while let Some(directory) = pending.pop() {
+        for entry in std::fs::read_dir(directory).unwrap() {
+            let entry = entry.unwrap();
+            let kind = entry.file_type().unwrap();
+            let marks = [
+                (kind.is_dir(), "/"),
+                (kind.is_symlink(), "@"),
+                (kind.is_char_device(), "%"),
+            ];
+            let mark = marks
+                .iter()
+                .find(|(applies, _)| *applies)
+                .map_or("", |(_, mark)| mark);
+            found.push(format!(
+                "{}{mark}",
+                entry.path().strip_prefix(root).unwrap().display()
+            ));
+            if kind.is_dir() {
+                pending.push(entry.path());
+            }
+        }
+    }
+    found.sort();
+    found.join(" ")
+}
+
 #[test]
-fn tricks_are_refused() {
-    for (name, items) in [
-        ("climbing", vec![File("../evil", "x", 0o644)]),
-        ("climbing inside", vec![File("a/../../evil", "x", 0o644)]),
+fn paths_stay_inside_and_what_is_unsafe_is_left_out() {
+    let file = |name| File(name, "x", 0o644);
+    for (items, expected) in [
+        (vec![file("../a")], "a"),
+        (vec![file("a/../../b")], "b"),
+        (vec![Sym("a", "/b"), file("a/c")], "a@ b/ b/c"),
+        (vec![Sym("a", "../.."), file("a/b")], "a@ b"),
         (
-            "through an absolute link",
-            vec![Sym("out", "/tmp"), File("out/evil", "x", 0o644)],
+            vec![Sym("a/b", "c"), file("a/b/.wh.d")],
+            "a/ a/b@ a/c/ a/c/d%",
         ),
+        (vec![Hard("a", "../../etc/passwd")], ""),
+        (vec![Sym("a", "/etc"), Hard("b", "a/passwd")], "a@"),
+        (vec![Dev("a", EntryType::Char, 0, 0)], "a%"),
         (
-            "through a climbing link",
-            vec![Sym("out", "../.."), File("out/evil", "x", 0o644)],
+            vec![Dev("a", EntryType::Char, 1, 3), Hard("b", "a")],
+            "a% b%",
         ),
-        ("a hard link out", vec![Hard("evil", "../../etc/passwd")]),
+        (vec![Dev("a", EntryType::Block, 8, 0), Hard("b", "a")], ""),
+        (vec![file("a/.wh...")], "a/"),
+        (vec![file("a/b"), file("a")], "a"),
+        (vec![file("a"), Hard("a", "a")], "a"),
         (
-            "a hard link through a link",
-            vec![Sym("out", "/etc"), Hard("evil", "out/passwd")],
-        ),
-        (
-            "a hand-made whiteout",
-            vec![Dev("etc", EntryType::Char, 0, 0)],
-        ),
-        ("a whiteout of ..", vec![File("a/.wh...", "", 0o644)]),
-        (
-            "overlay's attributes",
-            vec![Attribute("f", "SCHILY.xattr.trusted.overlay.redirect")],
-        ),
-        (
-            "a loop of links",
-            vec![Sym("a", "b"), Sym("b", "a"), File("a/x", "", 0o644)],
+            vec![Sym("a", "b"), file("a/c"), Sym("a", "d"), file("a/c")],
+            "a@ b/ b/c d/ d/c",
         ),
     ] {
         let (directory, result) = unpacked(&items);
-        assert!(
-            matches!(result, Err(LayerError::Refused { .. })),
-            "{name}: {result:?}"
+        assert!(result.is_ok(), "{items:?}: {result:?}");
+        assert_eq!(
+            listing(&directory.path().join("root")),
+            expected,
+            "{items:?}"
         );
-        assert!(!directory.path().join("evil").exists(), "{name}");
-        assert!(!Path::new("/tmp/evil").exists(), "{name}");
+        assert_eq!(
+            std::fs::read_dir(directory.path()).unwrap().count(),
+            1,
+            "{items:?}"
+        );
+    }
+}
+
+#[test]
+fn what_containerd_cannot_unpack_is_an_error() {
+    for items in [
+        vec![Sym("a", "b"), Sym("b", "a"), File("a/x", "", 0o644)],
+        vec![File("a", "", 0o644), File("a/x", "", 0o644)],
+        vec![Hard("a", "missing")],
+    ] {
+        assert!(
+            matches!(unpacked(&items).1, Err(LayerError::Create { .. })),
+            "{items:?}"
+        );
+    }
+}
+
+#[test]
+fn attributes_are_kept_unless_they_steer_the_overlay() {
+    for (key, is_kept) in [
+        ("SCHILY.xattr.user.note", true),
+        ("SCHILY.xattr.user.overlay.origin", false),
+        ("SCHILY.xattr.trusted.overlay.redirect", false),
+        ("SCHILY.xattr.trusted.caravel.implied", false),
+    ] {
+        let (directory, result) = unpacked(&[Attribute("f", key)]);
+        result.unwrap();
+        let value = xattr::get(
+            directory.path().join("root/f"),
+            &key["SCHILY.xattr.".len()..],
+        );
+        assert_eq!(value.unwrap(), is_kept.then(|| b"a\nb".to_vec()), "{key}");
+    }
+}
+
+#[test]
+fn no_layer_changes_anything_outside_its_root() {
+    const NAMES: &[&str] = &[
+        "a",
+        "b",
+        "a/b",
+        "a/victim",
+        "b/victim",
+        "a/b/victim",
+        "../victim",
+        "a/.wh.victim",
+        "a/.wh..wh..opq",
+        "a/..",
+    ];
+    const TARGETS: &[&str] = &[
+        "..",
+        "../..",
+        "../victim",
+        "../../victim",
+        "/",
+        "a",
+        "b",
+        "a/victim",
+        "b/..",
+        "a/../victim",
+    ];
+    for seed in 0..400 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut item = || {
+            let name = *NAMES.choose(&mut random).unwrap();
+            let target = *TARGETS.choose(&mut random).unwrap();
+            match random.random_range(0..6) {
+                0 => File(name, "changed", 0o777),
+                1 => Dir(name),
+                2 => Hard(name, target),
+                3 => Attribute(name, "SCHILY.xattr.user.note"),
+                _ => Sym(name, target),
+            }
+        };
+        let items: Vec<Item> = (0..6).map(|_| item()).collect();
+        let top = tempfile::tempdir().unwrap();
+        let outside = top.path().join("outside");
+        let victims = [top.path().join("victim"), outside.join("victim")];
+        std::fs::create_dir_all(outside.join("root")).unwrap();
+        for victim in &victims {
+            std::fs::write(victim, "intact").unwrap();
+            std::fs::set_permissions(victim, PermissionsExt::from_mode(0o600)).unwrap();
+        }
+        let state = || {
+            let paths = victims
+                .iter()
+                .map(PathBuf::as_path)
+                .chain([top.path(), &outside]);
+            Vec::from_iter(paths.map(|path| {
+                let about = path.metadata().unwrap();
+                (
+                    about.mode(),
+                    about.len(),
+                    about.nlink(),
+                    about.modified().unwrap(),
+                    xattr::list(path).unwrap().count(),
+                )
+            }))
+        };
+        let before = state();
+        let _ = unpack(
+            tar_of(&items).as_slice(),
+            &outside.join("root"),
+            Limits::default(),
+        );
+        assert_eq!(state(), before, "seed {seed}: {items:?}");
+    }
+}
+
+#[test]
+fn implied_directories_take_the_mode_of_the_lower_layers() {
+    let file = |name| File(name, "x", 0o644);
+    // The lowest layer's `a` is given mode 0700 below.
+    for (upper, expected) in [
+        (vec![vec![file("a/x")]], "a/"),
+        (vec![vec![file("a/x")], vec![file("a/b/y")]], "a/"),
+        (vec![vec![file("link/x")]], "link/"),
+        (vec![vec![Dir("a"), file("a/x")]], ""),
+        (vec![vec![file("a/x"), Dir("a")]], ""),
+        (vec![vec![file("a/x")], vec![file(".wh.a")]], ""),
+        (vec![vec![file(".wh.a")], vec![file("a/x")]], ""),
+    ] {
+        let lowest = vec![Dir("a"), Sym("link", "/a")];
+        let directories: Vec<_> = [&lowest]
+            .into_iter()
+            .chain(&upper)
+            .map(|items| unpacked(items).0)
+            .collect();
+        let layers: Vec<_> = directories
+            .iter()
+            .map(|directory| directory.path().join("root"))
+            .collect();
+        std::fs::set_permissions(layers[0].join("a"), PermissionsExt::from_mode(0o700)).unwrap();
+        let top = tempfile::tempdir().unwrap();
+        assert_eq!(
+            crate::implied::restore(&layers, top.path()).unwrap(),
+            !expected.is_empty(),
+            "{upper:?}"
+        );
+        assert_eq!(listing(top.path()), expected, "{upper:?}");
+        if !expected.is_empty() {
+            assert_eq!(
+                top.path().join(expected).metadata().unwrap().mode() & 0o7777,
+                0o700,
+                "{upper:?}"
+            );
+        }
     }
 }
 
@@ -212,7 +397,7 @@ fn bombs_are_refused() {
         Err(LayerError::TooLarge(700))
     ));
     // A long file of zeros behind a small one: the limit holds while it is written.
-    let zeros = io::Read::chain(tar.as_slice(), io::repeat(0)).take(1 << 22);
+    let zeros = io::BufReader::new(tar.as_slice().chain(io::repeat(0)).take(1 << 22));
     assert!(matches!(
         unpack(
             zeros,

@@ -1,222 +1,364 @@
-//! Pulls from a registry of this test's own, over plain HTTP on loopback, honest and otherwise.
+//! Pulls from registries, honest and otherwise.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
+use serde_json::{Value, json};
 
+use super::testing::{Content, Registry, Reply, Request, open};
 use super::*;
-use crate::Registries;
-use crate::registries::Mirror;
+use crate::platform::architecture;
+use crate::{Keyring, Owner};
 
-struct Registry {
-    host: String,
-    asked: Arc<AtomicUsize>,
+const APP: &str = "a.test/team/app:1";
+/// u:p
+const LOGIN: &str = "Basic dTpw";
+
+fn content() -> (Content, String) {
+    let mut content = Content::default();
+    let manifest = content.image(architecture(), "hello");
+    (content, manifest["digest"].as_str().unwrap().to_owned())
 }
 
-/// Serves each path of `pages`; everything else is 404.
-async fn registry(pages: BTreeMap<String, Vec<u8>>) -> Registry {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let host = listener.local_addr().unwrap().to_string();
-    let asked = Arc::new(AtomicUsize::new(0));
-    let counter = asked.clone();
-    tokio::spawn(async move {
-        let pages = Arc::new(pages);
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let (pages, counter) = (pages.clone(), counter.clone());
-            tokio::spawn(async move {
-                let mut head = Vec::new();
-                let mut buffer = [0; 4096];
-                while let Ok(read) = stream.read(&mut buffer).await {
-                    if read == 0 {
-                        return;
-                    }
-                    head.extend_from_slice(&buffer[..read]);
-                    while let Some(end) = head.windows(4).position(|w| w == b"\r\n\r\n") {
-                        let text = String::from_utf8_lossy(&head[..end]).into_owned();
-                        head.drain(..end + 4);
-                        let path = text.split(' ').nth(1).unwrap_or_default().to_owned();
-                        if path.contains("/manifests/") {
-                            counter.fetch_add(1, Ordering::SeqCst);
-                        }
-                        let (status, body) = match pages.get(&path) {
-                            Some(body) => ("200 OK", body.clone()),
-                            None if path == "/v2/" => ("200 OK", Vec::new()),
-                            None => ("404 Not Found", br#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#.to_vec()),
-                        };
-                        let answer = format!(
-                            "HTTP/1.1 {status}\r\ncontent-type: application/vnd.oci.image.manifest.v1+json\r\ncontent-length: {}\r\n\r\n",
-                            body.len()
-                        );
-                        if stream.write_all(answer.as_bytes()).await.is_err()
-                            || stream.write_all(&body).await.is_err()
-                        {
-                            return;
-                        }
-                    }
-                }
-            });
-        }
-    });
-    Registry { host, asked }
+fn text(image: &Image) -> String {
+    std::fs::read_to_string(image.layers[0].join("file")).unwrap()
 }
 
-/// The pages of a small image, and its manifest's digest.
-fn image(repository: &str, tag: &str) -> (BTreeMap<String, Vec<u8>>, String) {
-    let mut builder = tar::Builder::new(Vec::new());
-    let mut header = tar::Header::new_gnu();
-    header.set_size(5);
-    header.set_mode(0o755);
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_cksum();
-    builder
-        .append_data(&mut header, "bin/sh", &b"hello"[..])
+fn is_layer(reply: &Reply) -> bool {
+    reply.body.starts_with(b"file")
+}
+
+/// Honours the request's range.
+fn ranged(request: &Request, mut reply: Reply) -> Reply {
+    if let Some(range) = request.header("range") {
+        let start: usize = range["bytes=".len()..]
+            .trim_end_matches('-')
+            .parse()
+            .unwrap();
+        reply.status = 206;
+        reply.headers += &format!(
+            "content-range: bytes {start}-{}/*\r\n",
+            reply.body.len() - 1
+        );
+        reply.body.drain(..start);
+    }
+    reply
+}
+
+fn secret(uid: &str, password: &str) -> Vec<Credential> {
+    let mut keyring = Keyring::default();
+    let config = json!({"a.test": {"username": "u", "password": password}});
+    keyring
+        .add_dockercfg(config.to_string().as_bytes(), &Owner::Secret(uid.into()))
         .unwrap();
-    let layer = builder.into_inner().unwrap();
-    let config = format!(r#"{{"architecture":"{}","os":"linux","config":{{"Cmd":["sh"]}},"rootfs":{{"diff_ids":["{}"]}}}}"#, crate::manifest::architecture(), digest_of(&layer)).into_bytes();
-    let describe = |bytes: &[u8]| {
-        format!(
-            r#"{{"mediaType":"application/vnd.oci.image.layer.v1.tar","digest":"{}","size":{}}}"#,
-            digest_of(bytes),
-            bytes.len()
-        )
-    };
-    let manifest = format!(r#"{{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","config":{},"layers":[{}]}}"#, describe(&config), describe(&layer)).into_bytes();
-    let digest = digest_of(&manifest);
-    let blob = |bytes: &[u8]| format!("/v2/{repository}/blobs/{}", digest_of(bytes));
-    let pages = [
-        (
-            format!("/v2/{repository}/manifests/{tag}"),
-            manifest.clone(),
-        ),
-        (format!("/v2/{repository}/manifests/{digest}"), manifest),
-        (blob(&config), config),
-        (blob(&layer), layer),
-    ];
-    (pages.into(), digest)
-}
-
-fn store(registry: &str, endpoint: &str) -> (tempfile::TempDir, ImageStore) {
-    let dir = tempfile::tempdir().unwrap();
-    let mirror = Mirror {
-        endpoint: vec![endpoint.to_owned()],
-        ..Mirror::default()
-    };
-    let registries = Registries {
-        mirrors: [(registry.to_owned(), mirror)].into(),
-        ..Registries::default()
-    };
-    let store = ImageStore::open(dir.path(), registries).unwrap();
-    (dir, store)
+    keyring.lookup(&Reference::parse(APP).unwrap())
 }
 
 #[tokio::test]
-async fn by_tag_and_by_digest_once_for_all_who_ask() {
-    let (pages, digest) = image("team/app", "1.0");
-    let registry = registry(pages).await;
-    let (_dir, store) = store("example.test", &format!("http://{}", registry.host));
-    let pulls = (0..8).map(|_| store.pull("example.test/team/app:1.0", &[]));
-    let pulled: Vec<_> = futures::future::join_all(pulls).await;
-    let first = pulled[0].as_ref().unwrap();
-    assert!(pulled.iter().all(|p| p.as_ref().is_ok_and(|i| i == first)));
+async fn one_transfer_serves_all_and_later_checks_use_head() {
+    let (content, digest) = content();
+    let registry = Registry::start(content, |_, reply| reply).await;
+    let (directory, store) = registry.store();
+    let pulled = futures::future::try_join_all((0..8).map(|_| store.pull(APP, &[])))
+        .await
+        .unwrap();
+    let by_digest = format!("a.test/team/app@{digest}");
+    assert!(pulled.iter().all(|image| *image == pulled[0]));
+    assert_eq!(pulled[0].references, [APP, &by_digest]);
+    assert_eq!(text(&pulled[0]), "hello");
+    assert_eq!(store.get(&by_digest).unwrap().as_ref(), Some(&pulled[0]));
+    for reference in [APP, &by_digest] {
+        assert_eq!(store.pull(reference, &[]).await.unwrap(), pulled[0]);
+    }
     assert_eq!(
-        registry.asked.load(Ordering::SeqCst),
-        1,
-        "one transfer for eight who ask"
+        ["HEAD /", "GET /", "?ns=a.test "].map(|text| registry.count(text)),
+        [3, 3, 6]
     );
     assert_eq!(
-        first.references,
-        [
-            "example.test/team/app:1.0".to_owned(),
-            format!("example.test/team/app@{digest}")
-        ]
+        std::fs::read_dir(directory.path().join("ingest"))
+            .unwrap()
+            .count(),
+        0
     );
-    assert_eq!(
-        std::fs::read(first.layers[0].join("bin/sh")).unwrap(),
-        b"hello"
+}
+
+#[tokio::test]
+async fn odd_registries_are_pulled_from() {
+    type Change = fn(&Request, Reply) -> Reply;
+    let table: [(&str, Change); 4] = [
+        ("no HEAD", |request, reply| {
+            if request.has("HEAD /") {
+                Reply::new(405, "", "")
+            } else {
+                reply
+            }
+        }),
+        ("no digest header", |_, reply| Reply {
+            headers: String::new(),
+            ..reply
+        }),
+        ("many breaks", |request, reply| Reply {
+            cut: is_layer(&reply).then_some(300),
+            ..ranged(request, reply)
+        }),
+        ("a break and no ranges", |request, reply| Reply {
+            cut: (is_layer(&reply) && !request.has("range:")).then_some(300),
+            ..reply
+        }),
+    ];
+    for (story, change) in table {
+        let registry = Registry::start(content().0, change).await;
+        let (_directory, store) = registry.store();
+        // On loopback, plain HTTP needs no configuration.
+        let pulled = store.pull(&format!("{}/app:1", registry.host), &[]).await;
+        assert_eq!(text(&pulled.expect(story)), "hello");
+        assert_eq!(registry.count("ns="), 0);
+    }
+}
+
+#[tokio::test]
+async fn the_next_pull_resumes_a_download_and_repairs_a_damaged_one() {
+    for is_damaged in [false, true] {
+        let is_up = Arc::new(AtomicBool::new(false));
+        let switch = is_up.clone();
+        let registry = Registry::start(content().0, move |request, mut reply| {
+            if is_up.load(Ordering::SeqCst) || !is_layer(&reply) {
+                return ranged(request, reply);
+            }
+            if request.has("range:") {
+                return Reply::new(403, "", "");
+            }
+            reply.body[0] ^= u8::from(is_damaged);
+            Reply {
+                cut: Some(700),
+                ..reply
+            }
+        })
+        .await;
+        let (_directory, store) = registry.store();
+        store.pull(APP, &[]).await.unwrap_err();
+        switch.store(true, Ordering::SeqCst);
+        registry.requests.lock().unwrap().clear();
+        assert_eq!(text(&store.pull(APP, &[]).await.unwrap()), "hello");
+        assert_eq!(
+            [registry.count("range: bytes=700-"), registry.count("GET /")],
+            [1, 1 + usize::from(is_damaged)]
+        );
+    }
+}
+
+#[tokio::test]
+async fn indexes_of_any_form_select_this_machine() {
+    let own = || json!({"os": "linux", "architecture": architecture(), "variant": null});
+    let other = || json!({"os": "linux", "architecture": "mips"});
+    let mut base = Content::default();
+    let wrong = base.image("mips", "wrong");
+    let right = base.image(architecture(), "right");
+    let mislabelled = base.image("unknown", "right");
+    let nested = base.index(&[(&wrong, other()), (&right, own())]);
+    for (entries, expected) in [
+        (vec![(&wrong, Value::Null), (&mislabelled, own())], "right"),
+        (vec![(&nested, Value::Null)], "right"),
+        (vec![(&wrong, Value::Null), (&right, json!({}))], "right"),
+        (vec![(&mislabelled, Value::Null)], "right"),
+        (vec![(&wrong, other())], "no match for platform"),
+    ] {
+        let mut content = base.clone();
+        content.index(&entries);
+        let (_directory, store) = Registry::start(content, |_, reply| reply).await.store();
+        let outcome = store
+            .pull(APP, &[])
+            .await
+            .map_or_else(|error| error.message, |image| text(&image));
+        assert!(outcome.contains(expected), "{entries:?}: {outcome}");
+    }
+}
+
+/// Wants the token that its service gives to a request with `proof`.
+async fn with_tokens(proof: &'static str) -> Registry {
+    Registry::start(content().0, move |request, reply| {
+        let challenge = format!(
+            "www-authenticate: Bearer realm=\"http://{}/token\",service=\"s\"\r\n",
+            request.header("host").unwrap()
+        );
+        match request.target() {
+            target if target.starts_with("/token") && request.has(proof) => {
+                Reply::new(200, "", r#"{"token": "", "access_token": "t"}"#)
+            }
+            _ if request.has("Bearer t") => reply,
+            _ => Reply::new(401, &challenge, ""),
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn tokens_are_fetched_in_either_form() {
+    for (auth, proof) in [
+        (
+            "",
+            "GET /token?service=s&scope=repository%3Anew%2Fapp%3Apull ",
+        ),
+        ("username: u, password: p", LOGIN),
+        (
+            "username: u, password: p",
+            "grant_type=password&username=u&password=p",
+        ),
+        (
+            "identity_token: r",
+            "grant_type=refresh_token&refresh_token=r",
+        ),
+    ] {
+        let registry = with_tokens(proof).await;
+        let directory = tempfile::tempdir().unwrap();
+        let mirror = format!(
+            "endpoint: ['http://{}/v2/proxy'], rewrite: {{'^team/(.*)': new/$1}}",
+            registry.host
+        );
+        let store = open(
+            directory.path(),
+            &format!("mirrors: {{a.test: {{{mirror}}}}}\nconfigs: {{'*': {{auth: {{{auth}}}}}}}"),
+        );
+        store.pull(APP, &[]).await.expect(proof);
+        assert_eq!(
+            [
+                registry.count(proof),
+                registry.count("GET /v2/proxy/new/app/")
+            ],
+            [1, 3]
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_redirect_to_another_registry_is_followed_without_the_login() {
+    let real = with_tokens("GET /token").await;
+    let host = real.host.clone();
+    let redirect = move |request: &Request, _| {
+        Reply::new(
+            307,
+            &format!("location: http://{host}{}\r\n", request.target()),
+            "",
+        )
+    };
+    let (_directory, store) = Registry::start(Content::default(), redirect).await.store();
+    store.pull(APP, &secret("ann", "p")).await.unwrap();
+    assert_eq!(real.count("Basic "), 0);
+    assert!(
+        store.get_for(APP, &[]).unwrap().is_some(),
+        "it needed no login"
+    );
+}
+
+#[tokio::test]
+async fn a_private_image_needs_a_login_that_could_pull_it() {
+    let (content, digest) = content();
+    let closed = |request: &Request, reply| {
+        if request.has(LOGIN) {
+            reply
+        } else {
+            Reply::new(401, "www-authenticate: Basic realm=r\r\n", "")
+        }
+    };
+    let (_directory, store) = Registry::start(content, closed).await.store();
+    let image = store
+        .pull(APP, &[secret("bob", "old"), secret("ann", "p")].concat())
+        .await
+        .unwrap();
+    for reference in [
+        APP,
+        &format!("a.test/team/app@{digest}"),
+        &image.id,
+        &digest,
+    ] {
+        for (credentials, expected) in [
+            (vec![], false),
+            (secret("bob", "old"), false),
+            (secret("ann", "rotated"), true),
+            (secret("copy", "p"), true),
+        ] {
+            assert_eq!(
+                store.get_for(reference, &credentials).unwrap().is_some(),
+                expected,
+                "{reference} {credentials:?}"
+            );
+        }
+    }
+    assert!(
+        store
+            .pull(APP, &[])
+            .await
+            .unwrap_err()
+            .message
+            .contains("401")
     );
 
-    let by_digest = format!("example.test/team/app@{digest}");
-    assert_eq!(store.get(&by_digest).unwrap().as_ref(), Some(first));
-    assert_eq!(store.pull(&by_digest, &[]).await.unwrap().id, first.id);
+    // It knows the digest, which every Node's status shows, and nothing else.
+    let header = format!("docker-content-digest: {digest}\r\n");
+    let pretender = Registry::start(Content::default(), move |_, _| {
+        Reply::new(200, &header, "{}")
+    })
+    .await;
+    for suffix in [":1", &format!("@{digest}")] {
+        let name = format!("{}/team/app{suffix}", pretender.host);
+        store.set_registries(
+            crate::Registries::parse(&format!(
+                "mirrors: {{'*': {{endpoint: ['http://{}']}}}}",
+                pretender.host
+            ))
+            .unwrap(),
+        );
+        store.pull(&name, &[]).await.unwrap_err();
+    }
 }
 
 #[tokio::test]
 async fn what_a_registry_gets_wrong_is_refused() {
-    let (good, digest) = image("app", "1");
-    let other = format!("sha256:{}", "0".repeat(64));
-    for (story, change, asked, says) in [
-        ("another layer", "/blobs/", "example.test/app:1", "igest"),
+    let (content, digest) = content();
+    for (changed, reference, says) in [
+        ("file", APP, "digest"),
+        ("{\"architecture", APP, "digest"),
+        ("{\"config", &format!("a.test/app@{digest}"), "digest"),
+        ("nothing", "a.test/app:2", "manifest unknown"),
         (
-            "another manifest",
-            "/manifests/sha256",
-            &format!("example.test/app@{digest}"),
-            "igest",
-        ),
-        ("no such tag", "", "example.test/app:2", "anifest"),
-        (
-            "no such digest",
-            "",
-            &format!("example.test/app@{other}"),
-            "anifest",
+            "nothing",
+            &format!("a.test/app@sha256:{}", "0".repeat(64)),
+            "manifest unknown",
         ),
     ] {
-        let mut pages = good.clone();
-        for (path, body) in &mut pages {
-            if !change.is_empty() && path.contains(change) {
-                let last = body.len() - 1;
-                body[last] ^= 1;
+        let registry = Registry::start(content.clone(), move |_, mut reply| {
+            if reply.body.starts_with(changed.as_bytes()) {
+                *reply.body.last_mut().unwrap() ^= 1;
             }
-        }
-        let registry = registry(pages).await;
-        let (dir, store) = store("example.test", &format!("http://{}", registry.host));
-        let error = store.pull(asked, &[]).await.unwrap_err();
-        assert_eq!(error.reason, Reason::ErrImagePull, "{story}");
-        assert!(error.message.contains(says), "{story}: {}", error.message);
-        assert!(store.list().unwrap().is_empty(), "{story}");
+            reply
+        })
+        .await;
+        let (directory, store) = registry.store();
+        let error = store.pull(reference, &[]).await.unwrap_err();
+        assert_eq!(error.reason, Reason::ErrImagePull);
+        assert!(
+            error.message.contains(says),
+            "{changed} {reference}: {error}"
+        );
+        assert!(store.list().unwrap().is_empty());
         assert_eq!(
-            std::fs::read_dir(dir.path().join("layers"))
+            std::fs::read_dir(directory.path().join("layers"))
                 .unwrap()
                 .count(),
-            0,
-            "{story}"
+            0
         );
     }
 }
 
 #[tokio::test]
 async fn a_silent_registry_holds_up_nobody_else() {
-    let (pages, _) = image("app", "1");
-    let registry = registry(pages).await;
+    let (_directory, store) = Registry::start(content().0, |_, reply| reply).await.store();
     // Accepts and never answers.
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = silent.local_addr().unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let mirror = |endpoint: String| Mirror {
-        endpoint: vec![endpoint],
-        ..Mirror::default()
-    };
-    let registries = Registries {
-        mirrors: [
-            (
-                "silent.test".to_owned(),
-                mirror(format!("http://{address}")),
-            ),
-            (
-                "example.test".to_owned(),
-                mirror(format!("http://{}", registry.host)),
-            ),
-        ]
-        .into(),
-        ..Registries::default()
-    };
-    let store = ImageStore::open(dir.path(), registries).unwrap();
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let name = format!("{}/app:1", silent.local_addr().unwrap());
     tokio::select! {
         biased;
-        _ = store.pull("silent.test/app:1", &[]) => panic!("it cannot answer"),
-        pulled = store.pull("example.test/app:1", &[]) => drop(pulled.unwrap()),
+        _ = store.pull(&name, &[]) => panic!("it cannot answer"),
+        pulled = store.pull(APP, &[]) => drop(pulled.unwrap()),
     }
 }

@@ -1,0 +1,128 @@
+//! Ensures that a container's image is on the node and that its pod may use it, with the kubelet's events (pkg/kubelet/images).
+//!
+//! A private image that the pod has no credentials for counts as absent, so the pod does not even learn that it is here.
+
+use caravel_images::{Credential, Image, Reference, StoreError};
+use k8s_openapi::api::core::v1::Pod;
+use tokio::time::Instant;
+
+use super::plan::PullPolicy;
+use crate::sources::credentials;
+use crate::status::events::Kind;
+use crate::tasks::blocking;
+use crate::world::World;
+
+/// Why a container has no image, with the reason it waits for.
+pub(crate) struct NoImage {
+    pub reason: &'static str,
+    pub message: String,
+}
+
+pub(crate) async fn ensure(
+    world: &World,
+    pod: &Pod,
+    container: &str,
+    image: &str,
+    policy: PullPolicy,
+) -> Result<(), NoImage> {
+    let event = |kind, reason: &str, message: String| {
+        world
+            .events
+            .container(pod, container, kind, reason, message)
+    };
+    let fail = |event_reason, reason: &'static str, message: String| {
+        event(Kind::Warning, event_reason, message.clone());
+        event(Kind::Warning, "Failed", format!("Error: {reason}"));
+        NoImage { reason, message }
+    };
+    let uninspected = |error| {
+        fail(
+            "InspectFailed",
+            "ImageInspectError",
+            format!("Failed to inspect image \"{image}\": {error}"),
+        )
+    };
+    let present = |found: Image| {
+        world.verified_images.insert(pod, image, &found);
+        event(
+            Kind::Normal,
+            "Pulled",
+            format!(
+                "Container image \"{image}\" already present on machine and can be accessed by the pod"
+            ),
+        );
+        Ok(())
+    };
+    let name = Reference::parse(image).map_err(|error| {
+        fail(
+            "InspectFailed",
+            "InvalidImageName",
+            format!("Failed to apply default image tag \"{image}\": {error}"),
+        )
+    })?;
+
+    let mut found = find(world, image, &[]).await;
+    if let Ok(None) = found {
+        // It may be in an archive that is being imported. The sender is gone when the node stops.
+        let _ = world.imported.clone().wait_for(|done| *done).await;
+        found = find(world, image, &[]).await;
+    }
+    let may_reuse = !matches!(policy, PullPolicy::Always);
+    if may_reuse && let Some(found) = found.map_err(uninspected)? {
+        return present(found);
+    }
+    let credentials = Box::pin(credentials::of_pod(world, pod, &name)).await;
+    if may_reuse
+        && let Some(found) = find(world, image, &credentials)
+            .await
+            .map_err(uninspected)?
+    {
+        return present(found);
+    }
+    if matches!(policy, PullPolicy::Never) {
+        let message =
+            format!("Container image \"{image}\" is not present with pull policy of Never");
+        return Err(fail("ErrImageNeverPull", "ErrImageNeverPull", message));
+    }
+
+    event(
+        Kind::Normal,
+        "Pulling",
+        format!("Pulling image \"{image}\""),
+    );
+    let begun = Instant::now();
+    let pulled = world
+        .images
+        .pull(image, &credentials)
+        .await
+        .map_err(|error| NoImage {
+            message: error.message.clone(),
+            ..fail(
+                "Failed",
+                error.reason.as_str(),
+                format!("Failed to pull image \"{image}\": {error}"),
+            )
+        })?;
+    world.verified_images.insert(pod, image, &pulled);
+    let took = begun.elapsed().as_millis();
+    let size = pulled.size;
+    event(
+        Kind::Normal,
+        "Pulled",
+        format!(
+            "Successfully pulled image \"{image}\" in {took}ms ({took}ms including waiting). Image size: {size} bytes."
+        ),
+    );
+    Ok(())
+}
+
+async fn find(
+    world: &World,
+    image: &str,
+    credentials: &[Credential],
+) -> Result<Option<Image>, StoreError> {
+    let store = world.images.clone();
+    let name = image.to_owned();
+    let credentials = credentials.to_vec();
+    blocking(move || store.get_for(&name, &credentials)).await
+}

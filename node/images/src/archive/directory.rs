@@ -1,0 +1,82 @@
+//! Remembers which archives of the image directories were imported, in `imported.json`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+const IMPORTED: &str = "imported.json";
+/// Raise it when an import records more than before: every archive is then imported once more.
+const GENERATION: u32 = 2;
+
+#[derive(Serialize, Deserialize)]
+struct Imported {
+    mark: String,
+    /// IDs of its images.
+    images: Vec<String>,
+}
+
+pub(super) struct Archive {
+    pub path: PathBuf,
+    /// Its length and modification time.
+    mark: String,
+}
+
+fn imported(root: &Path) -> BTreeMap<PathBuf, Imported> {
+    let bytes = std::fs::read(root.join(IMPORTED)).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
+}
+
+/// The archives in `directory` that are new or have changed, by name.
+pub(super) fn changed(root: &Path, directory: &Path) -> Vec<Archive> {
+    let known = imported(root);
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let paths: BTreeSet<PathBuf> = entries
+        .map(|entry| entry.path())
+        .filter(|path| is_archive(path))
+        .collect();
+    let archives = paths.into_iter().filter_map(|path| {
+        let metadata = path.metadata().ok()?;
+        let mark = format!(
+            "{} {:?} {GENERATION}",
+            metadata.len(),
+            metadata.modified().ok()
+        );
+        Some(Archive { path, mark })
+    });
+    archives
+        .filter(|archive| {
+            known
+                .get(&archive.path)
+                .is_none_or(|before| before.mark != archive.mark)
+        })
+        .collect()
+}
+
+pub(super) fn record(root: &Path, Archive { path, mark }: Archive, images: Vec<String>) {
+    let mut known = imported(root);
+    known.insert(path, Imported { mark, images });
+    let path = root.join(IMPORTED);
+    if let Ok(bytes) = serde_json::to_vec_pretty(&known)
+        && let Err(error) = std::fs::write(&path, bytes)
+    {
+        tracing::warn!(path = %path.display(), %error, "imported archives not remembered: they are imported again at the next start");
+    }
+}
+
+pub(super) fn pinned(root: &Path) -> BTreeSet<String> {
+    let present = imported(root).into_iter().filter(|(path, _)| path.exists());
+    present.flat_map(|(_, archive)| archive.images).collect()
+}
+
+fn is_archive(path: &Path) -> bool {
+    let name = path
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase();
+    [".tar", ".tar.gz", ".tgz", ".tar.zst"]
+        .iter()
+        .any(|end| name.ends_with(end))
+        && path.is_file()
+}

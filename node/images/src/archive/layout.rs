@@ -1,0 +1,190 @@
+//! Finds the images of an archive, and their names, in its `index.json` (OCI layout) or `manifest.json` (`docker save`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde::de::DeserializeOwned;
+
+use crate::blobs::{BlobError, Blobs};
+use crate::json;
+use crate::manifest::{Descriptor, DockerImage, Document, MAX_DOCUMENT};
+use crate::platform::{self, Documents, SelectError};
+use crate::reference::{InvalidReference, Reference};
+use crate::rooted::clean;
+
+#[derive(Debug, thiserror::Error)]
+pub enum LayoutError {
+    #[error("it holds neither an index.json (OCI layout) nor a manifest.json (docker archive)")]
+    Unknown,
+    #[error("it holds no image for this machine")]
+    Empty,
+    #[error("manifest.json names {0:?}, which is not in the archive")]
+    Missing(String),
+    #[error("{0} cannot be read: {1}")]
+    Unreadable(&'static str, #[source] serde_json::Error),
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    #[error(transparent)]
+    Select(#[from] SelectError),
+    #[error(transparent)]
+    Name(#[from] InvalidReference),
+}
+
+/// Manifest digests, each with its references.
+type Images = Vec<(String, Vec<String>)>;
+type Files = BTreeMap<PathBuf, String>;
+
+pub(super) fn images(blobs: &Blobs, files: &Files, archive: &Path) -> Result<Images, LayoutError> {
+    let from_index = files
+        .get(Path::new("index.json"))
+        .map(|digest| oci(blobs, digest, archive));
+    let is_named =
+        |images: &Images| !images.is_empty() && images.iter().all(|(_, names)| !names.is_empty());
+    // Docker 25 and later write both. Only the index has the digests that the registry knows.
+    let mut images = match (from_index, files.get(Path::new("manifest.json"))) {
+        (Some(found), None) => found?,
+        (None, None) => return Err(LayoutError::Unknown),
+        (from_index, Some(digest)) => {
+            let mut images = docker(blobs, files, digest)?;
+            if let Some(Ok(found)) = from_index
+                && is_named(&found)
+            {
+                let names: BTreeSet<_> = found.iter().flat_map(|(_, names)| names).collect();
+                let has_all =
+                    |(_, tags): &(String, Vec<String>)| tags.iter().all(|tag| names.contains(tag));
+                if images.iter().all(has_all) {
+                    images = found;
+                }
+            }
+            images
+        }
+    };
+    for (manifest, references) in &mut images {
+        if references.is_empty() {
+            references.push(manifest.clone());
+        }
+    }
+    if images.is_empty() {
+        return Err(LayoutError::Empty);
+    }
+    Ok(images)
+}
+
+fn parse<T: DeserializeOwned>(
+    blobs: &Blobs,
+    name: &'static str,
+    digest: &str,
+) -> Result<T, LayoutError> {
+    json::from_slice(&blobs.read(digest, MAX_DOCUMENT)?)
+        .map_err(|error| LayoutError::Unreadable(name, error))
+}
+
+fn docker(blobs: &Blobs, files: &Files, digest: &str) -> Result<Images, LayoutError> {
+    let describe = |name: &String, media_type: &str| match files.get(&clean(Path::new(name))) {
+        Some(digest) => Ok(Descriptor {
+            media_type: media_type.into(),
+            digest: digest.clone(),
+            size: blobs.size(digest),
+            ..Descriptor::default()
+        }),
+        None => Err(LayoutError::Missing(name.clone())),
+    };
+    let mut images = Vec::new();
+    for image in parse::<Vec<DockerImage>>(blobs, "manifest.json", digest)? {
+        let layers = image
+            .layers
+            .iter()
+            .map(|layer| describe(layer, "application/vnd.docker.image.rootfs.diff.tar"));
+        let document = Document {
+            schema_version: 2,
+            media_type: Some("application/vnd.docker.distribution.manifest.v2+json".into()),
+            config: Some(describe(
+                &image.config,
+                "application/vnd.docker.container.image.v1+json",
+            )?),
+            layers: layers.collect::<Result<_, _>>()?,
+            manifests: Vec::new(),
+        };
+        let bytes = serde_json::to_vec(&document).expect("a manifest has only strings as keys");
+        let mut names = Vec::new();
+        for name in &image.repo_tags {
+            names.extend(references(name, None)?);
+        }
+        images.push((blobs.put(&bytes)?, names));
+    }
+    Ok(images)
+}
+
+fn oci(blobs: &Blobs, digest: &str, archive: &Path) -> Result<Images, LayoutError> {
+    let index: Document = parse(blobs, "index.json", digest)?;
+    let mut images = Vec::new();
+    let mut taken = BTreeSet::new();
+    let mut entries = platform::candidates(&index.manifests);
+    // A name that only an image for another platform has is imported all the same.
+    entries.extend(
+        index
+            .manifests
+            .iter()
+            .filter(|entry| name(entry, archive).is_some()),
+    );
+    for entry in entries {
+        let name = name(entry, archive);
+        if !taken.insert(name.clone().unwrap_or_else(|| entry.digest.clone())) {
+            continue;
+        }
+        let manifest = match futures::executor::block_on(platform::select(blobs, &entry.digest)) {
+            Ok((manifest, _)) => manifest,
+            Err(LayoutError::Select(SelectError::NoMatch)) => continue,
+            Err(error) => return Err(error),
+        };
+        let names = name
+            .map(|name| references(&name, Some(&entry.digest)))
+            .transpose()?;
+        images.push((manifest, names.unwrap_or_default()));
+    }
+    Ok(images)
+}
+
+impl Documents for Blobs {
+    type Error = LayoutError;
+
+    async fn manifest(&self, digest: &str) -> Result<Vec<u8>, LayoutError> {
+        Ok(self.read(digest, MAX_DOCUMENT)?)
+    }
+
+    async fn config(&self, blob: &Descriptor) -> Result<Vec<u8>, LayoutError> {
+        Ok(self.read(&blob.digest, MAX_DOCUMENT)?)
+    }
+}
+
+/// `ref.name` may be a tag alone: then the archive's file name is the repository.
+fn name(entry: &Descriptor, archive: &Path) -> Option<String> {
+    let annotations = entry.annotations.as_ref()?;
+    if let Some(name) = annotations.get("io.containerd.image.name") {
+        return Some(name.clone());
+    }
+    let name = annotations.get("org.opencontainers.image.ref.name")?;
+    if name.contains([':', '/', '@']) {
+        return Some(name.clone());
+    }
+    let repository = archive
+        .file_prefix()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase();
+    Some(format!("{repository}:{name}"))
+}
+
+/// `NAME:TAG`, and `NAME@DIGEST` for the digest in the name and for the actual one, as k3s adds it.
+fn references(name: &str, actual: Option<&String>) -> Result<Vec<String>, InvalidReference> {
+    let name = Reference::parse(name)?;
+    let tagged = name.tag.iter().map(|tag| format!("{}:{tag}", name.name()));
+    Ok(tagged
+        .chain(
+            name.digest
+                .iter()
+                .chain(actual)
+                .map(|digest| name.at(digest)),
+        )
+        .collect())
+}

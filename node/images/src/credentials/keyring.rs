@@ -1,0 +1,275 @@
+//! Reads Docker's `config.json` and `.dockercfg`, and selects the logins for an image, as the kubelet does (pkg/credentialprovider).
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+
+use base64::Engine;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use serde::Deserialize;
+use sha2::{Digest, Sha256};
+
+use crate::json;
+use crate::reference::Reference;
+
+/// Logins that are tried for one image.
+const MAX_LOGINS: usize = 32;
+
+/// Without a username, the password is an OAuth2 refresh token.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Login {
+    pub username: String,
+    pub password: String,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Login({})", self.username)
+    }
+}
+
+impl Login {
+    /// From base64 of `USERNAME:PASSWORD`, which may be wrapped, and may lack its padding.
+    pub fn decode(auth: &str) -> Option<Self> {
+        let lenient = GeneralPurposeConfig::new()
+            .with_decode_padding_mode(DecodePaddingMode::Indifferent)
+            .with_decode_allow_trailing_bits(true);
+        let joined: String = auth.split_ascii_whitespace().collect();
+        let decoded = GeneralPurpose::new(&base64::alphabet::STANDARD, lenient)
+            .decode(joined)
+            .ok()?;
+        let (username, password) = std::str::from_utf8(&decoded).ok()?.split_once(':')?;
+        Some(Self {
+            username: username.to_owned(),
+            password: password.to_owned(),
+        })
+    }
+}
+
+/// Who a login belongs to, which decides who may use the images that it pulls.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Owner {
+    /// Every pod of the node.
+    Node,
+    /// By its UID.
+    Secret(String),
+    /// By its UID.
+    ServiceAccount(String),
+}
+
+/// A login that applies to one image.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Credential {
+    pub(crate) login: Login,
+    owner: Owner,
+}
+
+impl Credential {
+    /// What a pull records, and a later pod must share one of: the same Secret, whose content may be rotated, or the same login.
+    pub(crate) fn proofs(&self) -> Vec<String> {
+        match &self.owner {
+            Owner::Node => Vec::new(),
+            Owner::ServiceAccount(uid) => vec![format!("serviceaccount:{uid}")],
+            Owner::Secret(uid) => {
+                let Login { username, password } = &self.login;
+                let hash = Sha256::digest(format!("{}:{username}:{password}", username.len()));
+                vec![
+                    format!("secret:{uid}"),
+                    format!("login:{}", hex::encode(hash)),
+                ]
+            }
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum KeyringError {
+    /// serde's own message may quote a password.
+    #[error("it is not a valid Docker configuration")]
+    Json(#[source] serde_json::Error),
+    #[error("the auth of {0:.100} is not base64 of USERNAME:PASSWORD")]
+    Auth(String),
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Entry {
+    username: String,
+    pub password: String,
+    auth: String,
+}
+
+#[derive(Deserialize)]
+struct ConfigJson {
+    #[serde(default)]
+    auths: BTreeMap<String, Entry>,
+}
+
+/// Logins by location: a host, which may have globs, and a path.
+#[derive(Clone, Default)]
+pub struct Keyring(BTreeMap<String, Vec<Credential>>);
+
+impl Keyring {
+    /// Adds a `config.json`. After an error in one entry, the others are still added.
+    pub fn add_config_json(&mut self, bytes: &[u8], owner: &Owner) -> Result<(), KeyringError> {
+        self.add(
+            json::from_slice::<ConfigJson>(bytes)
+                .map_err(KeyringError::Json)?
+                .auths,
+            owner,
+        )
+    }
+
+    /// As [`Self::add_config_json`], for the older format.
+    pub fn add_dockercfg(&mut self, bytes: &[u8], owner: &Owner) -> Result<(), KeyringError> {
+        self.add(json::from_slice(bytes).map_err(KeyringError::Json)?, owner)
+    }
+
+    /// The first of `files` that can be read. Not for async threads.
+    pub fn of_node(files: &[PathBuf]) -> Self {
+        let mut keyring = Self::default();
+        for path in files {
+            let Ok(bytes) = std::fs::read(path) else {
+                continue;
+            };
+            let add = if path.ends_with(".dockercfg") {
+                Self::add_dockercfg
+            } else {
+                Self::add_config_json
+            };
+            let added = add(&mut keyring, &bytes, &Owner::Node);
+            if let Err(error) = &added {
+                tracing::warn!(path = %path.display(), %error, "registry logins ignored");
+            }
+            if !matches!(added, Err(KeyringError::Json(_))) {
+                break;
+            }
+        }
+        keyring
+    }
+
+    pub(super) fn add(
+        &mut self,
+        entries: BTreeMap<String, Entry>,
+        owner: &Owner,
+    ) -> Result<(), KeyringError> {
+        let mut result = Ok(());
+        for (
+            key,
+            Entry {
+                username,
+                password,
+                auth,
+            },
+        ) in entries
+        {
+            let decoded = Login::decode(&auth);
+            if decoded.is_none() && !auth.is_empty() {
+                result = Err(KeyringError::Auth(key.clone()));
+            }
+            // The kubelet takes only `auth` if both are there, and release 0.3 took only the other.
+            let plain = Some(Login { username, password })
+                .filter(|login| !login.password.is_empty() || decoded.is_none());
+            let logins = decoded
+                .into_iter()
+                .chain(plain)
+                .filter(|login| *login != Login::default());
+            let credentials = logins.map(|login| Credential {
+                login,
+                owner: owner.clone(),
+            });
+            self.0
+                .entry(location(&key))
+                .or_default()
+                .extend(credentials);
+        }
+        result
+    }
+
+    /// The most specific location first.
+    pub fn lookup(&self, image: &Reference) -> Vec<Credential> {
+        let name = image.name();
+        let found = self.select(|location, _| matches(location, &name));
+        if !found.is_empty() {
+            return found;
+        }
+        self.select(|location, credential| {
+            let (host, path) = split(location);
+            let is_hub = image.registry == "docker.io"
+                && matches!(host, "index.docker.io" | "registry-1.docker.io");
+            // Release 0.3 ignored the path in a Secret, and such Secrets are in use.
+            let is_secret = matches!(credential.owner, Owner::Secret(_));
+            is_hub && (path.is_empty() || is_secret) || is_secret && matches(host, &name)
+        })
+    }
+
+    fn select(&self, applies: impl Fn(&str, &Credential) -> bool) -> Vec<Credential> {
+        let mut found = Vec::new();
+        for (location, credentials) in self.0.iter().rev() {
+            for credential in credentials {
+                if found.len() < MAX_LOGINS
+                    && applies(location, credential)
+                    && !found.contains(credential)
+                {
+                    found.push(credential.clone());
+                }
+            }
+        }
+        found
+    }
+}
+
+/// Without the scheme, and without the API version that old clients wrote before the path.
+fn location(key: &str) -> String {
+    let bare = key
+        .strip_prefix("https://")
+        .or(key.strip_prefix("http://"))
+        .unwrap_or(key);
+    let (host, path) = split(bare);
+    let path = if path.starts_with("/v1/") || path.starts_with("/v2/") {
+        &path[3..]
+    } else {
+        path
+    };
+    format!("{host}{}", if path == "/" { "" } else { path })
+}
+
+fn split(location: &str) -> (&str, &str) {
+    location.split_at(location.find('/').unwrap_or(location.len()))
+}
+
+/// Each label of the pattern's host is a glob, the ports are equal, and the pattern's path is a prefix.
+pub(super) fn matches(pattern: &str, image: &str) -> bool {
+    fn without_port(host: &str) -> (&str, &str) {
+        host.rsplit_once(':')
+            .filter(|(_, port)| !port.ends_with(']'))
+            .unwrap_or((host, ""))
+    }
+    let (pattern_host, pattern_path) = split(pattern);
+    let (image_host, image_path) = split(image);
+    let (globs, pattern_port) = without_port(pattern_host);
+    let (labels, image_port) = without_port(image_host);
+    pattern_port == image_port
+        && image_path.starts_with(pattern_path)
+        && globs.split('.').count() == labels.split('.').count()
+        && globs
+            .split('.')
+            .zip(labels.split('.'))
+            .all(|(glob, label)| glob_matches(glob, label))
+}
+
+fn glob_matches(glob: &str, label: &str) -> bool {
+    let Some((prefix, rest)) = glob.split_once('*') else {
+        return glob == label;
+    };
+    let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let inner = label
+        .strip_prefix(prefix)
+        .and_then(|label| label.strip_suffix(suffix));
+    let remainder = inner.and_then(|inner| {
+        middle
+            .split('*')
+            .try_fold(inner, |left, part| Some(left.split_once(part)?.1))
+    });
+    remainder.is_some()
+}

@@ -1,0 +1,298 @@
+//! Runs the kubelet's credential provider plugins, and caches their responses (pkg/credentialprovider/plugin).
+//!
+//! A plugin reads a `CredentialProviderRequest` from its standard input and prints a `CredentialProviderResponse`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{fmt, io};
+
+use serde::Deserialize;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::time::Instant;
+
+use super::keyring::{self, Credential, Entry, Keyring, Owner};
+pub use super::provider_config::TokenAttributes;
+use super::provider_config::{self, ProviderConfig};
+use crate::config_file::ConfigError;
+use crate::json;
+use crate::reference::Reference;
+use crate::tasks::lock;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_OUTPUT: u64 = 1 << 20;
+const MAX_CACHED: usize = 1000;
+const MAX_CACHE_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
+
+#[derive(Clone, Default)]
+pub struct Providers(Arc<[Provider]>);
+
+pub struct Provider {
+    config: ProviderConfig,
+    program: PathBuf,
+    /// By image, registry or nothing, and by the service account.
+    cache: Mutex<BTreeMap<(String, String), (Instant, Keyring)>>,
+    /// Pods that start together share one run.
+    running: tokio::sync::Mutex<()>,
+}
+
+/// The service account of the pod that needs the image.
+pub struct Account {
+    pub uid: String,
+    pub token: String,
+    /// See [`TokenAttributes::annotations`].
+    pub annotations: BTreeMap<String, String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ProviderError {
+    #[error("it cannot be run: {0}")]
+    Run(#[from] io::Error),
+    #[error("it did not finish within {} s", TIMEOUT.as_secs())]
+    Timeout,
+    #[error("it failed ({status}): {stderr:.500}")]
+    Failed { status: ExitStatus, stderr: String },
+    /// Never quotes the output, which holds passwords.
+    #[error("its response is not valid: {0}")]
+    Response(&'static str),
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Response {
+    api_version: String,
+    kind: String,
+    cache_key_type: String,
+    cache_duration: Option<String>,
+    auth: BTreeMap<String, Entry>,
+}
+
+impl Providers {
+    /// `config` is a file or a directory; `bin_dir` holds a program for each provider, by its name.
+    pub fn load(config: &Path, bin_dir: &Path) -> Result<Self, ConfigError> {
+        let providers = provider_config::load(config, bin_dir)?
+            .into_iter()
+            .map(|config| Provider {
+                program: bin_dir.join(&config.name),
+                config,
+                cache: Mutex::default(),
+                running: tokio::sync::Mutex::default(),
+            });
+        Ok(Self(providers.collect()))
+    }
+
+    pub fn matching(&self, image: &Reference) -> Vec<&Provider> {
+        let name = image.name();
+        let applies = |provider: &&Provider| {
+            provider
+                .config
+                .match_images
+                .iter()
+                .any(|pattern| keyring::matches(pattern, &name))
+        };
+        self.0.iter().filter(applies).collect()
+    }
+}
+
+impl fmt::Debug for Providers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list()
+            .entries(self.0.iter().map(Provider::name))
+            .finish()
+    }
+}
+
+impl TokenAttributes {
+    /// Those of a service account's annotations that the plugin gets. `None` if a required one is missing: then it is not run.
+    pub fn annotations(&self, all: &BTreeMap<String, String>) -> Option<BTreeMap<String, String>> {
+        let pair = |key: &String| Some((key.clone(), all.get(key)?.clone()));
+        let required = self
+            .required_service_account_annotation_keys
+            .iter()
+            .map(pair);
+        let optional = self
+            .optional_service_account_annotation_keys
+            .iter()
+            .map(pair)
+            .filter(Option::is_some);
+        required.chain(optional).collect()
+    }
+}
+
+impl Provider {
+    pub fn name(&self) -> &str {
+        &self.config.name
+    }
+
+    pub fn token_attributes(&self) -> Option<&TokenAttributes> {
+        self.config.token_attributes.as_ref()
+    }
+
+    pub async fn credentials(
+        &self,
+        image: &Reference,
+        account: Option<&Account>,
+    ) -> Result<Vec<Credential>, ProviderError> {
+        let attributes = self.token_attributes();
+        if account.is_none()
+            && attributes.is_some_and(|token| token.require_service_account == Some(true))
+        {
+            return Ok(Vec::new());
+        }
+        let is_per_token = attributes.is_some_and(|token| token.cache_type == "Token");
+        let holder = account.map_or_else(String::new, |account| {
+            format!(
+                "{:?}",
+                (
+                    &account.uid,
+                    &account.annotations,
+                    is_per_token.then_some(&account.token)
+                )
+            )
+        });
+        if let Some(cached) = self.cached(image, &holder) {
+            return Ok(cached);
+        }
+        let fetch = async {
+            let _alone = self.running.lock().await;
+            if let Some(cached) = self.cached(image, &holder) {
+                return Ok(cached);
+            }
+            let response = self.run(image, account).await?;
+            if !is_per_token
+                && account.is_some_and(|account| {
+                    response
+                        .auth
+                        .values()
+                        .any(|entry| entry.password == account.token)
+                })
+            {
+                return Err(ProviderError::Response(
+                    "the service account token as the password needs the cacheType Token",
+                ));
+            }
+            let owner = account.map_or(Owner::Node, |account| {
+                Owner::ServiceAccount(account.uid.clone())
+            });
+            self.accept(response, image, holder, &owner)
+        };
+        tokio::time::timeout(TIMEOUT, fetch)
+            .await
+            .unwrap_or(Err(ProviderError::Timeout))
+    }
+
+    fn cached(&self, image: &Reference, holder: &str) -> Option<Vec<Credential>> {
+        let mut cache = lock(&self.cache);
+        let now = Instant::now();
+        cache.retain(|_, (expires, _)| *expires > now);
+        let scopes = [image.name(), image.registry.clone(), String::new()];
+        let (_, keyring) = scopes
+            .into_iter()
+            .find_map(|scope| cache.get(&(scope, holder.to_owned())))?;
+        Some(keyring.lookup(image))
+    }
+
+    fn accept(
+        &self,
+        response: Response,
+        image: &Reference,
+        holder: String,
+        owner: &Owner,
+    ) -> Result<Vec<Credential>, ProviderError> {
+        if response.api_version != self.config.api_version
+            || response.kind != "CredentialProviderResponse"
+        {
+            return Err(ProviderError::Response(
+                "it is not a CredentialProviderResponse of the configured apiVersion",
+            ));
+        }
+        let scope = match &*response.cache_key_type {
+            "Image" => image.name(),
+            "Registry" => image.registry.clone(),
+            "Global" => String::new(),
+            _ => {
+                return Err(ProviderError::Response(
+                    "cacheKeyType must be Image, Registry or Global",
+                ));
+            }
+        };
+        let lifetime = provider_config::duration(
+            response
+                .cache_duration
+                .as_ref()
+                .unwrap_or(&self.config.default_cache_duration),
+        );
+        let mut keyring = Keyring::default();
+        keyring
+            .add(response.auth, owner)
+            .map_err(|_| ProviderError::Response("an auth is not base64"))?;
+        let credentials = keyring.lookup(image);
+        let mut cache = lock(&self.cache);
+        // A negative duration comes from a password that is about to expire.
+        if let Ok(lifetime) = lifetime
+            && cache.len() < MAX_CACHED
+        {
+            cache.insert(
+                (scope, holder),
+                (Instant::now() + lifetime.min(MAX_CACHE_DURATION), keyring),
+            );
+        }
+        Ok(credentials)
+    }
+
+    async fn run(
+        &self,
+        image: &Reference,
+        account: Option<&Account>,
+    ) -> Result<Response, ProviderError> {
+        let mut request = serde_json::json!({"apiVersion": self.config.api_version, "kind": "CredentialProviderRequest", "image": image.name()});
+        if let Some(account) = account {
+            request["serviceAccountToken"] = account.token.as_str().into();
+            request["serviceAccountAnnotations"] = serde_json::json!(account.annotations);
+        }
+        let mut child = tokio::process::Command::new(&self.program)
+            .args(&self.config.args)
+            .envs(
+                self.config
+                    .env
+                    .iter()
+                    .map(|variable| (&variable.name, &variable.value)),
+            )
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let stdin = child.stdin.take();
+        let write = async move {
+            if let Some(mut stdin) = stdin {
+                // A plugin need not read its request.
+                let _ = stdin.write_all(format!("{request}\n").as_bytes()).await;
+            }
+        };
+        let ((), stdout, stderr) = tokio::join!(
+            write,
+            output(child.stdout.take()),
+            output(child.stderr.take())
+        );
+        let status = child.wait().await?;
+        if !status.success() {
+            return Err(ProviderError::Failed {
+                status,
+                stderr: String::from_utf8_lossy(&stderr?).trim().to_owned(),
+            });
+        }
+        json::from_slice(&stdout?)
+            .map_err(|_| ProviderError::Response("it is not JSON of the expected form"))
+    }
+}
+
+async fn output(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if let Some(pipe) = pipe {
+        pipe.take(MAX_OUTPUT).read_to_end(&mut bytes).await?;
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,249 @@
+//! Pull secrets as the kubelet reads them, and its credential provider protocol.
+
+use std::collections::BTreeMap;
+
+use super::keyring::{Credential, Keyring, Owner, matches};
+use super::provider::{Account, Providers};
+use crate::reference::Reference;
+
+fn logins(credentials: &[Credential]) -> String {
+    let each = credentials.iter().map(|credential| {
+        format!(
+            "{}:{}",
+            credential.login.username, credential.login.password
+        )
+    });
+    Vec::from_iter(each).join(" ")
+}
+
+fn looked_up(config: &str, owner: Owner, image: &str) -> (bool, String) {
+    let mut keyring = Keyring::default();
+    let is_valid = keyring.add_config_json(config.as_bytes(), &owner).is_ok();
+    (
+        is_valid,
+        logins(&keyring.lookup(&Reference::parse(image).unwrap())),
+    )
+}
+
+#[test]
+fn entries_are_read_as_go_reads_them() {
+    for (entry, is_valid, expected) in [
+        (r#"{"auth": "dTpwOnE="}"#, true, "u:p:q"),
+        (r#"{"auth": "dTpw\r\nOnE=\n"}"#, true, "u:p:q"),
+        (r#"{"auth": "dTpwOnE"}"#, true, "u:p:q"),
+        (r#"{"username": "u", "auth": "dTpw"}"#, true, "u:p"),
+        (
+            r#"{"username": "v", "password": "w", "auth": "dTpw"}"#,
+            true,
+            "u:p v:w",
+        ),
+        (
+            r#"{"username": null, "password": null, "email": null, "auth": "dTpw"}"#,
+            true,
+            "u:p",
+        ),
+        (r#"{"Username": "u", "PASSWORD": "p"}"#, true, "u:p"),
+        (r#"null, "b.io": {}"#, true, ""),
+        (r#"{"auth": "dTpw"}, "b.io": {"auth": "?"}"#, false, "u:p"),
+    ] {
+        let config = format!(r#"{{"Auths": {{"a.io": {entry}}}, "credsStore": "none"}}"#);
+        assert_eq!(
+            looked_up(&config, Owner::Node, "a.io/app"),
+            (is_valid, expected.into()),
+            "{entry}"
+        );
+    }
+}
+
+#[test]
+fn patterns() {
+    for (pattern, image, expected) in [
+        (
+            "*.dkr.ecr.*.amazonaws.com",
+            "1.dkr.ecr.eu-west-1.amazonaws.com/app",
+            true,
+        ),
+        ("*-docker.pkg.dev", "us-docker.pkg.dev/app", true),
+        ("a*b*c.io", "abbc.io/app", true),
+        ("ab*bc.io", "abc.io/app", false),
+        ("*.io", "a.b.io/app", false),
+        ("*.a.io", "a.io/app", false),
+        ("a.io", "a.io:5000/app", false),
+        ("a.*:5000/team", "a.io:5000/team/app", true),
+        ("a.io/team", "a.io/other/app", false),
+        ("[::1]:5000", "[::1]:5000/app", true),
+    ] {
+        assert_eq!(matches(pattern, image), expected, "{pattern} {image}");
+    }
+}
+
+#[test]
+fn locations_select_logins() {
+    let secret = || Owner::Secret("uid".into());
+    for (keys, owner, image, expected) in [
+        (
+            &["a.io", "a.io/team", "a.io/other", "*.io"][..],
+            secret(),
+            "a.io/team/app",
+            "1:p 0:p 3:p",
+        ),
+        (&["https://a.io/v2/"], Owner::Node, "a.io/app", "0:p"),
+        (
+            &["https://index.docker.io/v1/"],
+            Owner::Node,
+            "nginx",
+            "0:p",
+        ),
+        (
+            &["https://index.docker.io/v1/", "docker.io"],
+            Owner::Node,
+            "nginx",
+            "1:p",
+        ),
+        (&["https://index.docker.io/v1/"], secret(), "a.io/app", ""),
+        (&["a.io/other"], Owner::Node, "a.io/app", ""),
+        (&["a.io/other"], secret(), "a.io/app", "0:p"),
+    ] {
+        let entries = keys
+            .iter()
+            .enumerate()
+            .map(|(user, key)| format!(r#""{key}": {{"username": "{user}", "password": "p"}}"#));
+        let config = format!(r#"{{"auths": {{{}}}}}"#, Vec::from_iter(entries).join(","));
+        assert_eq!(
+            looked_up(&config, owner, image).1,
+            expected,
+            "{keys:?} {image}"
+        );
+    }
+}
+
+/// A provider whose username is the number of its runs, and which saves its last request. The program is the shell.
+fn provider(response: &str, more: &str) -> (tempfile::TempDir, Providers) {
+    let directory = tempfile::tempdir().unwrap();
+    let script = format!(
+        r#"cd "$DIR"; cat > request; echo >> runs; cat <<END
+{{"apiVersion": "credentialprovider.kubelet.k8s.io/v1", "kind": "CredentialProviderResponse", {response},
+ "auth": {{"*.io": {{"username": "$(wc -l < runs)", "password": "p"}}}}}}
+END"#
+    );
+    let config = format!(
+        "{{apiVersion: kubelet.config.k8s.io/v1, kind: CredentialProviderConfig, providers: [{{name: sh, matchImages: ['*.io'], defaultCacheDuration: 12h,
+          apiVersion: credentialprovider.kubelet.k8s.io/v1, args: [-c, {script:?}], env: [{{name: DIR, value: {:?}}}], {more}}}]}}",
+        directory.path()
+    );
+    std::fs::write(directory.path().join("config.yaml"), config).unwrap();
+    let providers = Providers::load(directory.path(), "/bin".as_ref()).unwrap();
+    (directory, providers)
+}
+
+async fn provided(providers: &Providers, image: &str, account: Option<&Account>) -> String {
+    let image = Reference::parse(image).unwrap();
+    match providers.matching(&image)[0]
+        .credentials(&image, account)
+        .await
+    {
+        Ok(credentials) => logins(&credentials),
+        Err(_) => "error".into(),
+    }
+}
+
+#[tokio::test]
+async fn responses_are_cached_as_they_say() {
+    for (response, expected) in [
+        (r#""cacheKeyType": "Image""#, "1:p 1:p 2:p 3:p"),
+        (
+            r#""cacheKeyType": "Registry", "cacheDuration": "6h0m0s""#,
+            "1:p 1:p 1:p 2:p",
+        ),
+        (
+            r#""cacheKeyType": "Global", "cacheDuration": null"#,
+            "1:p 1:p 1:p 1:p",
+        ),
+        (
+            r#""cacheKeyType": "Global", "cacheDuration": "0s""#,
+            "1:p 2:p 3:p 4:p",
+        ),
+        (r#""cacheKeyType": "Other""#, "error error error error"),
+    ] {
+        let (_directory, providers) = provider(response, "");
+        let mut seen = Vec::new();
+        for image in ["a.io/x:1", "a.io/x:2", "a.io/y", "b.io/x"] {
+            seen.push(provided(&providers, image, None).await);
+        }
+        assert_eq!(seen.join(" "), expected, "{response}");
+        assert!(
+            providers
+                .matching(&Reference::parse("a.test/x").unwrap())
+                .is_empty()
+        );
+    }
+}
+
+#[tokio::test]
+async fn service_accounts_do_not_share_responses() {
+    let attributes = "tokenAttributes: {serviceAccountTokenAudience: a, cacheType: ServiceAccount, requireServiceAccount: true,
+        requiredServiceAccountAnnotationKeys: [role], optionalServiceAccountAnnotationKeys: [zone]}";
+    let (directory, providers) = provider(r#""cacheKeyType": "Global""#, attributes);
+    let attributes = providers.matching(&Reference::parse("a.io/x").unwrap())[0]
+        .token_attributes()
+        .unwrap();
+    assert_eq!(attributes.annotations(&BTreeMap::new()), None);
+    let all = BTreeMap::from([("role".into(), "r".into()), ("other".into(), "o".into())]);
+    let account = |uid: &str, token: &str| Account {
+        uid: uid.into(),
+        token: token.into(),
+        annotations: attributes.annotations(&all).unwrap(),
+    };
+    for (account, expected) in [
+        (None, ""),
+        (Some(account("ann", "t1")), "1:p"),
+        (Some(account("ann", "t2")), "1:p"),
+        (Some(account("eve", "p")), "error"),
+        (Some(account("bob", "t3")), "3:p"),
+    ] {
+        assert_eq!(
+            provided(&providers, "a.io/x:1", account.as_ref()).await,
+            expected
+        );
+    }
+    let request: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(directory.path().join("request")).unwrap()).unwrap();
+    let expected = serde_json::json!({"apiVersion": "credentialprovider.kubelet.k8s.io/v1", "kind": "CredentialProviderRequest",
+        "image": "a.io/x", "serviceAccountToken": "t3", "serviceAccountAnnotations": {"role": "r"}});
+    assert_eq!(request, expected);
+}
+
+#[test]
+fn a_bad_provider_configuration_names_every_problem() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config.yaml");
+    for (provider, expected) in [
+        (
+            "{name: sh, match: [a], defaultCacheDuration: soon}",
+            ["match: unknown key", "not a duration such as 12h at line 2"],
+        ),
+        (
+            "{name: absent}",
+            [
+                "/bin/absent is not an executable file",
+                "matchImages: at least one",
+            ],
+        ),
+    ] {
+        std::fs::write(
+            &path,
+            format!("kind: CredentialProviderConfig\nproviders: [{provider}]"),
+        )
+        .unwrap();
+        let error = Providers::load(&path, "/bin".as_ref())
+            .unwrap_err()
+            .to_string();
+        assert!(
+            expected
+                .iter()
+                .chain(&["config.yaml"])
+                .all(|part| error.contains(part)),
+            "{error}"
+        );
+    }
+}

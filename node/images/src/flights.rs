@@ -1,0 +1,56 @@
+//! Shares one pull among all who ask for the same image with the same credentials at the same time.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+
+use tokio::sync::OnceCell;
+
+use crate::credentials::Credential;
+use crate::image::Image;
+use crate::tasks::lock;
+
+/// The kubelet's word for why a container waits for its image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    InvalidImageName,
+    ErrImagePull,
+}
+
+impl Reason {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::InvalidImageName => "InvalidImageName",
+            Self::ErrImagePull => "ErrImagePull",
+        }
+    }
+}
+
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct PullError {
+    pub reason: Reason,
+    pub message: String,
+}
+
+type Key = (String, Vec<Credential>);
+type Outcome = Result<Image, PullError>;
+
+#[derive(Default)]
+pub(crate) struct Flights(Mutex<BTreeMap<Key, Weak<OnceCell<Outcome>>>>);
+
+impl Flights {
+    /// If the caller that runs `pull` is dropped, the next one takes over.
+    pub async fn join(&self, key: Key, pull: impl Future<Output = Outcome>) -> Outcome {
+        let cell = self.cell(key);
+        cell.get_or_init(|| pull).await.clone()
+    }
+
+    fn cell(&self, key: Key) -> Arc<OnceCell<Outcome>> {
+        let mut flights = lock(&self.0);
+        flights.retain(|_, cell| cell.upgrade().is_some_and(|cell| !cell.initialized()));
+        let entry = flights.entry(key).or_default();
+        let cell = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&cell);
+        cell
+    }
+}

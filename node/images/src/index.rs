@@ -1,0 +1,146 @@
+//! `index.json`: the names of images, and who may use the private ones. Pure. See docs/adr/031-*.
+//!
+//! Follows the kubelet's pull records (pkg/kubelet/images/pullmanager), with its default policy `NeverVerifyPreloadedImages`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// For each private image. The oldest are dropped, and their holders ask the registry again.
+const MAX_PROOFS: usize = 200;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Index {
+    /// Normalised reference -> manifest digest.
+    pub references: BTreeMap<String, String>,
+    /// `REPOSITORY@MANIFEST` -> proofs of the credentials that pulled it. Any pod may use an image that has no entry.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    private: BTreeMap<String, Vec<String>>,
+}
+
+impl Index {
+    /// `references` are of one repository, unless `proofs` is empty, which opens the image to every pod.
+    pub fn add(&mut self, manifest: &str, references: &[String], proofs: &[String]) {
+        for reference in references {
+            let key = key(reference, manifest);
+            let is_open = !self.private.contains_key(&key) && self.is_named(&key, manifest);
+            if proofs.is_empty() {
+                self.private.remove(&key);
+            } else if !is_open {
+                let known = self.private.entry(key).or_default();
+                for proof in proofs {
+                    if !known.contains(proof) {
+                        known.push(proof.clone());
+                    }
+                }
+                known.drain(..known.len().saturating_sub(MAX_PROOFS));
+            }
+            self.references
+                .insert(reference.clone(), manifest.to_owned());
+        }
+    }
+
+    pub fn allows(&self, reference: &str, manifest: &str, proofs: &[String]) -> bool {
+        let known = self.private.get(&key(reference, manifest));
+        known.is_none_or(|known| proofs.iter().any(|proof| known.contains(proof)))
+    }
+
+    /// The digest references of an image go with its last tag. Whether there was such a reference.
+    pub fn remove(&mut self, reference: &str) -> bool {
+        let Some(manifest) = self.references.remove(reference) else {
+            return false;
+        };
+        if !self
+            .references
+            .iter()
+            .any(|(name, other)| *other == manifest && !name.contains('@'))
+        {
+            self.references.retain(|_, other| *other != manifest);
+            self.private.retain(|key, _| !key.ends_with(&manifest));
+        }
+        true
+    }
+
+    fn is_named(&self, wanted: &str, manifest: &str) -> bool {
+        self.references
+            .iter()
+            .any(|(name, other)| other == manifest && key(name, manifest) == wanted)
+    }
+}
+
+fn key(reference: &str, manifest: &str) -> String {
+    let name = reference.split('@').next().unwrap_or_default();
+    let repository = match name.rsplit_once(':') {
+        Some((repository, tag)) if !tag.contains('/') => repository,
+        _ => name,
+    };
+    format!("{repository}@{manifest}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::credentials::keyring::{Keyring, Owner};
+    use crate::reference::Reference;
+
+    fn strings(text: &str) -> Vec<String> {
+        text.split_whitespace().map(String::from).collect()
+    }
+
+    #[test]
+    fn a_private_image_needs_a_proof_that_pulled_it() {
+        // (references, proofs) of each pull or import; the proofs of a pod that names r:1/a:1; whether it may
+        for (added, proofs, expected) in [
+            (&[("r:1/a:1 r:1/a@d", "ann")][..], "", false),
+            (&[("r:1/a:1", "ann")], "bob", false),
+            (&[("r:1/a:1", "ann")], "bob ann", true),
+            (&[("r:1/a:1", "ann"), ("r:1/a:2", "bob")], "bob", true),
+            (&[("r:1/a:1", "ann"), ("r:1/b:1", "bob")], "bob", false),
+            (&[("r:1/a:1", "ann"), ("r:1/b:1", "")], "", false),
+            (&[("r:1/a:1", "ann"), ("r:1/a:2", "")], "", true),
+            (&[("r:1/a:1", ""), ("r:1/a:1", "ann")], "", true),
+        ] {
+            let mut index = Index::default();
+            for (references, proofs) in added {
+                index.add("m", &strings(references), &strings(proofs));
+            }
+            assert_eq!(
+                index.allows("r:1/a:1", "m", &strings(proofs)),
+                expected,
+                "{added:?} {proofs}"
+            );
+        }
+    }
+
+    #[test]
+    fn stored_records_are_read() {
+        let index: Index =
+            serde_json::from_str(include_str!("../../../tests/upgrade/images/index.json")).unwrap();
+        let allows = |reference: &str, proofs: &[String]| {
+            index.allows(reference, &index.references[reference], proofs)
+        };
+        let mut keyring = Keyring::default();
+        keyring
+            .add_dockercfg(
+                br#"{"a.test": {"auth": "dTpw"}}"#,
+                &Owner::Secret("other".into()),
+            )
+            .unwrap();
+        let same_login = keyring.lookup(&Reference::parse("a.test/private").unwrap())[0].proofs();
+        assert!(allows("a.test/open:1", &[]) && allows("a.test/private:1", &same_login));
+        assert!(!allows("a.test/private:1", &[]));
+    }
+
+    #[test]
+    fn records_are_bounded_and_end_with_their_image() {
+        let mut index = Index::default();
+        for number in 0..=MAX_PROOFS {
+            index.add("m", &strings("r/a:1 r/a@d"), &[number.to_string()]);
+        }
+        assert!(
+            !index.allows("r/a@d", "m", &strings("0")) && index.allows("r/a@d", "m", &strings("1"))
+        );
+        assert!(index.remove("r/a:1"));
+        assert_eq!(index, Index::default());
+    }
+}

@@ -1,0 +1,94 @@
+//! A download in progress: a file in `ingest/` that the next attempt continues, also in another process.
+//!
+//! Its name depends on the repository, so one that sends wrong bytes, or none, does not affect the same layer from another.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, BufRead, BufReader, Seek, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use sha2::{Digest, Sha256};
+
+use crate::compression::BUFFER;
+use crate::manifest::Descriptor;
+
+pub(crate) struct Ingest {
+    path: PathBuf,
+    /// Locked.
+    file: File,
+    hash: Sha256,
+    length: u64,
+}
+
+pub(crate) fn path(directory: &Path, repository: &str, digest: &str) -> PathBuf {
+    directory.join(hex::encode(Sha256::digest(format!(
+        "{repository}@{digest}"
+    ))))
+}
+
+impl Ingest {
+    /// `None` while another pull has it.
+    pub fn open(path: &Path, blob: &Descriptor) -> io::Result<Option<Self>> {
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(path)?;
+        match file.try_lock() {
+            // Its last holder may have deleted it in between.
+            Ok(()) if file.metadata()?.nlink() > 0 => {}
+            Ok(()) | Err(TryLockError::WouldBlock) => return Ok(None),
+            Err(TryLockError::Error(error)) => return Err(error),
+        }
+        if file.metadata()?.len() > blob.size {
+            file.set_len(0)?;
+        }
+        let mut hash = Sha256::new();
+        let mut length = 0;
+        let mut earlier = BufReader::with_capacity(BUFFER, &file);
+        while let chunk @ [_, ..] = earlier.fill_buf()? {
+            let read = chunk.len();
+            hash.update(chunk);
+            length += read as u64;
+            earlier.consume(read);
+        }
+        Ok(Some(Self {
+            path: path.to_owned(),
+            file,
+            hash,
+            length,
+        }))
+    }
+
+    pub fn length(&self) -> u64 {
+        self.length
+    }
+
+    pub fn digest(&self) -> String {
+        format!("sha256:{}", hex::encode(self.hash.clone().finalize()))
+    }
+
+    pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.length > 0 {
+            crate::space::check(&self.file)?;
+        }
+        self.file.write_all(bytes)?;
+        self.hash.update(bytes);
+        self.length += bytes.len() as u64;
+        Ok(())
+    }
+
+    pub fn clear(&mut self) -> io::Result<()> {
+        self.hash = Sha256::new();
+        self.length = 0;
+        self.file.set_len(0)?;
+        self.file.rewind()
+    }
+
+    /// One that cannot be deleted is collected later.
+    pub fn delete(self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}

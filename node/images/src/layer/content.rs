@@ -1,0 +1,53 @@
+//! Writes a regular file's content. Long runs of zeros become holes, so they cost neither disk space nor write time.
+
+use std::fs::File;
+use std::io::{self, BufRead};
+use std::os::unix::fs::FileExt;
+
+use crate::tarball::{Extent, Header};
+
+/// The shortest hole.
+static ZEROS: [u8; 32 << 10] = [0; 32 << 10];
+/// From this size on, a file's write-back starts at once, and overlaps with unpacking instead of delaying the final sync.
+const WRITE_BACK: u64 = 256 << 10;
+
+pub(super) fn write(content: &mut impl BufRead, header: &Header, file: &File) -> io::Result<()> {
+    let whole = [Extent {
+        offset: 0,
+        length: header.size,
+    }];
+    let mut written_to = 0;
+    for extent in header.extents.as_deref().unwrap_or(&whole) {
+        let mut offset = extent.offset;
+        let end = extent.offset + extent.length;
+        while offset < end {
+            let available = content.fill_buf()?;
+            let chunk = &available[..(end - offset).min(available.len() as u64) as usize];
+            if chunk.is_empty() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            if !is_hole(chunk) {
+                file.write_all_at(chunk, offset)?;
+                written_to = offset + chunk.len() as u64;
+            }
+            let length = chunk.len();
+            offset += length as u64;
+            content.consume(length);
+        }
+    }
+    if written_to < header.size {
+        file.set_len(header.size)?;
+    }
+    if written_to >= WRITE_BACK {
+        // Dirty pages are queued for writing and stay cached. It is only advice.
+        let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+    }
+    Ok(())
+}
+
+fn is_hole(chunk: &[u8]) -> bool {
+    chunk.len() >= ZEROS.len()
+        && chunk
+            .chunks(ZEROS.len())
+            .all(|part| *part == ZEROS[..part.len()])
+}

@@ -1,0 +1,176 @@
+//! Finds and creates the parent directories of a layer's entries, as if the layer's root were `/`.
+//!
+//! `..` stops at the root and symlinks are resolved here, so the kernel is only ever given paths without either.
+
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, ResolveFlags, Timespec, Timestamps};
+use rustix::io::Errno;
+
+use crate::implied::{IMPLIED, OPAQUE};
+use crate::rooted;
+
+const DIRECTORY: OFlags = OFlags::DIRECTORY
+    .union(OFlags::NOFOLLOW)
+    .union(OFlags::CLOEXEC);
+const DEFAULT_MODE: Mode = Mode::from_raw_mode(0o755);
+
+pub(super) struct Root {
+    path: PathBuf,
+    fd: OwnedFd,
+    /// Most entries have the same parent as the one before.
+    current: Option<Rc<Directory>>,
+    /// How the archive wrote the current directory's path, as long as that still leads to it.
+    written: Option<PathBuf>,
+}
+
+pub(super) struct Directory {
+    /// From the root, without symlinks.
+    pub path: PathBuf,
+    fd: OwnedFd,
+    /// Restored after entries were created in it.
+    mtime: (i64, u32),
+}
+
+impl Directory {
+    fn new(path: PathBuf, fd: OwnedFd) -> io::Result<Self> {
+        let stat = fs::fstat(&fd)?;
+        Ok(Self {
+            path,
+            fd,
+            mtime: (stat.st_mtime, stat.st_mtime_nsec as u32),
+        })
+    }
+
+    pub fn fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+
+    fn restore_mtime(&self) -> io::Result<()> {
+        set_mtime(self.fd(), OsStr::new("."), self.mtime)
+    }
+
+    /// Opens a subdirectory, and creates it if the layer has no entry for it so far.
+    fn child(&self, name: &OsStr) -> io::Result<Self> {
+        let stat = fs::statat(self.fd(), name, AtFlags::SYMLINK_NOFOLLOW);
+        let is_whiteout = stat.is_ok_and(|stat| {
+            FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice && stat.st_rdev == 0
+        });
+        if is_whiteout {
+            fs::unlinkat(self.fd(), name, AtFlags::empty())?;
+        }
+        if is_whiteout || stat.is_err() {
+            fs::mkdirat(self.fd(), name, DEFAULT_MODE)?;
+            fs::chmodat(self.fd(), name, DEFAULT_MODE, AtFlags::empty())?;
+            if is_whiteout {
+                mark(self.fd(), name, OPAQUE)?;
+            } else {
+                // Only root may set it. Without it the directory keeps the default mode.
+                let _ = mark(self.fd(), name, IMPLIED);
+            }
+            self.restore_mtime()?;
+        }
+        Self::new(self.path.join(name), open_child(self.fd(), name)?)
+    }
+}
+
+impl Root {
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let fd = fs::open(path, DIRECTORY, Mode::empty())?;
+        fs::fchmod(&fd, DEFAULT_MODE)?;
+        Ok(Self {
+            path: path.to_owned(),
+            fd,
+            current: None,
+            written: None,
+        })
+    }
+
+    pub fn fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+
+    pub fn absolute(&self, resolved: &Path) -> PathBuf {
+        self.path.join(resolved)
+    }
+
+    pub fn resolve(&self, written: &Path) -> io::Result<PathBuf> {
+        rooted::resolve(written, |path| {
+            let target = fs::readlinkat(&self.fd, path, Vec::new())?;
+            Ok(OsString::from(OsStr::from_bytes(target.as_bytes())).into())
+        })
+    }
+
+    /// `written` is clean.
+    pub fn enter(&mut self, written: &Path) -> io::Result<Rc<Directory>> {
+        if let Some(current) = &self.current
+            && self.written.as_deref() == Some(written)
+        {
+            return Ok(current.clone());
+        }
+        self.leave()?;
+        let direct = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        let directory = match fs::openat2(&self.fd, written, DIRECTORY, Mode::empty(), direct) {
+            Ok(fd) => Directory::new(written.to_owned(), fd)?,
+            Err(Errno::NAMETOOLONG) => return Err(Errno::NAMETOOLONG.into()),
+            Err(_) => {
+                let top = Directory::new(PathBuf::new(), self.fd.try_clone()?)?;
+                self.resolve(written)?
+                    .iter()
+                    .try_fold(top, |parent, name| parent.child(name))?
+            }
+        };
+        self.written = Some(written.to_owned());
+        Ok(self.current.insert(Rc::new(directory)).clone())
+    }
+
+    /// Call when an entry is removed or a symlink created.
+    pub fn invalidate(&mut self) {
+        self.written = None;
+    }
+
+    pub fn leave(&mut self) -> io::Result<()> {
+        self.current
+            .take()
+            .map_or(Ok(()), |directory| directory.restore_mtime())
+    }
+}
+
+pub(super) fn file_type(at: BorrowedFd<'_>, name: &OsStr) -> Option<FileType> {
+    let stat = fs::statat(at, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+    Some(FileType::from_raw_mode(stat.st_mode))
+}
+
+pub(super) fn open_child(at: BorrowedFd<'_>, name: &OsStr) -> io::Result<OwnedFd> {
+    Ok(fs::openat(at, name, DIRECTORY, Mode::empty())?)
+}
+
+pub(super) fn mark(at: BorrowedFd<'_>, directory: &OsStr, attribute: &str) -> io::Result<()> {
+    Ok(fs::fsetxattr(
+        open_child(at, directory)?,
+        attribute,
+        b"y",
+        fs::XattrFlags::empty(),
+    )?)
+}
+
+pub(super) fn set_mtime(
+    at: BorrowedFd<'_>,
+    name: &OsStr,
+    (seconds, nanoseconds): (i64, u32),
+) -> io::Result<()> {
+    let time = Timespec {
+        tv_sec: seconds,
+        tv_nsec: nanoseconds.into(),
+    };
+    let times = Timestamps {
+        last_access: time,
+        last_modification: time,
+    };
+    Ok(fs::utimensat(at, name, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}

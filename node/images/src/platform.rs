@@ -1,0 +1,164 @@
+//! Selects the manifest for this machine from an index, as containerd does (core/images/image.go, `Manifest`).
+//!
+//! Only an index selects: a lone manifest is used whatever its configuration says, since it may be mislabelled, hold only data,
+//! or run under binfmt_misc.
+
+use crate::json;
+use crate::manifest::{Descriptor, Document, Platform};
+
+/// Documents that are read for one image. Indexes may nest.
+const MAX_DOCUMENTS: usize = 32;
+
+/// Verified documents by digest, from a registry or an archive.
+pub(crate) trait Documents: Sync {
+    type Error: From<SelectError>;
+
+    fn manifest(&self, digest: &str) -> impl Future<Output = Result<Vec<u8>, Self::Error>> + Send;
+    fn config(
+        &self,
+        blob: &Descriptor,
+    ) -> impl Future<Output = Result<Vec<u8>, Self::Error>> + Send;
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum SelectError {
+    #[error("no match for platform in manifest: not found")]
+    NoMatch,
+    #[error("it has a manifest of Docker's schema 1, which is not supported: push the image again")]
+    SchemaOne,
+    #[error("manifest {digest} cannot be read: {source}")]
+    Unreadable {
+        digest: String,
+        source: serde_json::Error,
+    },
+}
+
+/// The digest and content of the manifest that `top` leads to.
+pub(crate) async fn select<D: Documents>(
+    documents: &D,
+    top: &str,
+) -> Result<(String, Document), D::Error> {
+    // With whether the platform has to be read from the configuration.
+    let mut pending = vec![(top.to_owned(), false)];
+    for _ in 0..MAX_DOCUMENTS {
+        let Some((digest, is_unlabelled)) = pending.pop() else {
+            break;
+        };
+        let document: Document = match json::from_slice(&documents.manifest(&digest).await?) {
+            Ok(document) => document,
+            Err(source) => return Err(SelectError::Unreadable { digest, source }.into()),
+        };
+        let Some(config) = &document.config else {
+            if document.schema_version == 1 {
+                return Err(SelectError::SchemaOne.into());
+            }
+            let is_alone = document.manifests.len() == 1;
+            for entry in candidates(&document.manifests).into_iter().rev() {
+                pending.push((entry.digest.clone(), label(entry).is_none() && !is_alone));
+            }
+            continue;
+        };
+        if is_unlabelled {
+            let platform = json::from_slice(&documents.config(config).await?);
+            if rank(&platform.unwrap_or_default()).is_none() {
+                continue;
+            }
+        }
+        return Ok((digest, document));
+    }
+    Err(SelectError::NoMatch.into())
+}
+
+/// The entries that may suit this machine, best first; those without a platform last.
+pub(crate) fn candidates(entries: &[Descriptor]) -> Vec<&Descriptor> {
+    let order = |entry| label(entry).map_or(Some(u8::MAX), rank);
+    let mut suitable: Vec<_> = entries
+        .iter()
+        .filter(|entry| order(entry).is_some())
+        .collect();
+    suitable.sort_by_key(|entry| order(entry));
+    suitable
+}
+
+fn label(entry: &Descriptor) -> Option<&Platform> {
+    entry
+        .platform
+        .as_ref()
+        .filter(|platform| !platform.architecture.is_empty())
+}
+
+/// This machine's architecture, by Go's name for it.
+pub(crate) fn architecture() -> &'static str {
+    normalized(std::env::consts::ARCH)
+}
+
+fn normalized(architecture: &str) -> &str {
+    match architecture {
+        "x86_64" | "x86-64" => "amd64",
+        "aarch64" => "arm64",
+        "i386" => "386",
+        "armhf" | "armel" => "arm",
+        other => other,
+    }
+}
+
+fn rank(platform: &Platform) -> Option<u8> {
+    rank_on(architecture(), platform)
+}
+
+/// How well a platform suits a machine, 0 being best; `None` if it cannot run there.
+fn rank_on(machine: &str, platform: &Platform) -> Option<u8> {
+    if !platform.os.is_empty() && !platform.os.eq_ignore_ascii_case("linux") {
+        return None;
+    }
+    let architecture = platform.architecture.to_ascii_lowercase();
+    match (
+        machine,
+        normalized(&architecture),
+        platform.variant.trim_start_matches(['v', 'V']),
+    ) {
+        (own, other, "" | "1" | "8" | "8.0") if own == other => Some(0),
+        // It may need instructions that this CPU lacks.
+        (own, other, _) if own == other => Some(1),
+        ("amd64", "386", _) | ("arm64", "arm", "" | "7" | "8") => Some(2),
+        ("arm64", "arm", _) => Some(3),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn platforms_are_normalized_and_ranked() {
+        for (machine, written, expected) in [
+            ("amd64", "linux/amd64/", Some(0)),
+            ("amd64", "Linux/X86_64/v1", Some(0)),
+            ("amd64", "/amd64/", Some(0)),
+            ("amd64", "linux/amd64/v3", Some(1)),
+            ("amd64", "linux/i386/", Some(2)),
+            ("amd64", "windows/amd64/", None),
+            ("amd64", "unknown/unknown/", None),
+            ("arm64", "linux/aarch64/8", Some(0)),
+            ("arm64", "linux/arm/v7", Some(2)),
+            ("arm64", "linux/arm/v6", Some(3)),
+            ("arm64", "linux/amd64/", None),
+        ] {
+            let parts: Vec<_> = written.split('/').map(String::from).collect();
+            let [os, architecture, variant] = parts.try_into().unwrap();
+            assert_eq!(
+                rank_on(
+                    machine,
+                    &Platform {
+                        architecture,
+                        os,
+                        variant
+                    }
+                ),
+                expected,
+                "{written}"
+            );
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! The keys of `registries.yaml`.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::Deserialize;
+
+use crate::config_file::{ANY, Schema, Shape, TEXT};
+use crate::credentials::Login;
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct File {
+    pub mirrors: BTreeMap<String, Mirror>,
+    pub configs: BTreeMap<String, RegistryConfig>,
+    /// The older place for logins.
+    pub auths: BTreeMap<String, Auth>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Mirror {
+    #[serde(alias = "endpoints")]
+    pub endpoint: Vec<String>,
+    /// Regular expression -> replacement, for the names of repositories on these endpoints.
+    pub rewrite: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct RegistryConfig {
+    pub auth: Option<Auth>,
+    pub tls: Option<Tls>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Auth {
+    username: String,
+    password: String,
+    auth: String,
+    #[serde(alias = "identitytoken")]
+    identity_token: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Tls {
+    pub ca_file: String,
+    pub cert_file: String,
+    pub key_file: String,
+    pub insecure_skip_verify: bool,
+}
+
+const ENDPOINTS: Shape = Shape::List(&Shape::Text(|url| Address::parse(url).map(drop)));
+const AUTH: Shape = Shape::Fields(&[
+    ("username", TEXT),
+    ("password", TEXT),
+    ("auth", Shape::Text(check_auth)),
+    ("identity_token", TEXT),
+    ("identitytoken", TEXT),
+]);
+const TLS: Shape = Shape::Fields(&[
+    ("ca_file", TEXT),
+    ("cert_file", TEXT),
+    ("key_file", TEXT),
+    ("insecure_skip_verify", Shape::Flag),
+]);
+const MIRROR: Shape = Shape::Fields(&[
+    ("endpoint", ENDPOINTS),
+    ("endpoints", ENDPOINTS),
+    ("rewrite", Shape::Map(check_pattern, &TEXT)),
+]);
+
+impl Schema for File {
+    const SHAPE: Shape = Shape::Fields(&[
+        ("mirrors", Shape::Map(ANY, &MIRROR)),
+        (
+            "configs",
+            Shape::Map(ANY, &Shape::Fields(&[("auth", AUTH), ("tls", TLS)])),
+        ),
+        ("auths", Shape::Map(ANY, &AUTH)),
+    ]);
+}
+
+fn check_auth(auth: &str) -> Result<(), String> {
+    if auth.is_empty() || Login::decode(auth).is_some() {
+        return Ok(());
+    }
+    Err("is not base64 of USERNAME:PASSWORD".into())
+}
+
+fn check_pattern(pattern: &str) -> Result<(), String> {
+    // The error draws the pattern on several lines, and gives its cause on the last.
+    let cause = |error: regex::Error| {
+        error
+            .to_string()
+            .lines()
+            .last()
+            .unwrap_or_default()
+            .to_owned()
+    };
+    regex::Regex::new(pattern)
+        .map(drop)
+        .map_err(|error| format!("is not a regular expression ({})", cause(error)))
+}
+
+impl Auth {
+    /// In containerd's order of precedence.
+    pub fn login(&self) -> Option<Login> {
+        let password = match (&*self.username, &*self.identity_token) {
+            ("", "") => return Login::decode(&self.auth),
+            ("", token) => token,
+            _ => &self.password,
+        };
+        Some(Login {
+            username: self.username.clone(),
+            password: password.to_owned(),
+        })
+    }
+}
+
+impl fmt::Debug for Auth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.login().fmt(f)
+    }
+}
+
+/// An endpoint or a key as written: `[SCHEME://]HOST[:PORT][/PATH]`.
+pub(super) struct Address {
+    pub plain_http: Option<bool>,
+    pub host: String,
+    pub path: String,
+}
+
+impl Address {
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let (plain_http, rest) = match text.split_once("://") {
+            None => (None, text),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (Some(true), rest),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (Some(false), rest),
+            Some((scheme, _)) => {
+                return Err(format!("the scheme must be https or http, not {scheme}"));
+            }
+        };
+        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        if host.is_empty()
+            || plain_http.is_none() && reqwest::Url::parse(&format!("https://{host}")).is_err()
+        {
+            return Err("must name a host, as in https://registry.example.com:5000".into());
+        }
+        Ok(Self {
+            plain_http,
+            host: host.to_owned(),
+            path: path.trim_end_matches('/').to_owned(),
+        })
+    }
+}

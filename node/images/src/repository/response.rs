@@ -1,0 +1,169 @@
+//! A registry's responses: their errors, and their bodies within limits.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use caravel_http::{Roots, Tls, TlsError};
+use reqwest::header::CONTENT_RANGE;
+use reqwest::{Client, Response, StatusCode};
+use serde::Deserialize;
+
+use crate::json;
+use crate::manifest::MAX_DOCUMENT;
+use crate::registries::TlsFiles;
+
+/// A slow transfer still reaches the disk this often, so that little is lost if the process is killed.
+const FLUSH: Duration = Duration::from_millis(500);
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RegistryError {
+    #[error("{}", caravel_http::describe(.0))]
+    Transport(#[source] reqwest::Error),
+    #[error("{status}{message}")]
+    Status { status: StatusCode, message: String },
+    #[error("fetch a token: {0}")]
+    Token(#[source] Box<RegistryError>),
+    #[error("the response holds no token")]
+    NoToken,
+    #[error("the registry asks for the password at {0}, which is not HTTPS")]
+    PlainRealm(String),
+    #[error("the response is longer than {MAX_DOCUMENT} bytes")]
+    TooLong,
+    #[error("the layer is shorter than its manifest says")]
+    Truncated,
+    #[error("the response has another range than was requested")]
+    Range,
+    #[error("{0} is not a valid URL")]
+    Url(String),
+    #[error("read {path}: {source}")]
+    File { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+impl From<reqwest::Error> for RegistryError {
+    /// The URL of a redirect may be signed, and the error ends up in events.
+    fn from(mut error: reqwest::Error) -> Self {
+        if let Some(url) = error.url_mut() {
+            url.set_query(None);
+        }
+        Self::Transport(error)
+    }
+}
+
+impl RegistryError {
+    /// Whether the same endpoint is worth trying with another login.
+    pub fn may_depend_on_login(&self) -> bool {
+        matches!(self, Self::Status { .. } | Self::Token(_))
+    }
+}
+
+/// Reads files: not for async threads.
+pub(super) fn client(files: &TlsFiles) -> Result<Client, RegistryError> {
+    let read = |path: &PathBuf| {
+        std::fs::read(path).map_err(|source| RegistryError::File {
+            path: path.clone(),
+            source,
+        })
+    };
+    let identity: Vec<_> = files.identity.iter().map(read).collect::<Result<_, _>>()?;
+    let tls = Tls {
+        roots: files
+            .ca
+            .as_ref()
+            .map(read)
+            .transpose()?
+            .map_or(Roots::System, Roots::SystemAnd),
+        identity: (!identity.is_empty()).then(|| identity.join(&b'\n')),
+        skip_verify: files.skip_verify,
+    };
+    Ok(caravel_http::client(&tls)?.build()?)
+}
+
+pub(super) async fn successful(response: Response) -> Result<Response, RegistryError> {
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct Problem {
+        message: String,
+        errors: Vec<Problem>,
+    }
+    let status = response.status();
+    if status.is_success() {
+        return Ok(response);
+    }
+    let mut body = Vec::new();
+    let _ = Body { response, skip: 0 }.read(&mut body, 4096).await;
+    body.truncate(4096);
+    let problem: Problem = json::from_slice(&body).unwrap_or_default();
+    let message = problem
+        .errors
+        .first()
+        .map(|first| format!(": {:.300}", first.message));
+    Err(RegistryError::Status {
+        status,
+        message: message.unwrap_or_default(),
+    })
+}
+
+pub(super) async fn document(response: Response) -> Result<Vec<u8>, RegistryError> {
+    let mut body = Body { response, skip: 0 };
+    let mut bytes = Vec::new();
+    while body.read(&mut bytes, MAX_DOCUMENT as usize + 1).await? {
+        if bytes.len() as u64 > MAX_DOCUMENT {
+            return Err(RegistryError::TooLong);
+        }
+    }
+    Ok(bytes)
+}
+
+pub(crate) struct Body {
+    response: Response,
+    /// Bytes that the caller has already: a registry that knows no ranges begins again.
+    skip: u64,
+}
+
+impl Body {
+    pub(super) fn new(response: Response, offset: u64) -> Result<Self, RegistryError> {
+        let range = response
+            .headers()
+            .get(CONTENT_RANGE)
+            .and_then(|value| value.to_str().ok());
+        let stated = range.and_then(|range| {
+            range
+                .strip_prefix("bytes ")?
+                .split('-')
+                .next()?
+                .parse()
+                .ok()
+        });
+        let is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
+        let start = stated.unwrap_or(if is_partial { offset } else { 0 });
+        let skip = offset.checked_sub(start).ok_or(RegistryError::Range)?;
+        Ok(Self { response, skip })
+    }
+
+    /// Appends until `into` has `enough`, or for a moment after the first bytes. False at the end. Bytes stay in `into` after an error.
+    pub async fn read(&mut self, into: &mut Vec<u8>, enough: usize) -> Result<bool, RegistryError> {
+        let before = into.len();
+        let deadline = tokio::time::Instant::now() + FLUSH;
+        while into.len() < enough {
+            let next = self.response.chunk();
+            let chunk = if into.len() == before {
+                next.await
+            } else {
+                match tokio::time::timeout_at(deadline, next).await {
+                    Ok(chunk) => chunk,
+                    Err(_) => break,
+                }
+            };
+            let Some(chunk) = chunk? else {
+                return Ok(false);
+            };
+            let skipped = self.skip.min(chunk.len() as u64);
+            self.skip -= skipped;
+            into.extend_from_slice(&chunk[skipped as usize..]);
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,153 @@
+//! Answers a Bearer challenge: Docker's token authentication by GET, or its OAuth2 form by POST.
+
+use std::collections::BTreeSet;
+
+use reqwest::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
+use reqwest::{Client, Response};
+use serde::Deserialize;
+
+use super::response::{RegistryError, document, successful};
+use crate::credentials::Login;
+use crate::json;
+
+pub(super) struct Challenge {
+    realm: String,
+    service: Option<String>,
+    scope: Option<String>,
+    /// The challenge came over HTTPS.
+    is_secure: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Granted {
+    token: String,
+    access_token: String,
+}
+
+impl Challenge {
+    pub fn of(refusal: &Response) -> Option<Self> {
+        let headers = refusal.headers().get_all(WWW_AUTHENTICATE).iter();
+        let mut challenges = headers
+            .filter_map(|header| header.to_str().ok())
+            .flat_map(http_auth::ChallengeParser::new)
+            .flatten();
+        let bearer =
+            challenges.find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer"))?;
+        let parameter = |name: &str| {
+            let (_, value) = bearer
+                .params
+                .iter()
+                .find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+            Some(value.to_unescaped())
+        };
+        Some(Self {
+            realm: parameter("realm")?,
+            service: parameter("service"),
+            scope: parameter("scope"),
+            is_secure: refusal.url().scheme() == "https",
+        })
+    }
+
+    pub async fn token(
+        &self,
+        client: &Client,
+        repository: Option<&str>,
+        login: Option<&Login>,
+    ) -> Result<String, RegistryError> {
+        let token = self.request(client, repository, login).await;
+        token.map_err(|error| RegistryError::Token(Box::new(error)))
+    }
+
+    async fn request(
+        &self,
+        client: &Client,
+        repository: Option<&str>,
+        login: Option<&Login>,
+    ) -> Result<String, RegistryError> {
+        if login.is_some()
+            && self.is_secure
+            && !self.realm.to_ascii_lowercase().starts_with("https://")
+        {
+            return Err(RegistryError::PlainRealm(self.realm.clone()));
+        }
+        let mut scopes: BTreeSet<String> = self
+            .scope
+            .iter()
+            .flat_map(|scope| scope.split_whitespace())
+            .map(String::from)
+            .collect();
+        scopes.extend(repository.map(|name| format!("repository:{name}:pull")));
+        let mut query = Vec::from_iter(self.service.iter().map(|service| ("service", service)));
+        query.extend(scopes.iter().map(|scope| ("scope", scope)));
+        let get = || {
+            let request = client.get(&self.realm).query(&query);
+            match login {
+                Some(login) => request.basic_auth(&login.username, Some(&login.password)),
+                None => request,
+            }
+        };
+        let response = match login {
+            Some(login) if login.username.is_empty() => self.post(client, &scopes, login).await?,
+            _ => caravel_http::send(get).await?,
+        };
+        let response = match login {
+            // The service may know only one of the two forms. If both fail, the first has the better message.
+            Some(login) if matches!(response.status().as_u16(), 400 | 401 | 404 | 405) => {
+                let other = if login.username.is_empty() {
+                    caravel_http::send(get).await?
+                } else {
+                    self.post(client, &scopes, login).await?
+                };
+                if other.status().is_success() {
+                    other
+                } else {
+                    response
+                }
+            }
+            _ => response,
+        };
+        let granted: Granted =
+            json::from_slice(&document(successful(response).await?).await?).unwrap_or_default();
+        [granted.access_token, granted.token]
+            .into_iter()
+            .find(|token| !token.is_empty())
+            .ok_or(RegistryError::NoToken)
+    }
+
+    async fn post(
+        &self,
+        client: &Client,
+        scopes: &BTreeSet<String>,
+        login: &Login,
+    ) -> reqwest::Result<Response> {
+        let scope = Vec::from_iter(scopes.iter().map(String::as_str)).join(" ");
+        let mut fields = vec![
+            ("client_id", "caravel"),
+            ("service", self.service.as_deref().unwrap_or_default()),
+            ("scope", &scope),
+        ];
+        if login.username.is_empty() {
+            fields.extend([
+                ("grant_type", "refresh_token"),
+                ("refresh_token", &login.password),
+            ]);
+        } else {
+            fields.extend([
+                ("grant_type", "password"),
+                ("username", &login.username),
+                ("password", &login.password),
+            ]);
+        }
+        let form = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(fields)
+            .finish();
+        caravel_http::send(|| {
+            client
+                .post(&self.realm)
+                .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+                .body(form.clone())
+        })
+        .await
+    }
+}

@@ -1,0 +1,60 @@
+//! Resolves paths as if a layer's root were `/`: neither `..` nor a symlink leads above it.
+
+use std::ffi::OsString;
+use std::io;
+use std::path::{Component, Path, PathBuf};
+
+use rustix::io::Errno;
+
+/// Components that one path may have, those of its symlinks included. This also ends a loop.
+const MAX_STEPS: usize = 4096;
+
+/// Without `.`, `..` and a leading `/`, by the text alone.
+pub(crate) fn clean(path: &Path) -> PathBuf {
+    let mut cleaned = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => cleaned.push(name),
+            Component::ParentDir => _ = cleaned.pop(),
+            _ => {}
+        }
+    }
+    cleaned
+}
+
+/// The relative path that `written` leads to, free of symlinks. It need not exist. `read_link` is given such paths only.
+pub(crate) fn resolve(
+    written: &Path,
+    read_link: impl Fn(&Path) -> io::Result<PathBuf>,
+) -> io::Result<PathBuf> {
+    let reversed = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
+    let mut pending = reversed(written);
+    let mut resolved = PathBuf::new();
+    for _ in 0..MAX_STEPS {
+        let Some(name) = pending.pop() else {
+            return Ok(resolved);
+        };
+        match name.as_encoded_bytes() {
+            b"/" => resolved.clear(),
+            b"." => {}
+            b".." => _ = resolved.pop(),
+            _ => {
+                resolved.push(name);
+                match read_link(&resolved) {
+                    Ok(target) => {
+                        resolved.pop();
+                        pending.extend(reversed(&target));
+                    }
+                    Err(error) => match Errno::from_io_error(&error) {
+                        Some(Errno::INVAL | Errno::NOENT | Errno::NOTDIR) => {}
+                        _ => return Err(error),
+                    },
+                }
+                if pending.len() > MAX_STEPS {
+                    break;
+                }
+            }
+        }
+    }
+    Err(Errno::LOOP.into())
+}

@@ -1,0 +1,16 @@
+//! The settings of an image store that last as long as its process.
+
+use std::path::PathBuf;
+
+use crate::credentials::provider::Providers;
+use crate::layer::Limits;
+
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    pub limits: Limits,
+    /// A registry that has mirrors is not tried itself.
+    pub disable_default_endpoint: bool,
+    pub providers: Providers,
+    /// Candidates for the node-wide Docker configuration. The first that can be read is used.
+    pub docker_configs: Vec<PathBuf>,
+}

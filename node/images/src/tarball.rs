@@ -1,0 +1,148 @@
+//! A streaming tar reader that accepts what Go's `archive/tar` accepts: V7, ustar, pax, GNU and star, with sparse files.
+//!
+//! Builders are tested against Go's reader, and the `tar` crate differs from it: it splits pax records at newlines, and trusts
+//! the size field of entries that have no content. Memory does not depend on the archive's size.
+
+mod header;
+mod pax;
+mod sparse;
+
+use std::io::{self, BufRead, Read};
+
+use header::{BLOCK, Block, MAX_METADATA, invalid};
+pub(crate) use header::{Extent, Header, Kind};
+use pax::Records;
+
+/// Reading yields the stored bytes of the current entry.
+pub(crate) struct Reader<R> {
+    input: R,
+    unread: u64,
+    padding: u64,
+}
+
+impl<R: BufRead> Reader<R> {
+    pub fn new(input: R) -> Self {
+        Self {
+            input,
+            unread: 0,
+            padding: 0,
+        }
+    }
+
+    /// Skips the rest of the current entry. The end marker and the last entry's padding may be missing.
+    pub fn next_header(&mut self) -> io::Result<Option<Header>> {
+        let mut records = Records::default();
+        let mut long_name = Vec::new();
+        let mut long_link = Vec::new();
+        loop {
+            let Some(block) = self.next_block()? else {
+                return Ok(None);
+            };
+            let mut header = block.parse()?;
+            self.expect(header.size);
+            match block.type_flag() {
+                b'x' => records = Records::parse(&self.metadata()?)?,
+                b'g' => {}
+                b'L' => long_name = header::text(&self.metadata()?).to_vec(),
+                b'K' => long_link = header::text(&self.metadata()?).to_vec(),
+                flag => {
+                    records.apply(&mut header)?;
+                    if !long_name.is_empty() {
+                        header.name = long_name;
+                    }
+                    if !long_link.is_empty() {
+                        header.link = long_link;
+                    }
+                    // V7 has no type for directories.
+                    if flag == 0 && header.name.ends_with(b"/") {
+                        header.kind = Kind::Directory;
+                    }
+                    if !matches!(header.kind, Kind::File | Kind::Other(_)) {
+                        header.size = 0;
+                    }
+                    self.expect(header.size);
+                    let map = match flag {
+                        b'S' => Some(sparse::gnu_map(&block, &mut self.input)?),
+                        _ => sparse::pax_map(&records, self)?,
+                    };
+                    if let Some(map) = map {
+                        map.apply(self.unread, &mut header)?;
+                    }
+                    return Ok(Some(header));
+                }
+            }
+        }
+    }
+
+    fn expect(&mut self, size: u64) {
+        self.unread = size;
+        self.padding = size.wrapping_neg() % BLOCK as u64;
+    }
+
+    fn next_block(&mut self) -> io::Result<Option<Block>> {
+        while let skipped @ 1.. = self.fill_buf()?.len() {
+            self.consume(skipped);
+        }
+        let padding = std::mem::take(&mut self.padding);
+        self.input
+            .read_exact(&mut [0; BLOCK][..padding as usize])
+            .or_else(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => Ok(()),
+                _ => Err(error),
+            })?;
+        if self.input.fill_buf()?.is_empty() {
+            return Ok(None);
+        }
+        let mut block = Block([0; BLOCK]);
+        self.input.read_exact(&mut block.0)?;
+        Ok(Some(block).filter(|block| block.0 != [0; BLOCK]))
+    }
+
+    fn metadata(&mut self) -> io::Result<Vec<u8>> {
+        if self.unread > MAX_METADATA {
+            return Err(invalid("an extended header is longer than 1 MiB"));
+        }
+        let mut bytes = Vec::new();
+        self.read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+}
+
+impl<R: BufRead> BufRead for Reader<R> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.unread == 0 {
+            return Ok(&[]);
+        }
+        let available = self.input.fill_buf()?;
+        if available.is_empty() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(&available[..self.unread.min(available.len() as u64) as usize])
+    }
+
+    fn consume(&mut self, amount: usize) {
+        self.unread -= amount as u64;
+        self.input.consume(amount);
+    }
+}
+
+impl<R: BufRead> Read for Reader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.fill_buf()?.read(buffer)?;
+        self.consume(read);
+        Ok(read)
+    }
+}
+
+/// The number of entries in an uncompressed tar archive. Reads every header and creates nothing.
+pub fn count_entries(archive: &[u8]) -> io::Result<usize> {
+    let mut reader = Reader::new(archive);
+    let mut count = 0;
+    while reader.next_header()?.is_some() {
+        count += 1;
+    }
+    Ok(count)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,118 @@
+//! The maps of sparse files: GNU tar's own format, and versions 0.0, 0.1 and 1.0 of its pax format, which bsdtar writes too.
+
+use std::io::{self, Read};
+
+use super::header::{self, BLOCK, Block, Extent, Header, MAX_METADATA, invalid};
+use super::pax::{Records, decimal};
+
+pub(super) struct Map {
+    name: Option<Vec<u8>>,
+    size: u64,
+    /// Offsets and lengths in turn.
+    numbers: Vec<u64>,
+}
+
+impl Map {
+    /// `stored`: the bytes of content that follow in the archive.
+    pub fn apply(self, stored: u64, header: &mut Header) -> io::Result<()> {
+        let inconsistent = || invalid("a sparse map does not fit its file");
+        let mut extents = Vec::new();
+        let mut end = 0;
+        for pair in self.numbers.chunks(2) {
+            let &[offset, length] = pair else {
+                return Err(inconsistent());
+            };
+            let next_end = offset
+                .checked_add(length)
+                .filter(|next| offset >= end && *next <= self.size);
+            end = next_end.ok_or_else(inconsistent)?;
+            extents.push(Extent { offset, length });
+        }
+        if extents.iter().map(|extent| extent.length).sum::<u64>() != stored {
+            return Err(inconsistent());
+        }
+        if let Some(name) = self.name {
+            header.name = name;
+        }
+        header.size = self.size;
+        header.extents = Some(extents);
+        Ok(())
+    }
+}
+
+/// The header has room for four extents. Further blocks follow it, outside the entry's size.
+pub(super) fn gnu_map(block: &Block, archive: &mut impl Read) -> io::Result<Map> {
+    let mut numbers = Vec::new();
+    let mut table = block.0[386..483].to_vec();
+    for _ in 0..MAX_METADATA / BLOCK as u64 {
+        for extent in table.chunks_exact(24).take_while(|extent| extent[0] != 0) {
+            numbers.extend([header::size(&extent[..12])?, header::size(&extent[12..])?]);
+        }
+        if table[table.len() / 24 * 24] == 0 {
+            let size = header::size(&block.0[483..495])?;
+            return Ok(Map {
+                name: None,
+                size,
+                numbers,
+            });
+        }
+        table.resize(BLOCK, 0);
+        archive.read_exact(&mut table)?;
+    }
+    Err(too_long())
+}
+
+pub(super) fn pax_map(records: &Records, content: &mut impl Read) -> io::Result<Option<Map>> {
+    let Some(size) = records
+        .get("GNU.sparse.size")
+        .or(records.get("GNU.sparse.realsize"))
+    else {
+        return Ok(None);
+    };
+    let numbers = if records.get("GNU.sparse.major") == Some(b"1") {
+        leading_map(content)?
+    } else if let Some(list) = records.get("GNU.sparse.map") {
+        list.split(|byte| *byte == b',')
+            .map(decimal)
+            .collect::<io::Result<_>>()?
+    } else {
+        let pairs = records
+            .iter()
+            .filter(|(key, _)| matches!(*key, b"GNU.sparse.offset" | b"GNU.sparse.numbytes"));
+        pairs
+            .map(|(_, value)| decimal(value))
+            .collect::<io::Result<_>>()?
+    };
+    let name = records.get("GNU.sparse.name").map(<[u8]>::to_vec);
+    Ok(Some(Map {
+        name,
+        size: decimal(size)?,
+        numbers,
+    }))
+}
+
+/// Version 1.0: the content starts with whole blocks of lines, the first of which counts the extents.
+fn leading_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
+    let mut numbers: Vec<u64> = Vec::new();
+    let mut line = Vec::new();
+    for _ in 0..MAX_METADATA / BLOCK as u64 {
+        let mut block = [0; BLOCK];
+        content.read_exact(&mut block)?;
+        for byte in block {
+            if byte != b'\n' {
+                line.push(byte);
+                continue;
+            }
+            numbers.push(decimal(&line)?);
+            line.clear();
+            if numbers[0].saturating_mul(2) == numbers.len() as u64 - 1 {
+                return Ok(numbers.split_off(1));
+            }
+        }
+    }
+    Err(too_long())
+}
+
+fn too_long() -> io::Error {
+    invalid("a sparse map is longer than 1 MiB")
+}

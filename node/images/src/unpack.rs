@@ -1,0 +1,251 @@
+//! Turns verified blobs into layer directories, and those into an image of the store. See docs/adr/032-*.
+//!
+//! A layer is first staged under a name that holds the boot's ID. One `syncfs` for the whole image precedes the final names, so a
+//! layer under its final name is complete also after a power cut, and a staged one outlives a killed process.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
+
+use crate::blobs::Hashing;
+use crate::compression::{BUFFER, Window, decompressed, needs_larger_window};
+use crate::image::Image;
+use crate::layer::{self, LayerError};
+use crate::manifest::Descriptor;
+use crate::scratch::Scratch;
+use crate::store::{ImageStore, Inner, Lease, StoreError};
+use crate::tasks::{blocking, lock};
+
+/// Layers of one image that are downloaded or unpacked at a time.
+pub(crate) const PARALLEL_LAYERS: usize = 4;
+/// Bytes of a layer between two checks of the free space.
+const CHECK_SPACE: usize = 16 << 20;
+
+pub(crate) static STAGED: LazyLock<String> = LazyLock::new(|| {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    let boot = boot.unwrap_or_else(|_| jiff::Timestamp::now().as_nanosecond().to_string());
+    format!(".staged-{}-", boot.trim())
+});
+
+/// Only one layer at a time may take up to 512 MiB.
+static LARGEST_WINDOW: Mutex<()> = Mutex::new(());
+
+impl ImageStore {
+    pub(crate) async fn lease(&self) -> Result<Lease, StoreError> {
+        let store = self.clone();
+        blocking(move || store.inner.using()).await
+    }
+
+    /// The distinct layers of a stored manifest with their diff IDs, largest first, which shortens the tail of parallel work.
+    pub(crate) async fn layers_of(
+        &self,
+        manifest: &str,
+    ) -> Result<Vec<(Descriptor, String)>, StoreError> {
+        let store = self.clone();
+        let manifest = manifest.to_owned();
+        let (document, config) = blocking(move || store.inner.documents(&manifest)).await?;
+        let mut layers = document.layers(&config).unwrap_or_default();
+        let mut seen = std::collections::BTreeSet::new();
+        layers.retain(|(_, diff)| seen.insert(*diff));
+        layers.sort_by_key(|(blob, _)| std::cmp::Reverse(blob.size));
+        Ok(layers
+            .into_iter()
+            .map(|(blob, diff)| (blob.clone(), diff.to_owned()))
+            .collect())
+    }
+
+    /// Stages the layer `diff` from `file`, which has the digest `blob`. The work stops when the future is dropped.
+    pub(crate) async fn unpack(
+        &self,
+        file: PathBuf,
+        blob: String,
+        diff: String,
+        lease: &Lease,
+    ) -> Result<(), StoreError> {
+        let permit = self.inner.unpacks.clone().acquire_owned().await;
+        let caller = Arc::new(());
+        let job = Job {
+            store: self.clone(),
+            file,
+            blob,
+            diff,
+            caller: Arc::downgrade(&caller),
+            _lease: lease.clone(),
+        };
+        blocking(move || {
+            let _permit = permit;
+            match job.run(Window::Usual) {
+                Err(StoreError::Layer {
+                    source: LayerError::Read(source) | LayerError::Create { source, .. },
+                    ..
+                }) if needs_larger_window(&source) => {
+                    let _alone = lock(&LARGEST_WINDOW);
+                    job.run(Window::Largest)
+                }
+                result => result,
+            }
+        })
+        .await
+    }
+
+    /// Makes the image of `manifest`, whose layers are all staged or present, usable under `references`.
+    pub(crate) async fn commit(
+        &self,
+        manifest: String,
+        references: Vec<String>,
+        proofs: Vec<String>,
+        lease: &Lease,
+    ) -> Result<Image, StoreError> {
+        let store = self.clone();
+        let lease = lease.clone();
+        blocking(move || {
+            let _lease = lease;
+            let store = &store.inner;
+            if !store
+                .index()?
+                .references
+                .values()
+                .any(|known| *known == manifest)
+            {
+                store.publish_layers(&manifest)?;
+            }
+            store.change(|index| index.add(&manifest, &references, &proofs))?;
+            store.index()?;
+            store.image(&manifest)
+        })
+        .await
+    }
+}
+
+impl Inner {
+    /// Staged or final.
+    pub(crate) fn has_layer(&self, diff: &str) -> Result<bool, StoreError> {
+        let path = self.layer(diff)?;
+        // In this order, since another process may rename it in between.
+        Ok(staged(&path).exists() || path.exists())
+    }
+
+    fn scratch(&self) -> io::Result<(Scratch, PathBuf)> {
+        let work = tempfile::Builder::new()
+            .prefix(".unpack-")
+            .tempdir_in(self.layers())?;
+        let work = Scratch(work.keep());
+        let root = work.0.join("root");
+        fs::create_dir(&root)?;
+        Ok((work, root))
+    }
+
+    fn publish_layers(&self, manifest: &str) -> Result<(), StoreError> {
+        let (_, config) = self.documents(manifest)?;
+        let layers = config.rootfs.diff_ids.iter().map(|diff| self.layer(diff));
+        let layers: Vec<PathBuf> = layers.collect::<Result<_, _>>()?;
+        let top = self.layer(manifest)?;
+        let sync = || io::Result::Ok(rustix::fs::syncfs(File::open(self.layers())?)?);
+        let publish = || {
+            if !layers.iter().all(|layer| layer.exists()) {
+                sync()?;
+            }
+            for layer in &layers {
+                rename(&staged(layer), layer)?;
+            }
+            let (_work, root) = self.scratch()?;
+            if !top.exists() && crate::implied::restore(&layers, &root)? {
+                sync()?;
+                rename(&root, &top)?;
+            }
+            // The index must not reach the disk before these names.
+            File::open(self.layers())?.sync_all()
+        };
+        publish().map_err(|source| StoreError::Io {
+            operation: "add layers to",
+            path: self.layers(),
+            source,
+        })
+    }
+}
+
+fn staged(layer: &Path) -> PathBuf {
+    let name = layer.file_name().unwrap_or_default().to_string_lossy();
+    layer.with_file_name(format!("{}{name}", *STAGED))
+}
+
+/// Does nothing if `to` exists: another pull was faster, and containers may be using its directory.
+fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    if to.exists() {
+        return Ok(());
+    }
+    fs::rename(from, to).or_else(|error| if to.exists() { Ok(()) } else { Err(error) })
+}
+
+struct Job {
+    store: ImageStore,
+    file: PathBuf,
+    blob: String,
+    diff: String,
+    caller: Weak<()>,
+    _lease: Lease,
+}
+
+impl Job {
+    fn run(&self, window: Window) -> Result<(), StoreError> {
+        let store = &self.store.inner;
+        if store.has_layer(&self.diff)? {
+            return Ok(());
+        }
+        let failed = |source| StoreError::Io {
+            operation: "unpack",
+            path: self.file.clone(),
+            source,
+        };
+        let (_work, root) = store.scratch().map_err(failed)?;
+        let content = File::open(&self.file)
+            .and_then(|file| decompressed(file, window))
+            .map_err(failed)?;
+        let guarded = Guarded {
+            content,
+            root: &root,
+            caller: &self.caller,
+            unchecked: 0,
+        };
+        let mut tar = BufReader::with_capacity(BUFFER, Hashing::new(guarded));
+        layer::unpack(&mut tar, &root, store.settings.limits).map_err(|source| {
+            StoreError::Layer {
+                digest: self.blob.clone(),
+                source,
+            }
+        })?;
+        let actual = tar.into_inner().digest();
+        if actual != self.diff {
+            return Err(StoreError::WrongDiff {
+                digest: self.blob.clone(),
+                expected: self.diff.clone(),
+                actual,
+            });
+        }
+        rename(&root, &staged(&store.layer(&self.diff)?)).map_err(failed)
+    }
+}
+
+/// Fails when nobody waits for the layer any more, or before it fills the disk.
+struct Guarded<'a, R> {
+    content: R,
+    root: &'a Path,
+    caller: &'a Weak<()>,
+    unchecked: usize,
+}
+
+impl<R: Read> Read for Guarded<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.caller.strong_count() == 0 {
+            return Err(io::Error::other("cancelled"));
+        }
+        if self.unchecked >= CHECK_SPACE {
+            self.unchecked = 0;
+            crate::space::check(&File::open(self.root)?)?;
+        }
+        let read = self.content.read(buffer)?;
+        self.unchecked += read;
+        Ok(read)
+    }
+}
