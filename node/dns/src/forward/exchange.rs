@@ -96,7 +96,11 @@ async fn send(
 ) -> io::Result<(Message, usize)> {
     match transport {
         Transport::Udp => over_udp(query, to).await,
-        Transport::Tcp => over_tcp(query, to).await,
+        Transport::Tcp => match over_tcp(query, to).await {
+            // Many home routers serve only UDP.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => over_udp(query, to).await,
+            received => received,
+        },
     }
 }
 
