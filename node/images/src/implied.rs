@@ -78,7 +78,12 @@ pub(crate) fn restore(layers: &[PathBuf], top: &Path) -> io::Result<bool> {
                 has_whiteout |= kind.is_char_device() && entry.metadata()?.rdev() == 0;
             }
             // overlayfs lists the whiteouts of a directory that only one layer has.
-            let shows_whiteout = level == 0 && has_whiteout && path.parent().is_some();
+            let is_alone = || {
+                !layers[..level]
+                    .iter()
+                    .any(|lower| is_directory(&lower.join(&path)))
+            };
+            let shows_whiteout = has_whiteout && path.parent().is_some() && is_alone();
             let is_wrong = level > 0
                 && inherits(&directory)
                 && intended(up_to_here, &path)? != Attributes::of(&directory)?;

@@ -76,7 +76,6 @@ fn entries(
     };
     let mut unpacker = Unpacker {
         root: Root::open(root).map_err(failed)?,
-        has_left_out_devices: false,
     };
     let mut count = 0;
     while let Some(header) = reader.next_header().map_err(LayerError::Read)? {
@@ -94,7 +93,6 @@ fn entries(
 
 struct Unpacker {
     root: Root,
-    has_left_out_devices: bool,
 }
 
 impl Unpacker {
@@ -132,17 +130,14 @@ impl Unpacker {
             if existing.is_some() {
                 caravel_tree::remove_at(at, name)?;
             }
-            if !create(at, name, header, content)? {
-                self.has_left_out_devices = true;
-                return Ok(());
-            }
+            create(at, name, header, content)?;
         }
         set_metadata(at, name, header, || {
             self.root.absolute(&parent.path.join(name))
         })
     }
 
-    /// False if the link is left out: its target is outside the layer, or was left out itself.
+    /// False if the link is left out: its target is outside the layer.
     fn hard_link(&self, at: BorrowedFd<'_>, path: &Path, header: &Header) -> io::Result<bool> {
         let written = Path::new(OsStr::from_bytes(&header.link));
         let (Some(directory), Some(target_name)) = (written.parent(), written.file_name()) else {
@@ -159,7 +154,7 @@ impl Unpacker {
         let leads_outside = written.starts_with("..") || target != clean(written);
         match fs::linkat(self.root.fd(), &target, at, name, AtFlags::empty()) {
             Ok(()) => Ok(true),
-            Err(Errno::NOENT) if leads_outside || self.has_left_out_devices => Ok(false),
+            Err(Errno::NOENT) if leads_outside => Ok(false),
             Err(Errno::NOENT) => Err(io::Error::other(format!(
                 "its hard link target {target:?} is not in the same layer"
             ))),
@@ -193,13 +188,12 @@ fn whiteout(at: BorrowedFd<'_>, hidden: &[u8]) -> io::Result<()> {
     }
 }
 
-/// False for a device that is left out.
 fn create(
     at: BorrowedFd<'_>,
     name: &OsStr,
     header: &Header,
     content: &mut impl BufRead,
-) -> io::Result<bool> {
+) -> io::Result<()> {
     let mode = Mode::from_raw_mode(header.mode & 0o777);
     match (header.kind, header.device) {
         (Kind::Directory, _) => fs::mkdirat(at, name, mode)?,
@@ -213,19 +207,23 @@ fn create(
         }
         (Kind::Symlink, _) => fs::symlinkat(OsStr::from_bytes(&header.link), at, name)?,
         (Kind::Fifo, _) => fs::mknodat(at, name, FileType::Fifo, mode, 0)?,
-        // A whiteout; null, zero, full, random, urandom; tty, console, ptmx.
-        (Kind::CharDevice, (0, 0) | (1, 3 | 5 | 7 | 8 | 9) | (5, 0..=2)) => {
+        // null, zero, full, random, urandom; tty, console, ptmx.
+        (Kind::CharDevice, (1, 3 | 5 | 7 | 8 | 9) | (5, 0..=2)) => {
             let device = fs::makedev(header.device.0 as u32, header.device.1 as u32);
             fs::mknodat(at, name, FileType::CharacterDevice, mode, device)?;
         }
-        (Kind::CharDevice | Kind::BlockDevice | Kind::HardLink, _) => return Ok(false),
+        // Any other device is left out, but still hides what the lower layers have there.
+        (Kind::CharDevice | Kind::BlockDevice, _) => {
+            fs::mknodat(at, name, FileType::CharacterDevice, mode, 0)?
+        }
+        (Kind::HardLink, _) => unreachable!("a hard link is not a new file"),
         (Kind::Other(flag), _) => {
             return Err(io::Error::other(format!(
                 "unhandled tar header type {flag}"
             )));
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 /// The owner comes first, since changing it clears set-ID bits and capabilities. The mode follows the ACL, whose mask it sets.

@@ -150,7 +150,7 @@ fn whiteouts_become_overlays_own() {
     );
 }
 
-/// Every path below `root`, with `/` after a directory, `@` after a symlink and `%` after a device.
+/// Every path below `root`, with `/` after a directory, `@` after a symlink, `-` after a whiteout and `%` after a device.
 fn listing(root: &Path) -> String {
     let mut found = Vec::new();
     let mut pending = vec![root.to_owned()];
@@ -161,6 +161,10 @@ fn listing(root: &Path) -> String {
             let marks = [
                 (kind.is_dir(), "/"),
                 (kind.is_symlink(), "@"),
+                (
+                    kind.is_char_device() && entry.metadata().unwrap().rdev() == 0,
+                    "-",
+                ),
                 (kind.is_char_device(), "%"),
             ];
             let mark = marks
@@ -190,16 +194,19 @@ fn paths_stay_inside_and_what_is_unsafe_is_left_out() {
         (vec![Sym("a", "../.."), file("a/b")], "a@ b"),
         (
             vec![Sym("a/b", "c"), file("a/b/.wh.d")],
-            "a/ a/b@ a/c/ a/c/d%",
+            "a/ a/b@ a/c/ a/c/d-",
         ),
         (vec![Hard("a", "../../etc/passwd")], ""),
         (vec![Sym("a", "/etc"), Hard("b", "a/passwd")], "a@"),
-        (vec![Dev("a", EntryType::Char, 0, 0)], "a%"),
+        (vec![Dev("a", EntryType::Char, 0, 0)], "a-"),
         (
             vec![Dev("a", EntryType::Char, 1, 3), Hard("b", "a")],
             "a% b%",
         ),
-        (vec![Dev("a", EntryType::Block, 8, 0), Hard("b", "a")], ""),
+        (
+            vec![Dev("a", EntryType::Block, 8, 0), Hard("b", "a")],
+            "a- b-",
+        ),
         (vec![file("a/.wh...")], "a/"),
         (vec![file("a/b"), file("a")], "a"),
         (vec![file("a"), Hard("a", "a")], "a"),
@@ -338,6 +345,7 @@ fn implied_directories_take_the_mode_of_the_lower_layers() {
         (vec![vec![file("a/x")], vec![file("a/b/y")]], "a/"),
         (vec![vec![file("link/x")]], "link/"),
         (vec![vec![Dir("a"), file("a/x")]], ""),
+        (vec![vec![Dir("a"), file("a/.wh.x")]], ""),
         (vec![vec![file("a/x"), Dir("a")]], ""),
         (vec![vec![file("a/x")], vec![file(".wh.a")]], ""),
         (vec![vec![file(".wh.a")], vec![file("a/x")]], ""),
@@ -427,5 +435,5 @@ fn a_directory_that_is_deleted_and_made_anew_hides_the_old_one_and_devices_are_l
         assert!(xattr::get(root.join(name), OPAQUE).unwrap().is_some());
         assert!(root.join(name).join("new").exists());
     }
-    assert_eq!(std::fs::read_dir(root).unwrap().count(), 2);
+    assert_eq!(listing(&root), "a/ a/new b/ b/new disk- mem-");
 }
