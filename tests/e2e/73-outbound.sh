@@ -4,12 +4,12 @@
 # tags: own-lab
 [[ -n ${ALONE:-} ]] || ALONE=1 exec unshare --net bash "$0"
 source "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
-ip link set lo up && ip address add 192.0.2.1/32 dev lo
+ip link set lo up && ip address add 192.0.2.1/24 dev lo
 work=$(mktemp -d)
 trap '(($? == 0)) || tail -n 20 "$work"/*.log; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=hook \
-  -addext subjectAltName=DNS:hook.test,IP:192.0.2.1 -keyout "$work/tls.key" -out "$work/tls.crt" 2> /dev/null
+  -addext subjectAltName=DNS:hook.test,IP:192.0.2.1,IP:192.0.2.2 -keyout "$work/tls.key" -out "$work/tls.crt" 2> /dev/null
 python3 -B "$(dirname "$0")/forward_proxy.py" "$work"/tls.{crt,key} 2> "$work/proxy.log" &
 eventually 30 curl --silent --noproxy '*' http://127.0.0.1:3128/
 cat > "$work/config.yaml" << END
@@ -29,7 +29,7 @@ eventually 60 test -s "$KUBECONFIG"
 eventually 60 kubectl get namespace default
 
 echo '{"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": "a"}}' > "$work/role.yaml"
-for host in hook.test 192.0.2.1; do
+for host in hook.test 192.0.2.1 192.0.2.2; do
   kubectl apply -f - << END
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
@@ -44,7 +44,7 @@ END
   eventually 30 shows "Warning: $host:8443 saw rules=None" kubectl create --dry-run=server -f "$work/role.yaml"
 done
 has "$(< "$work/proxy.log")" '"CONNECT 192.0.2.1:8443 HTTP/1.1" 403'
-ok 'a webhook is called through the proxy, or directly if the proxy refuses'
+ok 'a webhook is called through the proxy, or directly if the proxy refuses or breaks the tunnel'
 
 proxied() { grep "$1" "$work/proxy.log"; }
 eventually 60 proxied 'GET http://s3.test/backups'

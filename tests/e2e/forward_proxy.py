@@ -37,10 +37,12 @@ class Proxy(Handler):
         self.respond('{"status": "success", "data": []}')
 
     def do_CONNECT(self):
-        if ".test:" not in self.path:
+        if self.path.startswith("192.0.2.1:"):
             return self.send_error(403)
         self.send_response(200)
         self.end_headers()
+        if ".test:" not in self.path:
+            return None
         with socket.create_connection(("127.0.0.1", 8443)) as backend:
             peers = {self.connection: backend, backend: self.connection}
             while True:

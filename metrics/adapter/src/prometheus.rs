@@ -38,9 +38,9 @@ pub struct PrometheusConfig {
 pub enum PrometheusError {
     #[error("--prometheus-url {0:?} is no address such as http://prometheus:9090")]
     Url(String),
-    #[error("read {0}: {1}")]
+    #[error("read {0}")]
     File(PathBuf, #[source] std::io::Error),
-    #[error("--prometheus-ca-file: {0}")]
+    #[error("read --prometheus-ca-file")]
     Tls(#[from] caravel_http::TlsError),
     #[error("ask Prometheus: {0}")]
     Asked(String),

@@ -1,7 +1,7 @@
 //! Opens a connection for callers that speak TLS and HTTP themselves, through the proxy if there is one.
 //!
 //! Webhooks, OIDC providers and Prometheus are often on the local network and missing from `NO_PROXY`. They are therefore also tried
-//! directly when the proxy refuses or is slow: setting a proxy for image pulls must not stop admission or sign-in.
+//! directly when the proxy fails or is slow: setting a proxy for image pulls must not stop admission or sign-in.
 
 use std::io;
 use std::pin::pin;
@@ -31,21 +31,25 @@ pub enum Route {
     Direct,
 }
 
-/// A connection to `host:port`, for HTTPS.
+/// A connection to `host:port` on which `handshake` has succeeded. A proxy that accepts the tunnel may still break or inspect it.
 ///
 /// # Errors
 /// The proxy's failure, if there is a proxy and neither route works.
-pub async fn connect(authority: &str) -> io::Result<Box<dyn Stream>> {
+pub async fn connect<T, F>(
+    authority: &str,
+    handshake: impl Fn(Box<dyn Stream>) -> F,
+) -> io::Result<T>
+where
+    F: Future<Output = io::Result<T>>,
+{
     let url = Url::parse(&format!("https://{authority}")).map_err(io::Error::other)?;
+    let direct = Box::pin(async { handshake(connect_directly(authority).await?).await });
     let Some(proxy) = Proxies::of_process().select(&url) else {
-        return connect_directly(authority).await;
+        return direct.await;
     };
     let target: Uri = url.as_str().parse().map_err(io::Error::other)?;
-    let routes = proxy_or_direct(
-        Box::pin(tunnel(proxy, &target)),
-        connect_directly(authority),
-    );
-    let (route, stream) = routes.await?;
+    let proxied = Box::pin(async { handshake(tunnel(proxy, &target).await?).await });
+    let (route, stream) = proxy_or_direct(proxied, direct).await?;
     if route == Route::Direct {
         tracing::debug!(authority, "connected without the proxy");
     }
@@ -94,7 +98,10 @@ pub async fn connect_directly(authority: &str) -> io::Result<Box<dyn Stream>> {
         .map_err(io::Error::other)?;
     match connector().oneshot(target).await {
         Ok(stream) => Ok(Box::new(stream.into_inner())),
-        Err(error) => Err(io::Error::other(describe(&error))),
+        Err(error) => Err(io::Error::other(format!(
+            "dial tcp {authority}: {}",
+            describe(&error)
+        ))),
     }
 }
 

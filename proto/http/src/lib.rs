@@ -11,7 +11,7 @@ pub mod tls;
 use std::time::Duration;
 
 pub use connect::{Route, Stream, connect, connect_directly, proxy_or_direct};
-pub use proxy::{Proxies, VARIABLES as PROXY_VARIABLES};
+pub use proxy::{Proxies, VARIABLES as PROXY_VARIABLES, is_supported as is_supported_proxy};
 pub use retry::{Retry, is_transient, retry_after, send};
 pub use tls::{Roots, Tls, TlsError};
 

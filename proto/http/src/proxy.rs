@@ -14,6 +14,7 @@ pub struct Proxies {
     http: Option<Url>,
     https: Option<Url>,
     exemptions: Vec<Exemption>,
+    unusable: Vec<&'static str>,
 }
 
 /// One entry of `NO_PROXY`.
@@ -27,9 +28,9 @@ struct Exemption {
 enum Hosts {
     All,
     Network(IpNet),
-    /// `.corp` and `*.corp`
+    /// `*.corp`
     Subdomains(String),
-    /// `corp`: the name and its subdomains.
+    /// `corp` and `.corp`: the name and its subdomains. Go exempts only subdomains of `.corp`; curl and earlier releases both.
     Domain(String),
 }
 
@@ -48,7 +49,14 @@ impl Proxies {
                 .flatten()
                 .find(|value| !value.trim().is_empty())
         });
+        // ALL_PROXY counts only where another is missing.
+        let fallback = all.as_ref().filter(|_| http.is_none() || https.is_none());
+        let given = VARIABLES
+            .into_iter()
+            .zip([http.as_ref(), https.as_ref(), fallback]);
+        let unusable = given.filter(|(_, text)| text.is_some_and(|text| !is_supported(text)));
         Self {
+            unusable: unusable.map(|(name, _)| name).collect(),
             http: http
                 .as_ref()
                 .or(all.as_ref())
@@ -63,6 +71,11 @@ impl Proxies {
                 .filter_map(Exemption::parse)
                 .collect(),
         }
+    }
+
+    /// The variables that name no proxy, or a kind that is not supported.
+    pub fn unusable(&self) -> &[&'static str] {
+        &self.unusable
     }
 
     /// `None` for a direct connection.
@@ -88,10 +101,12 @@ impl Proxies {
 fn proxy_url(text: &str) -> Option<Url> {
     let text = text.trim();
     let scheme = if text.contains("://") { "" } else { "http://" };
-    let url = Url::parse(&format!("{scheme}{text}"));
-    // The value may hold a password.
-    url.inspect_err(|error| tracing::warn!(%error, "a proxy variable is not a URL, and is ignored"))
-        .ok()
+    Url::parse(&format!("{scheme}{text}")).ok()
+}
+
+/// Whether a proxy variable may have this value.
+pub fn is_supported(text: &str) -> bool {
+    proxy_url(text).is_some_and(|url| matches!(url.scheme(), "http" | "https"))
 }
 
 fn address(host: &Host<&str>) -> Option<IpAddr> {
@@ -148,7 +163,7 @@ impl Hosts {
         let parent = text.strip_prefix("*.").or(text.strip_prefix('.'));
         // Lower case and Punycode, as in a parsed URL.
         let domain = Host::parse(parent.unwrap_or(text)).ok()?.to_string();
-        Some(if parent.is_some() {
+        Some(if text.starts_with("*.") {
             Self::Subdomains(domain)
         } else {
             Self::Domain(domain)
@@ -184,7 +199,8 @@ mod tests {
             ("corp", "https://corp", true),
             ("CORP", "https://a.b.corp", true),
             ("corp", "https://notcorp", false),
-            (".corp", "https://corp", false),
+            (".corp", "https://corp", true),
+            ("*.corp", "https://corp", false),
             (".corp", "https://a.corp", true),
             ("*.corp", "https://a.corp", true),
             ("*.corp:5000", "https://a.corp:5000", true),

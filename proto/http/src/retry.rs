@@ -46,7 +46,7 @@ impl Retry {
 
 /// Whether the same request may succeed a moment later.
 pub fn is_transient(status: StatusCode) -> bool {
-    matches!(status.as_u16(), 408 | 429 | 500 | 502 | 503 | 504)
+    matches!(status.as_u16(), 408 | 429 | 500 | 502..=599)
 }
 
 /// `Retry-After`, in seconds or as a date.

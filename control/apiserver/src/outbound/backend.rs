@@ -8,11 +8,13 @@ use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::ObjectName;
 use caravel_store::Snapshot;
+use futures::TryFutureExt as _;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Service;
+use rustls::pki_types::ServerName;
 use std::time::Duration;
 
 /// Endpoints that are tried for one request, and the time for each. A host outside the cluster gets longer.
@@ -100,23 +102,25 @@ impl Backend {
     async fn dial(&self, server: &ApiServer, to: &Address) -> Result<Stream, BoxError> {
         let dial = Box::pin(async {
             let connector = tokio_rustls::TlsConnector::from(self.tls.config(&server.leader.tls)?);
-            let unreachable = |error| format!("dial tcp {}: {error}", to.host_port);
-            let stream: Box<dyn caravel_http::Stream> = match (&to.node, &self.location) {
-                (Some(node), _) => {
-                    Box::new(pod_network::through(server, node, &to.host_port).await?)
-                }
-                (None, Location::Host(_)) => caravel_http::connect(&to.host_port)
-                    .await
-                    .map_err(unreachable)?,
-                // A Service's name is in the cluster's domain, which no proxy serves.
-                (None, Location::Service(..)) => caravel_http::connect_directly(&to.host_port)
-                    .await
-                    .map_err(unreachable)?,
+            let name = ServerName::try_from(self.tls.server_name.clone())?;
+            let secure = |stream: Box<dyn caravel_http::Stream>| {
+                let handshake = connector.connect(name.clone(), stream);
+                handshake.map_err(|error| std::io::Error::other(format!("tls: {error}")))
             };
-            let stream = connector
-                .connect(self.tls.server_name.clone().try_into()?, stream)
-                .await;
-            Ok::<_, BoxError>(stream.map_err(|error| format!("tls: {error}"))?)
+            let stream = match (&to.node, &self.location) {
+                (Some(node), _) => {
+                    secure(Box::new(
+                        pod_network::through(server, node, &to.host_port).await?,
+                    ))
+                    .await
+                }
+                (None, Location::Host(_)) => caravel_http::connect(&to.host_port, secure).await,
+                // A Service's name is in the cluster's domain, which no proxy serves.
+                (None, Location::Service(..)) => {
+                    secure(caravel_http::connect_directly(&to.host_port).await?).await
+                }
+            };
+            Ok::<_, BoxError>(stream?)
         });
         let is_address = to.host_port.parse::<std::net::SocketAddr>().is_ok();
         let limit = match self.location {

@@ -3,7 +3,7 @@
 /// The units' `EnvironmentFile`.
 pub const FILE: &str = "/etc/default/caravel";
 
-/// The file's text with the proxy variables that it does not set yet. `None` if there are none.
+/// The file's text with the proxy variables that it does not set yet, except SOCKS proxies. `None` if there are none.
 pub fn added(before: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let mut lines = String::new();
     for name in caravel_http::PROXY_VARIABLES {
@@ -14,7 +14,9 @@ pub fn added(before: &str, variable: impl Fn(&str) -> Option<String>) -> Option<
         });
         let values = [variable(name), variable(&name.to_lowercase())];
         let value = values.into_iter().flatten().find(|value| !value.is_empty());
-        if let Some(value) = value.filter(|_| !is_set) {
+        if let Some(value) = value.filter(|value| {
+            !is_set && (name == "NO_PROXY" || caravel_http::is_supported_proxy(value))
+        }) {
             let escaped = ['\\', '"', '$', '`'].iter().fold(value, |value, special| {
                 value.replace(*special, &format!("\\{special}"))
             });
@@ -36,6 +38,7 @@ mod tests {
         let variable = |name: &str| match name {
             "https_proxy" => Some("http://ann:a$\"b@proxy".to_owned()),
             "NO_PROXY" => Some(".corp".to_owned()),
+            "ALL_PROXY" => Some("socks5://proxy".to_owned()),
             _ => None,
         };
         let after = super::added("no_proxy=mine", variable).unwrap();

@@ -1,7 +1,6 @@
 //! Posts forms to Prometheus. The CA and token files are read for each request, so they can be replaced while the server runs.
 
 use std::path::Path;
-use std::sync::OnceLock;
 
 use caravel_http::{Proxies, Roots, Route, Tls, describe};
 use http::{StatusCode, header};
@@ -13,8 +12,8 @@ use super::{PrometheusConfig, PrometheusError};
 pub(super) struct Client {
     config: PrometheusConfig,
     uses_proxy: bool,
-    /// The route that worked first.
-    route: OnceLock<Route>,
+    /// The route of the last request, if that succeeded.
+    route: Mutex<Option<Route>>,
     pools: Mutex<Pools>,
 }
 
@@ -55,7 +54,7 @@ impl Client {
         Ok(Self {
             config: config.clone(),
             uses_proxy: Proxies::of_process().select(&url).is_some(),
-            route: OnceLock::new(),
+            route: Mutex::default(),
             pools: Mutex::new(Pools::new(bundle.map_or(Roots::System, Roots::Only))?),
         })
     }
@@ -79,7 +78,9 @@ impl Client {
                 .await
                 .map_err(failed)
         };
-        if !self.uses_proxy || self.route.get() == Some(&Route::Direct) {
+        // Taken, so that a request that fails or is cancelled leaves none.
+        let known = self.route.lock().take();
+        if !self.uses_proxy {
             return direct.await;
         }
         let proxied = async {
@@ -87,9 +88,6 @@ impl Client {
                 .await
                 .map_err(failed)
         };
-        if self.route.get().is_some() {
-            return proxied.await;
-        }
         let proxied = async {
             match proxied.await? {
                 response
@@ -104,9 +102,13 @@ impl Client {
                 ))),
             }
         };
-        let (route, response) = caravel_http::proxy_or_direct(proxied, direct).await?;
+        let (route, response) = match known {
+            Some(Route::Direct) => (Route::Direct, direct.await?),
+            Some(Route::Proxy) => (Route::Proxy, proxied.await?),
+            None => caravel_http::proxy_or_direct(proxied, direct).await?,
+        };
         if response.status().is_success() {
-            self.route.get_or_init(|| route);
+            *self.route.lock() = Some(route);
         }
         Ok(response)
     }

@@ -83,6 +83,12 @@ impl Issuers<'_> {
     }
 }
 
+/// Before version 3, certificates could not say so.
+pub(super) fn is_ca(der: &CertificateDer<'_>) -> bool {
+    parse(der)
+        .is_ok_and(|certificate| certificate.version() != X509Version::V3 || certificate.is_ca())
+}
+
 fn may_issue(issuer: &X509Certificate<'_>, is_root: bool, depth: u32) -> bool {
     let mut is_ca = is_root && issuer.version() != X509Version::V3;
     for extension in issuer.extensions() {

@@ -144,6 +144,7 @@ fn what_go_refuses_is_refused() {
         (&["-subj /CN=host.test"], None, "NotValidForName"),
         (&["", LEAF, NAME], None, "UnknownIssuer"),
         (&[LEAF, NAME], None, "UnknownIssuer"),
+        (&[LEAF, &format!("{NAME} {LEAF}")], None, "UnknownIssuer"),
         (
             &["", "-addext keyUsage=digitalSignature", NAME],
             None,

@@ -31,8 +31,14 @@ pub(super) struct Pool {
 
 impl Pool {
     pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
+        // webpki lets any anchor sign, so a pinned server certificate could vouch for other hosts.
         let mut anchors = RootCertStore::empty();
-        anchors.add_parsable_certificates(certificates.iter().cloned());
+        anchors.add_parsable_certificates(
+            certificates
+                .iter()
+                .filter(|certificate| chain::is_ca(certificate))
+                .cloned(),
+        );
         Self {
             certificates,
             anchors,
