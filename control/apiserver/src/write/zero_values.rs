@@ -37,7 +37,7 @@ fn remove(new: &mut Value, old: &Value, completed: &Value) -> bool {
                 return true;
             };
             removed |= remove(member, &old[name], completed);
-            let is_zero = member == completed || is_empty(member);
+            let is_zero = member == completed || is_empty(member, completed);
             let is_echo = is_zero && old.get(name).is_none();
             removed |= is_echo;
             !is_echo
@@ -48,10 +48,14 @@ fn remove(new: &mut Value, old: &Value, completed: &Value) -> bool {
 }
 
 /// Decoding drops nulls, and turns that of a required list into `[]`.
-fn is_empty(value: &Value) -> bool {
+fn is_empty(value: &Value, completed: &Value) -> bool {
     match value {
         Value::Array(items) => items.is_empty(),
-        Value::Object(members) => members.values().all(is_empty),
+        Value::Object(members) => members.iter().all(|(name, member)| {
+            completed
+                .get(name)
+                .is_some_and(|completed| is_empty(member, completed))
+        }),
         _ => false,
     }
 }

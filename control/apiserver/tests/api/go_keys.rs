@@ -86,6 +86,17 @@ async fn unset_fields_are_shown_and_not_stored() {
         assert_eq!(replaced, created);
     }
 
+    let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
+    ask(&api, "POST", budgets, r#"{"metadata": {"name": "a"}}"#).await;
+    let (_, budget) = ask(
+        &api,
+        "PATCH",
+        &format!("merge:{budgets}/a"),
+        r#"{"spec": {"selector": {}}}"#,
+    )
+    .await;
+    assert_eq!(budget["spec"], json!({"selector": {}}));
+
     let patch = json!([{"op": "add", "path": "/spec/holderIdentity", "value": "me"}]).to_string();
     let (_, lease) = ask(
         &api,
