@@ -112,9 +112,10 @@ impl Config {
             ("delayCacheUntilActive", file.delay_cache_until_active),
         ] {
             if value.is_some() {
-                tracing::warn!(
-                    "scheduler-config: {name} has no effect, since the scheduler runs inside the leading server"
+                let message = format!(
+                    "scheduler-config: {name} has no effect, since the scheduler runs inside the leader"
                 );
+                caravel_exporter::warnings::Warning::notice(message, "remove it").until_restart();
             }
         }
         within(

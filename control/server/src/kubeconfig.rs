@@ -4,6 +4,7 @@ use crate::config::ServerConfig;
 use anyhow::{Context, Result};
 use caravel_auth::Authority;
 use caravel_client::{Credential, Kubeconfig};
+use caravel_exporter::warnings::Warning;
 use caravel_peers::roster;
 use caravel_store::Store;
 use std::fs;
@@ -69,6 +70,7 @@ fn others(own: Option<&String>, store: &Store) -> Vec<String> {
 /// somebody else changed is theirs, until a CA rotation replaces it as a start does.
 pub(crate) async fn follow(mut written: Written, store: Store, authority: Arc<Authority>) {
     let mut changes = authority.changes();
+    let mut warning = None;
     loop {
         let _ = tokio::time::timeout(LOOK, changes.changed()).await;
         let others = others(written.own.as_ref(), &store);
@@ -77,16 +79,23 @@ pub(crate) async fn follow(mut written: Written, store: Store, authority: Arc<Au
         }
         let authority = authority.clone();
         let turn = tokio::task::spawn_blocking(move || {
-            if let Err(error) = written.renew(&authority) {
-                tracing::warn!("the certificate in the kubeconfig: {error:#}");
-            }
-            if let Err(error) = written.change(others) {
-                tracing::warn!("the servers in the kubeconfig: {error:#}");
-            }
-            written
+            let renewed = written.renew(&authority);
+            let result = renewed.and(written.change(others));
+            (written, result)
         });
         match turn.await {
-            Ok(back) => written = back,
+            Ok((back, result)) => {
+                written = back;
+                drop(warning.take());
+                if let Err(error) = result {
+                    let message = format!("the admin kubeconfig cannot be updated: {error:#}");
+                    tracing::warn!("{message}");
+                    warning = Some(Warning::problem(
+                        message,
+                        "make the file and its directory writable",
+                    ));
+                }
+            }
             Err(error) => {
                 tracing::error!(%error, "the servers in the kubeconfig stay as they are");
                 return std::future::pending().await;

@@ -10,7 +10,6 @@ mod k3s;
 mod tests;
 mod value;
 
-use caravel_yaml::Entries;
 use clap::{Arg, Command};
 use serde_json::Value;
 use std::ffi::OsString;
@@ -130,8 +129,13 @@ pub fn merge(
     let mut flags = Vec::new();
     let mut applied: Vec<&Arg> = Vec::new();
     let mut mistakes = Vec::new();
+    let mut seen = std::collections::HashSet::new();
     for setting in &mut settings {
         let Setting { key, place, .. } = &*setting;
+        if !seen.insert(key.clone()) {
+            mistakes.push(format!("{place}: duplicate key {key:?}"));
+            continue;
+        }
         let Some(arg) = flag(daemon, key).or_else(|| flag(cli, key)) else {
             if !daemons(cli).any(|other| flag(other, key).is_some()) {
                 mistakes.push(format!(
@@ -195,15 +199,14 @@ fn load(named: Option<String>, read: Reader<'_>) -> Result<Vec<Setting>, FileErr
         }
         Err(source) => return Err(FileError::Read { path, source }),
     };
-    let entries = match caravel_yaml::from_str::<Entries<Value>>(&text) {
-        Ok(Entries(entries)) => entries,
+    let entries = match caravel_yaml::settings(&text) {
+        Ok(entries) => entries,
         Err(source) => return Err(FileError::Yaml { path, source }),
     };
-    let lines = caravel_yaml::key_lines(&text);
-    let settings = entries.into_iter().map(|(key, value)| Setting {
-        place: format!("{path}:{}", lines.get(&key).unwrap_or(&1)),
-        key,
-        value,
+    let settings = entries.into_iter().map(|entry| Setting {
+        place: format!("{path}:{}", entry.line),
+        key: entry.key,
+        value: entry.value,
         applies: false,
     });
     Ok(settings.collect())

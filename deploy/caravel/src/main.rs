@@ -90,7 +90,7 @@ fn main() -> ExitCode {
         Err(error) => error.exit(),
     };
     let fail = |error: &anyhow::Error| fail(&anyhow::anyhow!(file.locate(&format!("{error:#}"))));
-    log_to_stderr(&cli);
+    log_to_stderr(&cli, &file);
     if let Err(error) = file::hazards::refuse_second_cluster(&cli.command, &file) {
         return fail(&error);
     }
@@ -167,7 +167,7 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn log_to_stderr(cli: &cli::Cli) {
+fn log_to_stderr(cli: &cli::Cli, file: &file::Merged) {
     use tracing_subscriber::EnvFilter;
     // Lab commands speak to a person by themselves; each heartbeat that fails says nothing that is not said elsewhere.
     let default = if cli.command.is_daemon() {
@@ -175,10 +175,16 @@ fn log_to_stderr(cli: &cli::Cli) {
     } else {
         "warn,openraft=error,kube_client=off"
     };
-    let filter = cli
+    // In k3s, `log` names a file. As a filter, that would select nothing.
+    let misread = cli
         .log
         .as_deref()
-        .map_or_else(|| EnvFilter::new(default), EnvFilter::new);
+        .filter(|given| given.ends_with(".log") || EnvFilter::try_new(given).is_err());
+    let filter = match (&cli.log, misread) {
+        (Some(given), Some(_)) => EnvFilter::new(format!("{default},{given}")),
+        (Some(given), None) => EnvFilter::new(given),
+        (None, _) => EnvFilter::new(default),
+    };
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| plain::Records(std::io::stderr()))
@@ -189,6 +195,11 @@ fn log_to_stderr(cli: &cli::Cli) {
         subscriber.json().init()
     } else {
         subscriber.init()
+    }
+    if let Some(given) = misread {
+        let message = file.locate(&format!("--log {given:?} is not a log filter"));
+        let remedy = "use a filter such as info or debug. Logs go to standard error, and under systemd to the journal";
+        caravel_exporter::warnings::Warning::notice(message, remedy).until_restart();
     }
 }
 

@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use caravel_agent::rotation;
 use caravel_auth::certificate;
 use caravel_client::{Config, Credential, JoinError, JoinTarget, connect};
+use caravel_exporter::warnings::Warning;
 use caravel_rpc::cluster::v1::SignNodeRequest;
 use std::net::IpAddr;
 use std::path::Path;
@@ -43,10 +44,12 @@ impl Renewal<'_> {
     pub async fn when_due(&self, old: &Identity) -> Identity {
         loop {
             let mut wait = self.time_left(old);
+            let mut warning = None;
             if wait.is_zero() {
-                if let Some(new) = self.attempt(old).await {
-                    return new;
-                }
+                match self.attempt(old).await {
+                    Ok(new) => return new,
+                    Err(failed) => warning.replace(failed),
+                };
                 wait = match rotation::covers(&old.server_cert, self.address) {
                     true => LONGEST_WAIT,
                     false => ADDRESS_RETRY,
@@ -119,11 +122,16 @@ impl Renewal<'_> {
         least.unwrap_or_default()
     }
 
-    async fn attempt(&self, old: &Identity) -> Option<Identity> {
-        let warn =
-            |error: &_| tracing::warn!("the node's certificates are not renewed yet: {error:#}");
+    async fn attempt(&self, old: &Identity) -> Result<Identity, Warning> {
         let renewed = self.request(old).await.and_then(|new| self.store(new));
-        renewed.inspect_err(warn).ok()
+        renewed.map_err(|error| {
+            let message = format!("the node's certificates are not renewed yet: {error:#}");
+            tracing::warn!("{message}");
+            Warning::problem(
+                message,
+                "remove the cause before they expire; the node retries by itself",
+            )
+        })
     }
 
     fn store(&self, new: Identity) -> anyhow::Result<Identity> {

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_exporter::warnings::Warning;
 use caravel_scrape::wire::{Family, Monitored};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
@@ -193,6 +194,12 @@ impl Adapter {
             else {
                 return;
             };
+            let _warning = listed.as_ref().err().map(|error| {
+                Warning::problem(
+                    format!("custom metrics are not available: {error}"),
+                    "check prometheus-url, its CA and its token",
+                )
+            });
             match listed {
                 Ok(found) => {
                     *families.write() = Ok(found);

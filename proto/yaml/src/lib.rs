@@ -10,6 +10,7 @@ mod error;
 mod events;
 mod json;
 mod scalar;
+mod settings;
 mod tree;
 mod typed;
 mod write;
@@ -18,7 +19,8 @@ pub use encoding::{decode, read_file};
 pub use error::Error;
 pub use json::{Step, documents_to_json, duplicate_keys, to_json};
 pub use scalar::boolean;
-pub use typed::{Entries, from_str, key_lines};
+pub use settings::{Setting, settings};
+pub use typed::{Entries, from_str};
 pub use write::to_string;
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! `no` is false for a boolean and "no" for a string; `0644` is 420 for a number and "0644" for a string. Where the type does
 //! not say, both stay strings, as they were in earlier releases. Null is the type's zero value. Errors name the field and the line.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fmt;
 use std::marker::PhantomData;
 
@@ -25,21 +25,6 @@ pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
     }
     let node = root.unwrap_or(Node::NULL);
     T::deserialize(Reader { tree: &tree, node }).map_err(|error| error.at(node.position))
-}
-
-/// The line of each top-level key, from 1. Syntax errors are left to [`from_str`].
-pub fn key_lines(text: &str) -> HashMap<String, u32> {
-    let read = || -> Option<HashMap<_, _>> {
-        let mut tree = Tree::new(text).ok()?;
-        let root = tree.next_document().ok()??;
-        let mut entries = Vec::new();
-        tree.entries(root, &mut entries).ok()?;
-        entries
-            .iter()
-            .map(|[key, _]| Some((tree.text(*key)?.to_owned(), key.position.line)))
-            .collect()
-    };
-    read().unwrap_or_default()
 }
 
 #[derive(Clone, Copy)]

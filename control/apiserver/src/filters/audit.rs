@@ -16,6 +16,7 @@ use crate::request::ask::Ask;
 use bodies::{Captured, Truncated};
 use caravel_auth::UserInfo;
 use caravel_exporter::prometheus::{IntCounter, IntCounterVec, Opts};
+use caravel_exporter::warnings::Warning;
 use caravel_exporter::{MetricsError, Registry};
 use event::Event;
 pub(crate) use event::Outcome;
@@ -348,6 +349,7 @@ pub(crate) fn open<E: From<caravel_exporter::MetricsError>>(
             queue,
             file,
             errors,
+            warning: None,
         },
     ))
 }
@@ -357,6 +359,7 @@ pub(crate) struct Writer {
     queue: mpsc::Receiver<Job>,
     file: file::Rotating,
     errors: IntCounter,
+    warning: Option<Warning>,
 }
 
 impl Writer {
@@ -364,6 +367,7 @@ impl Writer {
         let mut batch = Vec::new();
         while self.queue.blocking_recv_many(&mut batch, 256) > 0 {
             let mut flushed = Vec::new();
+            let failures = self.errors.get();
             for job in batch.drain(..) {
                 match job {
                     Job::Line(line, _room) => self.write(&line),
@@ -371,6 +375,7 @@ impl Writer {
                 }
             }
             self.flush();
+            self.warning.take_if(|_| self.errors.get() == failures);
             for done in flushed {
                 let _ = done.send(());
             }
@@ -381,6 +386,7 @@ impl Writer {
         if let Err(error) = self.file.write(line) {
             self.errors.inc();
             tracing::error!(%error, path = %self.file.path().display(), "write an audit record");
+            self.warn(&error);
         }
     }
 
@@ -388,6 +394,18 @@ impl Writer {
         if let Err(error) = self.file.flush() {
             self.errors.inc();
             tracing::error!(%error, path = %self.file.path().display(), "write audit records");
+            self.warn(&error);
         }
+    }
+
+    fn warn(&mut self, error: &std::io::Error) {
+        let message = format!(
+            "the audit log {} cannot be written: {error}",
+            self.file.path().display()
+        );
+        self.warning = Some(Warning::problem(
+            message,
+            "free space there, or change audit-log-path",
+        ));
     }
 }

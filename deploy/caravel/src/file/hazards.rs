@@ -2,7 +2,7 @@
 //!
 //! Only a server that is about to create a cluster is refused. Everywhere else the hazard is a warning, since that cluster works.
 
-use super::Merged;
+use super::{Merged, Setting};
 use crate::cli::{Command, ServerArgs};
 use caravel_exporter::warnings::Warning;
 use serde_json::Value;
@@ -46,15 +46,31 @@ pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result
 
 /// Raises a lasting warning for each setting that has no effect.
 pub fn warn(command: &Command, file: &Merged) {
+    if command.is_daemon() {
+        for name in caravel_http::Proxies::of_process().unusable() {
+            let remedy =
+                "set it to the URL of an HTTP proxy, such as http://proxy.example.com:3128";
+            Warning::problem(format!("{name} is not an http:// or https:// URL"), remedy)
+                .until_restart();
+        }
+    }
     let Some(args) = server_args(command) else {
         return;
     };
     let server = file.get("server");
-    if let Some(server) =
-        server.filter(|_| matches!(command, Command::Up(_)) && args.join.is_empty())
-    {
-        let message = format!("{}: `caravel up` ignores \"server\"", server.place);
-        Warning::notice(message, "remove it. To add this machine to another cluster, uninstall it first, then set \"join\"").until_restart();
+    let is_elsewhere = |server: &&Setting| {
+        args.join.is_empty()
+            && !urls(&server.value)
+                .iter()
+                .any(|url| is_this_server(url, args))
+    };
+    if let Some(server) = server.filter(is_elsewhere).filter(|_| !args.cluster_init) {
+        let message = format!(
+            "{}: a server ignores \"server\", and without \"join\" this one has created a cluster of its own",
+            server.place
+        );
+        let remedy = "if that is intended, set \"cluster-init: true\". Otherwise uninstall this server, and install it again with \"join\"";
+        Warning::notice(message, remedy).until_restart();
     }
     let is_shared_secret = args
         .join_token

@@ -142,7 +142,7 @@ fn parsed(daemon: &str, text: &str) -> (crate::cli::Command, Merged) {
 #[test]
 fn all_mistakes_are_reported_with_their_lines() {
     let text = "# k3s\nwrite-kubeconfig-mode: '0644'\nsnapshot-interval: twice a day\n\ndisable:\n- traefik\n- servicelb\n\
-        etcd-s3-bucket: b\ntls-san+: [a]\njoin: https://a\ncluster-init: true\n";
+        etcd-s3-bucket: b\ntls-san+: [a]\njoin: https://a\ncluster-init: true\njoin: b";
     let error = merged("server --config=c.yaml", &[], text).unwrap_err();
     let expected = [
         "c.yaml:2: unknown key \"write-kubeconfig-mode\" (a k3s key: remove it",
@@ -151,6 +151,7 @@ fn all_mistakes_are_reported_with_their_lines() {
         "c.yaml:8: unknown key \"etcd-s3-bucket\" (a k3s key: use \"s3-bucket\")",
         "c.yaml:9: unknown key \"tls-san+\" (a k3s key: use \"tls-san\"",
         "c.yaml:11: cluster-init cannot be used with join",
+        "c.yaml:12: duplicate key \"join\"",
     ];
     assert_eq!(error.matches("c.yaml:").count(), expected.len(), "{error}");
     for start in expected {
@@ -166,6 +167,7 @@ fn all_mistakes_are_reported_with_their_lines() {
 #[test]
 fn lists_and_times_are_used_as_typed() {
     for (text, expected) in [
+        ("name: 1.10\npeer-port: 0x10", "--name=1.10 --peer-port=16"),
         (
             "tls-san: a.test, b.test,",
             "--tls-san=a.test --tls-san=b.test",

@@ -27,7 +27,12 @@ pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, 
         Value::Bool(is_set) if is_switch => {
             return Ok(Vec::from_iter(is_set.then(|| format!("--{key}"))));
         }
-        _ if is_switch => return Err(wrong("true or false", &value.to_string())),
+        _ if is_switch => {
+            return Err(wrong(
+                "true or false",
+                value.as_str().unwrap_or("a list or mapping"),
+            ));
+        }
         Value::Array(items) if repeats || delimiter.is_some() => {
             let items: Option<_> = items
                 .iter()
@@ -51,6 +56,7 @@ pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, 
     if delimiter.is_some() && items.len() > 1 {
         items.retain(|item| !item.is_empty());
     }
+    let items: Vec<String> = items.into_iter().map(|item| decimal(arg, item)).collect();
     let errors: Vec<String> = items.iter().filter_map(|item| refusal(arg, item)).collect();
     if !errors.is_empty() {
         return Err(errors);
@@ -64,9 +70,20 @@ pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, 
 fn scalar(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
-        Value::Number(number) => Some(number.to_string()),
         Value::Bool(flag) => Some(flag.to_string()),
         _ => None,
+    }
+}
+
+/// A flag that takes a number also takes YAML's other spellings of it, such as `0x10` and `1_000`.
+fn decimal(arg: &Arg, text: &str) -> String {
+    match caravel_yaml::from_str(text) {
+        Ok(Value::Number(number))
+            if refusal(arg, text).is_some() && refusal(arg, &number.to_string()).is_none() =>
+        {
+            number.to_string()
+        }
+        _ => text.to_owned(),
     }
 }
 

@@ -63,9 +63,8 @@ struct File<Q> {
 /// configuration has the section, so it is not an error.
 fn no_resource_rules<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
     if Option::<IgnoredAny>::deserialize(deserializer)?.is_some() {
-        tracing::warn!(
-            "resourceRules are ignored: metrics.k8s.io is served from what nodes measure"
-        );
+        let message = "resourceRules in metrics-rules are ignored: metrics.k8s.io is served from what nodes measure";
+        caravel_exporter::warnings::Warning::notice(message, "remove that section").until_restart();
     }
     Ok(())
 }

@@ -1,0 +1,55 @@
+//! Reads a file of `KEY: VALUE` settings with each scalar as it was typed, so that `1.10` does not become `1.1`.
+
+use serde_json::Value;
+
+use crate::error::Error;
+use crate::tree::{Kind, Node, Tree};
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Setting {
+    pub key: String,
+    /// From 1.
+    pub line: u32,
+    /// Null, a string, a list of such values, or an empty object for any mapping.
+    pub value: Value,
+}
+
+/// The top-level entries in order. A repeated key is listed each time, unless a merge (`<<`) overrides it.
+pub fn settings(text: &str) -> Result<Vec<Setting>, Error> {
+    let mut tree = Tree::new(text)?;
+    let Some(root) = tree.next_document()? else {
+        return Ok(Vec::new());
+    };
+    if let Some(second) = tree.next_document()? {
+        return Err(Error::new("expected one document, found a second").at(second.position));
+    }
+    if root.kind != Kind::Mapping {
+        return Err(Error::new("expected lines of KEY: VALUE").at(root.position));
+    }
+    let mut entries = Vec::new();
+    if tree.entries(root, &mut entries)? {
+        let mut seen = std::collections::HashSet::new();
+        entries.reverse();
+        entries.retain(|[key, _]| seen.insert(tree.text(*key)));
+        entries.reverse();
+    }
+    let settings = entries.into_iter().map(|[key, value]| Setting {
+        key: tree.text(key).unwrap_or_default().to_owned(),
+        line: key.position.line,
+        value: as_typed(&tree, value),
+    });
+    Ok(settings.collect())
+}
+
+fn as_typed(tree: &Tree<'_>, node: Node) -> Value {
+    match node.kind {
+        Kind::Mapping => Value::Object(serde_json::Map::new()),
+        Kind::Sequence => tree
+            .children(node)
+            .iter()
+            .map(|item| as_typed(tree, *item))
+            .collect(),
+        _ if tree.is_null(node) => Value::Null,
+        Kind::Plain | Kind::String => tree.text(node).into(),
+    }
+}
