@@ -85,7 +85,7 @@ groups:
     labels: {severity: warning}
     annotations: {summary: "Autoscaler {{ $labels.namespace }}/{{ $labels.horizontalpodautoscaler }} is at its maximum."}
   - alert: CPUThrottlingHigh
-    expr: rate(container_cpu_cfs_throttled_periods_total[5m]) / rate(container_cpu_cfs_periods_total[5m]) > 0.25
+    expr: rate(container_cpu_cfs_throttled_periods_total{container!=""}[5m]) / rate(container_cpu_cfs_periods_total[5m]) > 0.25
     for: 15m
     labels: {severity: info}
     annotations: {summary: "Pod {{ $labels.namespace }}/{{ $labels.pod }} is slowed by its CPU limit."}

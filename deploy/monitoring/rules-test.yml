@@ -150,8 +150,8 @@ tests:
   - {expr: 'count(ALERTS{alertname="KubeHpaMaxedOut",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
 - interval: 1m
   input_series:
-  - {series: 'container_cpu_cfs_throttled_periods_total', values: 0+0x19 60+60x40}
-  - {series: 'container_cpu_cfs_periods_total', values: 0+60x60}
+  - {series: 'container_cpu_cfs_throttled_periods_total{container="app"}', values: 0+0x19 60+60x40}
+  - {series: 'container_cpu_cfs_periods_total{container="app"}', values: 0+60x60}
   promql_expr_test:
   - {expr: 'ALERTS{alertname="CPUThrottlingHigh"}', eval_time: 19m, exp_samples: []}
   - {expr: 'count(ALERTS{alertname="CPUThrottlingHigh",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}

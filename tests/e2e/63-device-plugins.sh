@@ -54,3 +54,9 @@ plugin
 eventually 90 gives a widgets second
 eventually 90 gives c widgets third
 ok "after a reboot, pods wait for the plugin and get the same devices"
+
+health() { field pod/third '{..allocatedResourcesStatus[0].resources[0].resourceID} {..allocatedResourcesStatus[0].resources[0].health}'; }
+eventually 30 gives 'c Healthy' health
+echo Unhealthy > "$work/fault.c"
+eventually 30 gives 'c Unhealthy' health
+ok "a pod's status shows the health of its devices"

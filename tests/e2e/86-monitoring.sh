@@ -130,7 +130,7 @@ returns() { # QUERY: at least one number
 }
 for query in 'up{job="apiserver"} == 1' 'count(up{node="node-1"} == 1) == 4' \
   "kube_deployment_status_replicas_available{namespace=\"$NS\"} == 2" \
-  "count(container_memory_working_set_bytes{namespace=\"$NS\"} * on (namespace, pod, node) kube_pod_info) == 2"; do
+  "count(container_memory_working_set_bytes{namespace=\"$NS\", container!=\"\"} * on (namespace, pod, node) kube_pod_info) == 2"; do
   eventually 120 returns "$query" || die "$(tail -n 5 "$dir/log")"
 done
 ok "Prometheus scrapes the server and the nodes"

@@ -57,6 +57,7 @@ pub async fn join_and_run(
     drain: Drain,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
+    caravel_runtime::reset_umask();
     let name = settings.node_name.clone().map_or_else(host_name, Ok)?;
     let towards = || servers.first().and_then(|s| socket_of(s));
     anyhow::ensure!(

@@ -102,12 +102,9 @@ fn unshare_into(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result
         .fold(CloneFlags::CLONE_FS, |all, (_, flag)| all | *flag);
     unshare(flags).context("make namespaces (a lab needs root)")?;
     nix::unistd::sethostname(&host.name).context("set the host's name")?;
-    // Nothing mounted here is seen outside, and nothing mounted outside later is seen here; then shared again within,
-    // because containers may ask for mounts that propagate.
+    // Nothing mounted here is seen outside, and nothing mounted outside later is seen here.
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)
         .context("detach the host's mounts")?;
-    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SHARED, NONE)
-        .context("share the host's mounts within")?;
     let bind = |from: &Path, to: &Path| {
         mount(Some(from), to, NONE, MsFlags::MS_BIND, NONE)
             .with_context(|| format!("bind {} to {}", from.display(), to.display()))

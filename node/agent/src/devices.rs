@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use caravel_kubelet::device_plugin::Options;
 use caravel_kubelet::device_plugin::device_plugin_client::DevicePluginClient;
+use k8s_openapi::api::core::v1::{ResourceHealth, ResourceStatus};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -91,6 +92,50 @@ impl Devices {
         if let Err(error) = self.state.save().await {
             tracing::warn!(error, "the release of devices is not recorded");
         }
+    }
+
+    /// Whether a device plugin counts this resource, now or before the daemon started.
+    pub fn manages(&self, resource: &str) -> bool {
+        let is_counted = self.counts.borrow().contains_key(resource);
+        is_counted || self.state.lock().resources.contains(resource)
+    }
+
+    /// `allocatedResourcesStatus` of a pod's containers, by their names.
+    pub fn health(&self, uid: &str) -> BTreeMap<String, Vec<ResourceStatus>> {
+        let allocations: Vec<_> = {
+            let state = self.state.lock();
+            let own = state
+                .allocations
+                .iter()
+                .filter(|allocation| allocation.pod == uid);
+            own.map(|own| (own.container.clone(), own.resource.clone(), own.ids.clone()))
+                .collect()
+        };
+        let resources = self.resources.lock();
+        let mut statuses = BTreeMap::<String, Vec<ResourceStatus>>::new();
+        for (container, name, ids) in allocations {
+            let resource = resources
+                .get(&name)
+                .filter(|resource| resource.plugin.is_ok());
+            let health = |id: String| {
+                let health = match resource.and_then(|resource| resource.devices.get(&id)) {
+                    Some(device) if device.is_healthy => "Healthy",
+                    Some(_) => "Unhealthy",
+                    None => "Unknown",
+                };
+                ResourceHealth {
+                    resource_id: id,
+                    health: Some(health.into()),
+                    message: None,
+                }
+            };
+            let resources = Some(ids.into_iter().map(health).collect());
+            statuses
+                .entry(container)
+                .or_default()
+                .push(ResourceStatus { name, resources });
+        }
+        statuses
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Resource>) -> T) -> T {

@@ -11,6 +11,7 @@ mod csi;
 mod devices;
 mod dra;
 mod machine;
+mod metrics;
 mod plugins;
 mod pod;
 mod pressure;

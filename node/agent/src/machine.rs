@@ -5,6 +5,7 @@
 pub(crate) mod annotations;
 pub(crate) mod closed;
 pub(crate) mod drain;
+pub(crate) mod extended_resources;
 pub(crate) mod health;
 pub(crate) mod heartbeat;
 pub(crate) mod huge_pages;
@@ -15,6 +16,7 @@ pub(crate) mod node_status;
 pub(crate) mod reload;
 pub(crate) mod residents;
 pub mod rotation;
+pub(crate) mod runtime_check;
 pub(crate) mod shutdown;
 
 use std::fs;
@@ -24,13 +26,16 @@ pub(crate) struct Machine {
     pub cpu_milli: i64,
     /// Bytes.
     pub memory: i64,
+    pub swap: i64,
     pub huge_pages: huge_pages::Reserved,
     pub machine_id: String,
     pub system_uuid: String,
     pub boot_id: String,
     pub kernel: String,
     pub os_image: String,
+    /// SELinux is enforcing. In permissive mode a label confines nothing.
     pub has_selinux: bool,
+    pub in_user_namespace: bool,
     /// Bytes of the file system that holds pods.
     pub storage: i64,
 }
@@ -63,12 +68,14 @@ impl Machine {
             value.unwrap_or_default().to_string_lossy().into_owned()
         };
         Self {
-            cpu_milli: std::thread::available_parallelism()
-                .map_or(1, |n| i64::try_from(n.get()).unwrap_or(1))
-                * 1000,
+            cpu_milli: count_cpus(&text("/sys/devices/system/cpu/online")).unwrap_or(1) * 1000,
+            swap: meminfo("SwapTotal:").unwrap_or_default(),
             memory: meminfo("MemTotal:").unwrap_or_default(),
             huge_pages: huge_pages::read(),
-            has_selinux: !text("/sys/fs/selinux/enforce").is_empty(),
+            has_selinux: text("/sys/fs/selinux/enforce") == "1",
+            in_user_namespace: !text("/proc/self/uid_map")
+                .split_whitespace()
+                .all(|id| matches!(id, "0" | "4294967295")),
             machine_id: text("/etc/machine-id"),
             system_uuid: text("/sys/class/dmi/id/product_uuid"),
             boot_id: text("/proc/sys/kernel/random/boot_id"),
@@ -81,6 +88,15 @@ impl Machine {
             storage: disk(storage).map_or(0, |d| d.total),
         }
     }
+}
+
+/// Of a list such as `0-3,8`. The daemon's own affinity does not count: containers do not inherit it.
+fn count_cpus(list: &str) -> Option<i64> {
+    let count = |range: &str| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        Some(last.parse::<i64>().ok()? - first.parse::<i64>().ok()? + 1)
+    };
+    list.split(',').map(count).sum()
 }
 
 /// Bytes of one line of /proc/meminfo.
@@ -119,4 +135,14 @@ pub(crate) fn disk(path: &std::path::Path) -> Option<Disk> {
         inodes: stat.files(),
         inodes_free: stat.files_free(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn cpus_are_counted_from_ranges() {
+        for (list, count) in [("0", Some(1)), ("0-3,8,10-11", Some(7)), ("", None)] {
+            assert_eq!(super::count_cpus(list), count, "{list}");
+        }
+    }
 }

@@ -21,6 +21,8 @@ use crate::machine::network::{self, rules::Cluster};
 use crate::machine::node;
 use crate::machine::reload;
 use crate::machine::rotation;
+use crate::metrics::METRICS;
+use crate::metrics::runtime::Measured;
 use crate::pressure::eviction;
 use crate::pressure::image_collection;
 use crate::scraping::{self, Scraped};
@@ -40,6 +42,11 @@ use crate::{csi, devices, dra, plugins};
 /// What this machine lacks. An API server that cannot be reached is waited for.
 pub async fn run(config: NodeConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
     caravel_client::connect::install_crypto();
+    for directory in ["/".as_ref(), config.kubelet_dir.as_path()] {
+        if let Err(error) = caravel_runtime::share_mount(directory) {
+            tracing::warn!(%error, directory = %directory.display(), "mounts do not propagate");
+        }
+    }
     let runtime = Shims::open(ShimsConfig {
         program: config.program.clone(),
         run: config.run_dir.clone(),
@@ -111,7 +118,7 @@ pub async fn run_with(
     let machine = Machine::read(&config.kubelet_dir);
     let world = Arc::new(World {
         machine,
-        runtime,
+        runtime: Arc::new(Measured(runtime)),
         images,
         verified_images: Default::default(),
         imported,
@@ -132,6 +139,8 @@ pub async fn run_with(
         reported_health: watch::Sender::default(),
         annotations: watch::Sender::default(),
         heartbeat: Default::default(),
+        exclusive_claims: Default::default(),
+        start_failed: Notify::new(),
         csi: csi::Csi::open(&config.data_dir)?,
         devices: devices::Devices::open(&config.data_dir)?,
         dra: dra::Dra::open(&config.data_dir)?,
@@ -146,6 +155,14 @@ pub async fn run_with(
         );
         health::report(&world.health, Part::Certificate, Some(problem));
     }
+
+    let checking = crate::machine::runtime_check::start(world.clone()).await;
+    tasks.start(
+        shutdown
+            .clone()
+            .run_until_cancelled_owned(checking)
+            .map(drop),
+    );
 
     // 3. Node first: whatever follows is allowed to a node that is known.
     let uplink = network::uplink::Uplink::observe(&world, None).await;
@@ -285,8 +302,10 @@ pub async fn run_with(
     let registry = Registry::new();
     registry.register(server::running::Running(world.pods.clone()))?;
     server::running::register_identity(&registry, &world.config.name)?;
+    server::running::register_certificates(&registry, &world.config)?;
+    METRICS.register(&registry)?;
     let state = server::State::new(
-        world.config.name.clone(),
+        server::Introspection::of(&world.config),
         world.pods.clone(),
         world.runtime.clone(),
         Arc::new(api),
@@ -295,6 +314,8 @@ pub async fn run_with(
         server::Places {
             disk: world.config.kubelet_dir.clone(),
             volumes: world.config.data_dir.join("volumes"),
+            data: world.config.data_dir.clone(),
+            cgroup_parent: world.config.cgroup_parent.clone(),
         },
     );
     let served = server::serve(world.config.listen, certificates, state, shutdown.clone()).await;

@@ -33,6 +33,7 @@ mod commands;
 mod connect;
 mod forwarding;
 mod identity;
+mod introspection;
 mod log_reading;
 mod query;
 pub(crate) mod running;
@@ -43,6 +44,7 @@ mod volumes;
 
 pub(crate) use access::Access;
 use identity::Caller;
+pub(crate) use introspection::Introspection;
 use query::Query;
 
 pub(crate) type Body = UnsyncBoxBody<Bytes, std::io::Error>;
@@ -61,7 +63,9 @@ pub(crate) struct State {
     pub metrics: Registry,
     pub scraped: Arc<Scraped>,
     pub rates: stats::usage::Rates,
+    pub walks: stats::walks::Walks,
     pub places: Places,
+    pub introspection: Introspection,
 }
 
 /// Paths on this machine.
@@ -70,11 +74,14 @@ pub(crate) struct Places {
     pub disk: PathBuf,
     /// Where the built-in provisioner's volumes lie.
     pub volumes: PathBuf,
+    /// Holds images and writable layers.
+    pub data: PathBuf,
+    pub cgroup_parent: String,
 }
 
 impl State {
     pub fn new(
-        node: String,
+        introspection: Introspection,
         pods: Pods,
         runtime: Arc<dyn Runtime>,
         access: Arc<dyn Access>,
@@ -83,7 +90,9 @@ impl State {
         places: Places,
     ) -> Self {
         Self {
-            node,
+            node: introspection.node.clone(),
+            introspection,
+            walks: stats::walks::Walks::default(),
             pods,
             runtime,
             access,
@@ -153,8 +162,15 @@ pub(crate) async fn handle(
     let read_only = matches!(method, Method::GET | Method::HEAD);
     match parts.as_slice() {
         [] if method == Method::CONNECT => connect::answer(&state, request).await,
-        ["healthz"] if read_only => text(StatusCode::OK, "ok"),
-        ["healthz", "ping" | "syncloop" | "log"] if read_only => text(StatusCode::OK, "ok"),
+        ["healthz"] if read_only => introspection::healthz(None),
+        ["healthz", check @ ("ping" | "syncloop" | "log")] if read_only => {
+            introspection::healthz(Some(check))
+        }
+        ["configz"] if read_only => state.introspection.configz(),
+        ["flagz"] if read_only => state.introspection.flagz(request.headers()),
+        ["statusz"] if read_only => state.introspection.statusz(request.headers()),
+        ["metrics", "slis"] if read_only => introspection::slis(),
+        ["runningpods"] if read_only => json(&running::pod_list(&state.pods)),
         ["pods"] if read_only => pods(&state),
         ["metrics"] if read_only => metrics(&state).await,
         ["metrics", "resource"] if read_only => stats::resource_metrics::answer(&state).await,
@@ -167,7 +183,9 @@ pub(crate) async fn handle(
         ["metrics", "pods"] if method == Method::POST => {
             stats::scraped::answer(&state, request).await
         }
-        ["stats", "summary"] if read_only => stats::summary::answer(&state).await,
+        ["stats", "summary"] if read_only => {
+            stats::summary::answer(&state, query.flag("only_cpu_and_memory")).await
+        }
         ["logs"] if query.text("query").is_some() => text(
             StatusCode::NOT_IMPLEMENTED,
             "log queries are not supported: read a file below /logs/, or use journalctl on the node",
@@ -187,7 +205,8 @@ pub(crate) async fn handle(
         }
         ["volumes", name] => volumes::answer(&state, &method, name, &query).await,
         [
-            "healthz" | "pods" | "metrics" | "stats" | "logs" | "containerLogs",
+            "healthz" | "configz" | "flagz" | "statusz" | "runningpods" | "pods" | "metrics"
+            | "stats" | "logs" | "containerLogs",
             ..,
         ] if !read_only => text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed"),
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
@@ -253,6 +272,7 @@ async fn metrics(state: &State) -> Response<Body> {
                 [
                     &own[..],
                     volumes.as_bytes(),
+                    stats::disks::log_page(state).await.as_bytes(),
                     state.scraped.ingress.page().await.as_bytes(),
                 ]
                 .concat(),

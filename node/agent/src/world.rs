@@ -57,6 +57,9 @@ pub(crate) struct World {
     /// What the Node's annotations are to be. `None` removes one.
     pub annotations: watch::Sender<BTreeMap<&'static str, Option<String>>>,
     pub heartbeat: parking_lot::Mutex<crate::machine::heartbeat::Heartbeat>,
+    pub exclusive_claims: crate::sources::claims::exclusive::ExclusiveClaims,
+    /// A container did not start: the node checks whether any can.
+    pub start_failed: tokio::sync::Notify,
     pub csi: crate::csi::Csi,
     pub devices: crate::devices::Devices,
     pub dra: crate::dra::Dra,
@@ -66,6 +69,12 @@ pub(crate) struct World {
 impl World {
     pub fn annotate(&self, key: &'static str, value: Option<String>) {
         (self.annotations).send_if_modified(|all| all.insert(key, value.clone()) != Some(value));
+    }
+
+    /// `None` until the pods that ran before this daemon started are known.
+    pub fn all_pods(&self) -> Option<Vec<Arc<crate::PodView>>> {
+        let known = self.pods_known.load(std::sync::atomic::Ordering::Acquire);
+        known.then(|| self.pods.list())
     }
 
     pub fn demand(&self, uid: &str, demand: Demand) {

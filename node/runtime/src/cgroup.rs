@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::spec::{Qos, Resources};
 
+pub mod details;
 pub mod stats;
 
 pub const ROOT: &str = "/sys/fs/cgroup";
@@ -54,12 +55,14 @@ impl Hierarchy {
                     }
                 }
                 Some("cgroup2") if point == Path::new(ROOT) => unified = Some(point),
+                _ if point == Path::new(ROOT) => unified = None,
                 _ => {}
             }
         }
+        // The top mount decides, as for libcontainer: some VPN clients mount one version 1 controller below a version 2 root.
         match unified {
-            Some(root) if controllers.is_empty() => Hierarchy::V2 { root },
-            _ => Hierarchy::V1 { controllers },
+            Some(root) => Hierarchy::V2 { root },
+            None => Hierarchy::V1 { controllers },
         }
     }
 
@@ -414,5 +417,20 @@ mod tests {
             pod_group("/caravel", Qos::Burstable, "u"),
             "/caravel/kubepods/burstable/podu"
         );
+    }
+
+    #[test]
+    fn the_top_mount_decides_the_version() {
+        let v2 = "1 0 0:1 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n";
+        let tmpfs = "2 0 0:2 / /sys/fs/cgroup rw - tmpfs tmpfs rw\n";
+        let v1 = "3 0 0:3 / /sys/fs/cgroup/net_cls rw - cgroup net_cls rw,net_cls\n";
+        for (mounts, is_v2) in [
+            (vec![v2, v1], true),
+            (vec![v2, tmpfs, v1], false),
+            (vec![tmpfs, v1, v2], true),
+        ] {
+            let found = Hierarchy::parse(&mounts.concat());
+            assert_eq!(matches!(found, Hierarchy::V2 { .. }), is_v2, "{mounts:?}");
+        }
     }
 }

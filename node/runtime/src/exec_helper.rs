@@ -26,6 +26,7 @@ use crate::external::{External, Streams};
 use crate::paths::{self, LIBCONTAINER_ID, read_json};
 use crate::process::pidfd_open;
 use crate::shim::Order;
+use crate::socket_path::SocketPath;
 use crate::spec::ContainerSpec;
 use crate::state::Sandbox;
 use crate::{fds, oci, oom_score};
@@ -50,6 +51,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let [dir, process, mode] = args.as_slice() else {
         std::process::exit(2)
     };
+    crate::inherited::reset_umask();
+    crate::inherited::reset_affinity();
     let control = match own_control() {
         Ok(control) => control,
         Err(_) => std::process::exit(1),
@@ -134,6 +137,7 @@ fn payload(
     process.set_env(Some(env));
     std::fs::write(file, serde_json::to_vec(&process)?)?;
     let payload = Payload {
+        is_trial: false,
         binary_env: spec.binary_env,
         confinement: Some(confinement),
     };
@@ -180,7 +184,8 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         .is_none()
         .then(|| payload(dir, &order.sandbox, process, probe));
     let (payload, of_node) = own.transpose().map_err(|error| error.to_string())?.unzip();
-    let console_path = process.with_extension("sock");
+    let console_path = SocketPath::of(&process.with_extension("sock"))
+        .map_err(|error| format!("console socket: {error}"))?;
     let (mut console, mut master, mut outputs) = (None, None, Vec::new());
     let streams = if let Some(terminal) = of_node.flatten() {
         let slave = || {
@@ -197,7 +202,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
             UnixListener::bind(&console_path)
                 .map_err(|error| format!("console socket: {error}"))?,
         );
-        Streams::Terminal(console_path.clone())
+        Streams::Terminal(console_path.as_ref().to_owned())
     } else {
         let all = [stream(b'i')?, stream(b'o')?, stream(b'e')?];
         if probe {

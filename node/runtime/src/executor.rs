@@ -23,10 +23,18 @@ pub struct Payload {
     pub binary_env: Vec<(String, Vec<u8>)>,
     /// For an exec'd process.
     pub confinement: Option<Confinement>,
+    /// See [`crate::trial`].
+    pub is_trial: bool,
 }
 
 impl Executor for Payload {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
+        if self.is_trial {
+            let error = crate::trial::write_files(Path::new("/")).err();
+            let code = error.map_or(0, |error| error.raw_os_error().unwrap_or(libc::EIO));
+            // SAFETY: ends this child without running its parent's destructors.
+            unsafe { libc::_exit(code) }
+        }
         let args = arguments(spec).ok_or(ExecutorError::InvalidArg)?;
         let path = find(&args[0], path_variable(spec)).map_err(ExecutorError::Other)?;
         restore_signals();
@@ -45,6 +53,9 @@ impl Executor for Payload {
     }
 
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
+        if self.is_trial {
+            return Ok(());
+        }
         let invalid = ExecutorValidationError::ArgValidationError;
         let (Some(process), Some(args)) = (spec.process(), arguments(spec)) else {
             return Err(invalid("no command specified".into()));

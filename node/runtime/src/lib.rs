@@ -11,16 +11,21 @@
 pub mod runtime;
 pub mod spec;
 pub mod state;
+pub mod trial;
 
 pub use fds::watch as async_fd;
+pub use inherited::reset_umask;
 pub use inside::read as read_inside;
+pub use propagation::share as share_mount;
 pub use runtime::{ExecOutput, Runtime, RuntimeError, Session, Size};
-pub use shims::{Shims, ShimsConfig};
+pub use shims::{Shims, ShimsConfig, try_container};
 pub use spec::{
     ContainerSpec, Device, ExecSpec, Hook, LogSpec, Mount, PidMode, Propagation, Qos, Resources,
     SandboxSpec, Seccomp, Security, UserSpec,
 };
-pub use state::{Container, ContainerExit, ContainerState, Exit, Sandbox, Started, Stats, Written};
+pub use state::{
+    Container, ContainerExit, ContainerState, Exit, Sandbox, Started, Stats, User, Written,
+};
 
 mod capabilities;
 pub mod cgroup;
@@ -32,6 +37,7 @@ mod executor;
 mod external;
 pub mod fake;
 mod fds;
+mod inherited;
 mod inside;
 pub mod logs;
 mod machine;
@@ -40,6 +46,7 @@ mod oci;
 mod oom_score;
 mod paths;
 mod process;
+mod propagation;
 mod protocol;
 mod record;
 mod removal;
@@ -47,4 +54,5 @@ mod sandbox;
 mod seccomp;
 pub mod shim;
 mod shims;
+mod socket_path;
 mod user;

@@ -46,6 +46,8 @@ struct Reader {
     /// The next line continues the last one: no timestamp before it.
     inside: bool,
     left: Option<u64>,
+    /// Bytes up to the end that the file had at the request. A follower has no such end.
+    unread: u64,
     done: bool,
 }
 
@@ -56,10 +58,17 @@ pub async fn read(
     alive: Alive,
 ) -> io::Result<impl Stream<Item = io::Result<Bytes>> + Send> {
     let mut file = File::open(&path).await?;
-    if let Some(tail) = options.tail {
-        let start = tail_start(&mut file, tail).await?;
-        file.seek(io::SeekFrom::Start(start)).await?;
-    }
+    let size = file.metadata().await?.len();
+    let start = match options.tail {
+        Some(tail) => tail_start(&mut file, size, tail).await?,
+        None => 0,
+    };
+    file.seek(io::SeekFrom::Start(start)).await?;
+    let unread = if options.follow {
+        u64::MAX
+    } else {
+        size - start
+    };
     let left = options.limit_bytes;
     let reader = Reader {
         path,
@@ -69,6 +78,7 @@ pub async fn read(
         raw: Vec::new(),
         inside: false,
         left,
+        unread,
         done: false,
     };
     Ok(futures::stream::try_unfold(
@@ -86,7 +96,8 @@ impl Reader {
             // Asked before the read: what is written between the read and the end is not missed.
             let may_grow = self.options.follow && (self.alive)();
             let mut block = vec![0u8; BLOCK];
-            let length = self.file.read(&mut block).await?;
+            let length = (&mut self.file).take(self.unread).read(&mut block).await?;
+            self.unread -= length as u64;
             if length > 0 {
                 self.raw.extend_from_slice(&block[..length]);
                 let chunk = self.render();
@@ -182,8 +193,7 @@ impl Reader {
 }
 
 /// Where the last `lines` lines begin.
-async fn tail_start(file: &mut File, lines: u64) -> io::Result<u64> {
-    let size = file.metadata().await?.len();
+async fn tail_start(file: &mut File, size: u64, lines: u64) -> io::Result<u64> {
     if lines == 0 {
         return Ok(size);
     }
@@ -331,5 +341,28 @@ mod tests {
         assert_eq!(stream.next().await.unwrap().unwrap(), "four\n");
         running.store(false, Ordering::SeqCst);
         assert!(stream.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn lines_written_after_the_request_are_left_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("0.log");
+        for (tail, want) in [(None, "one\ntwo\n"), (Some(1), "two\n"), (Some(0), "")] {
+            std::fs::write(&path, "T stdout F one\nT stdout F two\n").unwrap();
+            let options = LogOptions {
+                tail,
+                ..LogOptions::default()
+            };
+            let stream = read(path.clone(), options, Arc::new(|| true))
+                .await
+                .unwrap();
+            let mut file = std::fs::OpenOptions::new()
+                .append(true)
+                .open(&path)
+                .unwrap();
+            file.write_all(b"T stdout F late\n").unwrap();
+            let chunks: Vec<Bytes> = stream.try_collect().await.unwrap();
+            assert_eq!(chunks.concat(), want.as_bytes());
+        }
     }
 }

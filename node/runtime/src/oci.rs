@@ -246,10 +246,11 @@ fn namespaces(context: &Context<'_>) -> Result<Vec<LinuxNamespace>, OciSpecError
     let sandbox = context.sandbox;
     let new = |typ| LinuxNamespaceBuilder::default().typ(typ).build();
     let join = |typ, path: &Path| LinuxNamespaceBuilder::default().typ(typ).path(path).build();
-    let mut list = vec![
-        new(LinuxNamespaceType::Mount)?,
-        new(LinuxNamespaceType::Cgroup)?,
-    ];
+    let mut list = vec![new(LinuxNamespaceType::Mount)?];
+    // Node agents look up other processes' cgroups by their paths. A user namespace can mount cgroups only in a namespace of its own.
+    if !context.spec.security.privileged || sandbox.users.is_some() {
+        list.push(new(LinuxNamespaceType::Cgroup)?);
+    }
     for (typ, path) in [
         (LinuxNamespaceType::Network, &sandbox.netns),
         (LinuxNamespaceType::Ipc, &sandbox.ipc),

@@ -14,6 +14,11 @@ pub const STARTED: &str = "started.json";
 pub const EXIT: &str = "exit.json";
 pub const SOCKET: &str = "shim.sock";
 pub const ROOTFS: &str = "rootfs";
+/// In the data directory: a directory for each container's writable layer.
+pub const LAYERS: &str = "containers";
+/// Beside a writable layer: the image's `VOLUME`s, and the bytes and inodes that were copied into them from the image.
+pub const VOLUMES: &str = "volumes";
+pub const COPIED: &str = "copied.json";
 /// libcontainer's own state lies in `<dir>/<LIBCONTAINER_ID>`: short, for the socket paths in it.
 pub const LIBCONTAINER_ID: &str = "c";
 
@@ -43,7 +48,7 @@ impl Paths {
         self.sandboxes().join(pod_uid)
     }
     pub fn layers(&self) -> PathBuf {
-        self.data.join("containers")
+        self.data.join(LAYERS)
     }
     /// Holds `upper` and `work` of the container's overlay, and its run record.
     pub fn layer(&self, id: &str) -> PathBuf {

@@ -10,7 +10,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::{broadcast, mpsc};
 
 use crate::spec::{ContainerSpec, ExecSpec, SandboxSpec};
-use crate::state::{Container, ContainerExit, ContainerState, Sandbox, Started, Stats, Written};
+use crate::state::{
+    Container, ContainerExit, ContainerState, Sandbox, Started, Stats, User, Written,
+};
+use crate::trial::TrialError;
 
 /// Columns and rows of a terminal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +40,11 @@ pub enum RuntimeError {
     Exec { id: String, message: String },
     #[error("command timed out after {0:?}")]
     Timeout(Duration),
+    /// The container's process has not run, so the start can be repeated.
+    #[error(
+        "the container was not created within {0:?}: the node is overloaded, or a disk or hook does not respond"
+    )]
+    StartTimeout(Duration),
     #[error("{what}: {source}")]
     Io {
         what: String,
@@ -99,6 +107,16 @@ pub trait Runtime: Send + Sync + 'static {
     /// Deletes the writable layers of all exited containers. Their state stays known.
     async fn prune(&self) -> Result<(), RuntimeError> {
         Ok(())
+    }
+
+    /// Runs a container without an image, to see whether a pod's would start. See [`crate::trial::Trial`] for `root_only`.
+    async fn trial(&self, _root_only: bool) -> Result<(), TrialError> {
+        Ok(())
+    }
+
+    /// Who a container runs or ran as. Unknown after a reboot.
+    async fn user(&self, _id: &str) -> Option<User> {
+        None
     }
 
     async fn exec(&self, id: &str, spec: ExecSpec) -> Result<Session, RuntimeError>;

@@ -18,17 +18,20 @@ use crate::cgroup::Hierarchy;
 use crate::fds;
 use crate::oci;
 use crate::paths::{self, read_json, write_atomic};
+use crate::socket_path::SocketPath;
 use crate::spec::ContainerSpec;
 use crate::state::{Process, Sandbox, Started};
 
 mod farewell;
 mod footprint;
 mod idmap;
+mod image_volumes;
 mod launch;
 pub mod log;
 mod mount_points;
 mod pause;
 mod relay;
+mod trial;
 mod volumes;
 
 /// What the shim tells the daemon that started it, as one line of JSON on its stdout.
@@ -49,7 +52,7 @@ pub struct Order {
     pub layer: PathBuf,
 }
 
-/// `args` are those after the word `shim`: `run <directory>` or `pause <directory>`. To be called
+/// `args` are those after the word `shim`: `run <directory>`, `pause <directory>` or `trial <JSON>`. To be called
 /// before the program starts any thread.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
@@ -58,9 +61,12 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     };
     let dir = PathBuf::from(dir);
     detach();
+    crate::inherited::reset_umask();
+    crate::inherited::reset_affinity();
     let code = match verb.to_str() {
         Some("run") => run(&dir),
         Some("pause") => pause::run(&dir),
+        Some("trial") => trial::run(dir.as_os_str().as_encoded_bytes()),
         _ => 2,
     };
     std::process::exit(code)
@@ -155,8 +161,9 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), String> {
         log::Log::open(&spec.log).map_err(|error| format!("failed to open the log: {error}"))?;
     let socket = dir.join(paths::SOCKET);
     let _ = std::fs::remove_file(&socket);
-    let listener =
-        UnixListener::bind(&socket).map_err(|error| format!("{}: {error}", socket.display()))?;
+    let listener = SocketPath::of(&socket)
+        .and_then(|short| UnixListener::bind(&short))
+        .map_err(|error| format!("{}: {error}", socket.display()))?;
     let launched = launch::launch(dir, &order.layer, &spec, &order.sandbox, &order.group)?;
     let started = launch::started(launched.process);
     let hierarchy = Hierarchy::detect();

@@ -23,22 +23,27 @@ use crate::sandbox;
 use crate::shim::{Order, Report};
 use crate::spec::{ContainerSpec, ExecSpec, Resources, SandboxSpec};
 use crate::state::{
-    Container, ContainerExit, ContainerState, Exit, Process, Sandbox, Started, Stats, Written,
+    Container, ContainerExit, ContainerState, Exit, Process, Sandbox, Started, Stats, User, Written,
 };
+use crate::trial::{Trial, TrialError};
 
 mod attach;
 mod classes;
 mod cleaner;
 mod exec;
+mod inspect;
 mod program;
 mod recovery;
 mod resize;
 mod signal;
 mod tasks;
 mod terminal;
+mod trial;
 
-/// A shim must report within this time; then it is killed.
-const START: Duration = Duration::from_secs(60);
+pub use trial::try_container;
+
+/// A shim must report within this time; then it is killed. The kubelet's `runtimeRequestTimeout`.
+const START: Duration = Duration::from_secs(120);
 /// How long a killed container may take to be reaped before `remove` gives up (and is called again).
 const REMOVE: Duration = Duration::from_secs(10);
 /// Exit hints kept for a slow receiver.
@@ -213,7 +218,10 @@ impl Shims {
                 if let Ok(Some(shim)) = read_json::<Process>(&dir.join(paths::SHIM)) {
                     let _ = shim.signal(libc::SIGKILL);
                 }
-                return Err(RuntimeError::Timeout(START));
+                if dir.join(paths::STARTED).exists() {
+                    return Err(RuntimeError::Timeout(START));
+                }
+                return Err(RuntimeError::StartTimeout(START));
             }
         }
         serde_json::from_slice(&report).map_err(|_| {
@@ -500,6 +508,19 @@ impl Runtime for Shims {
         Ok(())
     }
 
+    async fn trial(&self, root_only: bool) -> Result<(), TrialError> {
+        let trial = Trial {
+            data: self.config.data.clone(),
+            cgroup_parent: self.config.cgroup_parent.clone(),
+            root_only,
+        };
+        try_container(&self.config.program, &trial).await
+    }
+
+    async fn user(&self, id: &str) -> Option<User> {
+        inspect::user(&self.directory(id).ok()?)
+    }
+
     async fn exec(&self, id: &str, spec: ExecSpec) -> Result<Session, RuntimeError> {
         self.exec_session(id, spec).await
     }
@@ -513,8 +534,8 @@ impl Runtime for Shims {
     }
 
     async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
-        let upper = self.order(id)?.layer.join("upper");
-        tasks::on_own_thread(move || Ok(stats::disk(&upper)))
+        let layer = self.order(id)?.layer;
+        tasks::on_own_thread(move || Ok(inspect::written(&layer)))
             .await
             .map_err(RuntimeError::io(format!("measuring container {id}")))
     }

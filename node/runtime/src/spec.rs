@@ -202,7 +202,7 @@ impl Default for LogSpec {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerSpec {
-    /// Unique on the node, `[a-z0-9-]`, at most 48 characters: socket paths are short.
+    /// Unique on the node, `[a-z0-9-]`, at most 64 characters.
     pub id: String,
     pub pod_uid: String,
     /// Opaque to the runtime; handed back by `list()`.
@@ -217,7 +217,7 @@ pub struct ContainerSpec {
     pub cwd: Option<PathBuf>,
     pub user: UserSpec,
     pub mounts: Vec<Mount>,
-    /// The image's `VOLUME`s: directories that stay writable under a read-only root.
+    /// The image's `VOLUME`s: directories on the node's disk, writable also under a read-only root.
     pub writable: Vec<PathBuf>,
     pub resources: Resources,
     /// Clamped to what this machine lets the daemon set.
@@ -232,6 +232,9 @@ pub struct ContainerSpec {
     /// The container's stdin closes when the first attached client goes.
     pub stdin_once: bool,
     pub log: LogSpec,
+    /// The process writes a few files and exits, instead of executing `args`. See [`crate::trial`].
+    #[serde(skip)]
+    pub is_trial: bool,
 }
 
 /// A process to run in a running container, with the container's own user, environment and limits.

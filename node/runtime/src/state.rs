@@ -117,9 +117,20 @@ pub struct ContainerExit {
     pub pod_uid: String,
 }
 
+/// The IDs that a container's first process started with, as the container sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct User {
+    pub uid: u32,
+    pub gid: u32,
+    pub additional_gids: Vec<u32>,
+}
+
 /// Counters of one cgroup, at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stats {
+    /// The path below each controller's mount point.
+    pub cgroup: String,
     /// Nanoseconds of CPU used since the cgroup was made.
     pub cpu_nanos: u64,
     pub memory_usage: u64,
@@ -128,11 +139,6 @@ pub struct Stats {
     pub memory_rss: u64,
     pub memory_cache: u64,
     pub memory_swap: u64,
-    /// Operations and bytes, summed over block devices.
-    pub reads: u64,
-    pub read_bytes: u64,
-    pub writes: u64,
-    pub written_bytes: u64,
     /// Periods of the CPU limit, those in which it was reached, and the time lost by that.
     pub cpu_periods: u64,
     pub throttled_periods: u64,

@@ -77,16 +77,15 @@ impl Mounter for KernelMounter {
         if self.is_mounted(target)? {
             return Ok(());
         }
-        let options = bytes.map(|b| format!("size={b}"));
+        let size = bytes.map_or(String::new(), |bytes| format!("size={bytes},"));
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        mount(
-            Some("tmpfs"),
-            target,
-            Some("tmpfs"),
-            flags,
-            options.as_deref(),
-        )
-        .map_err(io::Error::from)
+        let tmpfs =
+            |options: &str| mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options));
+        // Secrets must not reach a swap device. Linux has the option since 6.4.
+        match tmpfs(&format!("{size}noswap")) {
+            Err(nix::Error::EINVAL) => Ok(tmpfs(&size)?),
+            result => Ok(result?),
+        }
     }
 
     fn bind(&mut self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()> {

@@ -104,7 +104,7 @@ impl Owned {
     }
 }
 
-/// `*` is any text; `<id>` is a container ID or a UID: 32 hexadecimal digits, or a UUID.
+/// `*` is any text; `<id>` is a container ID or a UID: 32 or 64 hexadecimal digits, or a UUID.
 fn matches(pattern: &str, name: &str) -> bool {
     if let Some(rest) = pattern.strip_prefix('*') {
         return (0..=name.len()).any(|at| name.get(at..).is_some_and(|tail| matches(rest, tail)));
@@ -114,7 +114,7 @@ fn matches(pattern: &str, name: &str) -> bool {
             id.bytes()
                 .all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
         };
-        let mut splits = [32, 36]
+        let mut splits = [32, 36, 64]
             .into_iter()
             .filter_map(|at| name.split_at_checked(at));
         return splits.any(|(id, tail)| is_id(id) && matches(rest, tail));

@@ -57,6 +57,10 @@ pub struct Sysctls(Vec<String>);
 pub struct NotNamespaced(String);
 
 impl Sysctls {
+    pub(crate) fn patterns(&self) -> &[String] {
+        &self.0
+    }
+
     /// # Errors
     /// What belongs to the whole machine cannot be allowed.
     pub fn allowing(names: &[String]) -> Result<Self, NotNamespaced> {

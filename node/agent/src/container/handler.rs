@@ -1,8 +1,9 @@
 //! The OCI runtime that a pod's RuntimeClass names.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{NodeRuntimeHandler, NodeRuntimeHandlerFeatures, Pod};
 use k8s_openapi::api::node::v1::RuntimeClass;
 
 use crate::sources::api::told;
@@ -17,8 +18,7 @@ const BUILT_IN: [&str; 4] = ["caravel", "crun", "runc", "youki"];
 pub(crate) async fn runtime(world: &World, pod: &Pod) -> Result<Option<PathBuf>, String> {
     let name = (pod.spec.as_ref()).and_then(|spec| spec.runtime_class_name.as_deref());
     let Some(name) = name.filter(|name| !name.is_empty()) else {
-        let default = Path::new(DIRECTORY).join("default");
-        return Ok(default.symlink_metadata().is_ok().then_some(default));
+        return Ok(default());
     };
     let classes = caravel_client::Api::<RuntimeClass>::all(world.api.client());
     let class = world.api.request(classes.get(name)).await;
@@ -26,9 +26,37 @@ pub(crate) async fn runtime(world: &World, pod: &Pod) -> Result<Option<PathBuf>,
     find(Path::new(DIRECTORY), &class.handler)
 }
 
-fn find(directory: &Path, handler: &str) -> Result<Option<PathBuf>, String> {
+/// The external runtime of pods without a class.
+pub(crate) fn default() -> Option<PathBuf> {
+    let default = Path::new(DIRECTORY).join("default");
+    default.symlink_metadata().is_ok().then_some(default)
+}
+
+/// The Node's `status.runtimeHandlers`. The default one has no name. What an external runtime can do is unknown.
+pub(crate) fn all() -> Vec<NodeRuntimeHandler> {
+    let mut external = installed(Path::new(DIRECTORY));
+    external.extend(default().map(|_| String::new()));
+    let built_in = BUILT_IN.into_iter().chain([""]).map(String::from);
+    let names = BTreeSet::from_iter(built_in.chain(external.clone()));
+    let handler = |name: String| NodeRuntimeHandler {
+        features: (!external.contains(&name)).then_some(NodeRuntimeHandlerFeatures {
+            recursive_read_only_mounts: Some(true),
+            user_namespaces: Some(true),
+        }),
+        name: Some(name),
+    };
+    names.into_iter().map(handler).collect()
+}
+
+fn installed(directory: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut names = Vec::from_iter(entries.filter_map(|it| it.file_name().into_string().ok()));
+    entries
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect()
+}
+
+fn find(directory: &Path, handler: &str) -> Result<Option<PathBuf>, String> {
+    let mut names = installed(directory);
     if names.iter().any(|it| it == handler) {
         return Ok(Some(directory.join(handler)));
     }

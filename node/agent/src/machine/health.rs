@@ -12,6 +12,7 @@ pub(crate) enum Part {
     Shutdown,
     Address,
     Certificate,
+    Runtime,
     Network,
     Rules,
     Residents,

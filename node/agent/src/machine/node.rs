@@ -14,7 +14,9 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::runtime::reflector::{ObjectRef, Store};
 use tokio::time::Instant;
 
+use crate::container::handler;
 use crate::machine::Machine;
+use crate::machine::extended_resources;
 use crate::machine::health::Health;
 use crate::machine::node_status;
 use crate::sources::api::code;
@@ -142,11 +144,12 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
         {
             node = (*newer).clone();
         }
-        let denied = gone || !node_status::says(&node, &health);
+        let extended = extended_resources::changes(&node, |name| world.devices.manages(name));
+        let denied = gone || !node_status::says(&node, &health) || !extended.is_empty();
         let counts = devices.borrow_and_update().clone();
         if changed || denied || counts != told_devices || Instant::now() >= due {
             let became_ready = health.is_ready() && !node_status::is_ready(&node);
-            let status = node_status::status(
+            let mut status = node_status::status(
                 &world.config,
                 &machine,
                 &images,
@@ -154,9 +157,13 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
                 &node,
                 caravel_api::time::now(),
             );
+            status.runtime_handlers = Some(handler::all());
             let nodes = caravel_client::Api::<Node>::all(world.api.client());
             let mut patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
             node_status::replace_addresses(&mut patch["status"], &node);
+            for (resource, amount) in extended {
+                patch["status"]["allocatable"][resource] = amount.into();
+            }
             for (resource, [capacity, allocatable]) in &counts {
                 patch["status"]["capacity"][resource] = capacity.to_string().into();
                 patch["status"]["allocatable"][resource] = allocatable.to_string().into();
@@ -206,7 +213,7 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
             _ = changes.changed() => {}
             // A plugin may report a change every moment.
             _ = devices.changed() => tokio::time::sleep(GLANCE / 4).await,
-            () = called_unready(&world, &nodes, &node) => {}
+            () = contradicted(&world, &nodes, &node) => {}
             () = tokio::time::sleep(LOOK) => {}
         }
     }
@@ -222,10 +229,13 @@ fn announce_reboot(world: &World, node: &Node) {
     }
 }
 
-/// Until a newer Node than `known` says that this one is not ready any more. Its pods are evicted while that stands.
-async fn called_unready(world: &World, nodes: &Store<Node>, known: &Node) {
+/// Until a newer Node than `known` says that this one is not ready any more, which evicts its pods, or has other extended resources.
+async fn contradicted(world: &World, nodes: &Store<Node>, known: &Node) {
     let name = ObjectRef::new(&world.config.name);
-    let denies = |own: Arc<Node>| revision(&own) > revision(known) && !node_status::is_ready(&own);
+    let denies = |own: Arc<Node>| {
+        let extended = || extended_resources::changes(&own, |name| world.devices.manages(name));
+        revision(&own) > revision(known) && (!node_status::is_ready(&own) || !extended().is_empty())
+    };
     loop {
         tokio::time::sleep(GLANCE).await;
         if nodes.get(&name).is_some_and(denies) {

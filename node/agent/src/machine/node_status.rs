@@ -9,7 +9,7 @@ use caravel_images::Image;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints,
-    NodeStatus, NodeSystemInfo,
+    NodeFeatures, NodeStatus, NodeSwapStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
@@ -101,6 +101,10 @@ pub(crate) fn status(
             architecture: labels(config)
                 .remove("kubernetes.io/arch")
                 .unwrap_or_default(),
+            swap: (machine.swap > 0).then_some(NodeSwapStatus {
+                capacity: Some(machine.swap),
+            }),
+            running_in_user_namespace: Some(machine.in_user_namespace),
             ..NodeSystemInfo::default()
         }),
         images: Some(
@@ -114,6 +118,9 @@ pub(crate) fn status(
                 .collect(),
         ),
         conditions: Some(conditions(health, known, now)),
+        features: Some(NodeFeatures {
+            supplemental_groups_policy: Some(true),
+        }),
         declared_features: Some(features.map(String::from).collect()),
         ..NodeStatus::default()
     };

@@ -31,6 +31,13 @@ pub fn due(pem: &str) -> Result<SystemTime, Unreadable> {
     Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(from + share(life, chance)))
 }
 
+/// When the first certificate in `pem` expires, in Unix time.
+pub(crate) fn expiry(pem: &str) -> Option<i64> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    let (_, certificate) = X509Certificate::from_der(&der).ok()?;
+    Some(certificate.validity().not_after.timestamp())
+}
+
 /// Whether the first certificate in `pem` is valid for the address. No certificate names a loopback address, and none needs to.
 pub fn covers(pem: &str, address: IpAddr) -> bool {
     let is_valid = || {

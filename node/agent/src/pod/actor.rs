@@ -4,6 +4,7 @@
 //! everything again. What came of its steps is in `outcomes`.
 
 mod demands;
+mod look;
 mod outcomes;
 mod resizing;
 mod view;
@@ -13,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_runtime::{Container as Found, ContainerExit, ContainerState};
+use caravel_runtime::{Container as Found, ContainerExit};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
 use tokio::sync::{broadcast, mpsc, watch};
@@ -34,6 +35,7 @@ use super::status::{self, SHOW_PULL_ERROR, status};
 use super::steps;
 use crate::admission::{Pending, Refusal};
 use crate::container::image_volumes;
+use crate::metrics::{self, METRICS};
 use crate::sources::api::code;
 use crate::sources::static_pods::is_static;
 use crate::status::events::Kind;
@@ -124,6 +126,10 @@ pub(crate) struct Actor {
     /// After a refresh that failed: when the next one is due.
     refresh_at: Option<Instant>,
     refreshing: bool,
+    /// Of a pod that has not been Running yet.
+    first_seen: Option<std::time::Instant>,
+    /// When the containers' states were last read.
+    looked: Option<std::time::Instant>,
 }
 
 fn is_ready(status: Option<&PodStatus>) -> bool {
@@ -168,6 +174,8 @@ impl Actor {
         let stop_signals = found.iter().filter_map(stop_signal).collect();
         let now = Instant::now();
         Self {
+            first_seen: seen.attempts.is_empty().then(std::time::Instant::now),
+            looked: None,
             written: pod.status.clone(),
             world,
             pod,
@@ -203,11 +211,13 @@ impl Actor {
         let mut demands = self.world.demands.subscribe();
         let mut health = self.world.health.subscribe();
         let mut network = self.world.network.clone();
+        let mut devices = self.world.devices.counts.subscribe();
         let log_directory = logs::log_directory(&self.world, &self.pod);
         marker::create(&self.world.config.data_dir, &uid, &log_directory);
         self.adopt_probes();
         self.watch_limits();
         loop {
+            let began = std::time::Instant::now();
             self.look().await;
             let now = caravel_api::time::now_micro();
             super::restart_all::observe(&self.pod, &mut self.seen, now);
@@ -218,6 +228,7 @@ impl Actor {
             }
             self.follow_pod_range(now);
             let mut again = self.tell(now);
+            self.measure_start();
             self.publish();
             if self.seen.gone && self.seen.cleaned {
                 break;
@@ -233,6 +244,7 @@ impl Actor {
                 }
             }
             self.keep_volumes_fresh();
+            metrics::observe(&METRICS.pod_worker, &["sync"], began);
             let wake = self.wake(again, now);
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -254,6 +266,7 @@ impl Actor {
                 Ok(()) = demands.changed() => {}
                 Ok(()) = health.changed() => {}
                 Ok(()) = network.changed() => {}
+                Ok(()) = devices.changed(), if !self.seen.devices.is_empty() => {}
                 () = tokio::time::sleep_until(wake) => {}
             }
         }
@@ -287,64 +300,6 @@ impl Actor {
             wake = wake.min(self.token_at + WRITE_EVERY);
         }
         wake.max(base + Duration::from_millis(1))
-    }
-
-    /// Asks the runtime about every attempt that may have ended.
-    async fn look(&mut self) {
-        let now = caravel_api::time::now_micro();
-        let mut ended = Vec::new();
-        for (name, attempts) in &mut self.seen.attempts {
-            for attempt in attempts.iter_mut().filter(|a| a.running()) {
-                let state = match self.world.runtime.state(&attempt.id).await {
-                    Ok(state) => state,
-                    Err(caravel_runtime::RuntimeError::NoContainer(_)) => ContainerState::Lost,
-                    Err(error) => {
-                        tracing::warn!(container = attempt.id, %error, "container's state not read");
-                        continue;
-                    }
-                };
-                if !state.is_running() {
-                    attempt.seen = now;
-                    ended.push((
-                        name.clone(),
-                        attempt.id.clone(),
-                        attempt.restart,
-                        matches!(&state, ContainerState::Exited(e) if e.code == 0),
-                    ));
-                }
-                attempt.state = state;
-            }
-        }
-        // With a shared PID namespace its first process may have died too: the sandbox is looked after before anything starts in it.
-        let shared = self
-            .pod
-            .spec
-            .as_ref()
-            .and_then(|s| s.share_process_namespace)
-            == Some(true);
-        if shared && !ended.is_empty() && self.seen.sandbox.is_ready() && !self.seen.cleaning {
-            self.seen.sandbox = Stage::Absent;
-        }
-        for (name, id, restart, well) in ended {
-            self.stop_probes(&id);
-            let file = logs::message_path(&self.world, &self.pod, &name, restart);
-            let log = logs::log_path(&self.world, &self.pod, &name, restart);
-            let falls_back = self.container(&name).is_some_and(|c| {
-                c.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
-            });
-            let message = logs::termination_message(&file, &log, falls_back && !well);
-            if let Some(attempt) = self
-                .seen
-                .attempts
-                .get_mut(&name)
-                .and_then(|a| a.iter_mut().find(|a| a.id == id))
-            {
-                attempt.message = message;
-            }
-            // The next start says again whether the image is there.
-            self.seen.images.remove(&name);
-            self.told.remove(&name);
-        }
     }
 
     fn container(&self, name: &str) -> Option<Container> {
@@ -478,13 +433,21 @@ impl Actor {
             Step::CreateSandbox => {
                 self.seen.sandbox = Stage::Making;
                 tasks::step(&mut self.jobs, async move {
-                    Done::Sandbox(steps::sandbox(&world, &pod).await)
+                    let result = steps::sandbox(&world, &pod).await;
+                    metrics::count(&METRICS.started_pods, &[]);
+                    if result.is_err() {
+                        metrics::count(&METRICS.started_pods_errors, &[]);
+                    }
+                    Done::Sandbox(result)
                 });
             }
             Step::SetUpVolumes => {
                 self.seen.volumes = Stage::Making;
                 tasks::step(&mut self.jobs, async move {
-                    Done::Volumes(steps::volumes(&world, &pod).await)
+                    let began = std::time::Instant::now();
+                    let result = steps::volumes(&world, &pod).await;
+                    METRICS.mounted(&pod, began, result.is_ok());
+                    Done::Volumes(result)
                 });
             }
             Step::Resize => self.resize(),

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use caravel_runtime::{ContainerState, Exit, Resources};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::ResourceRequirements;
+use k8s_openapi::api::core::v1::{ContainerUser, ResourceRequirements, ResourceStatus};
 
 use crate::admission::{Pending, Refusal};
 use crate::status::termination::Termination;
@@ -51,6 +51,10 @@ pub(crate) struct Observed {
     pub attempts: BTreeMap<String, Vec<Attempt>>,
     pub images: BTreeMap<String, ImageState>,
     pub resize: Resize,
+    /// By container ID. `None` if the runtime does not know.
+    pub users: BTreeMap<String, Option<ContainerUser>>,
+    /// The health of the devices that plugins gave to each container, by its name.
+    pub devices: BTreeMap<String, Vec<ResourceStatus>>,
     /// Why a container could not be made, until it can.
     pub failures: BTreeMap<String, StartFailure>,
     /// By container id.
@@ -167,6 +171,17 @@ impl Attempt {
 
     pub fn running(&self) -> bool {
         self.state.is_running()
+    }
+
+    /// `state.terminated.reason`
+    pub fn reason(&self, exit: &Exit) -> &'static str {
+        match exit.code {
+            _ if self.start_failed => "StartError",
+            _ if matches!(self.state, ContainerState::Interrupted(_)) => "Unknown",
+            _ if exit.oom => "OOMKilled",
+            0 => "Completed",
+            _ => "Error",
+        }
     }
 
     /// How it ended. A lost container counts as killed.

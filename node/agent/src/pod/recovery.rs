@@ -103,7 +103,7 @@ fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
 /// The runtime's ID, if the text is one that a node of Caravel wrote.
 fn id_of(container_id: &Option<String>) -> Option<&str> {
     let id = container_id.as_deref()?.strip_prefix(SCHEME)?;
-    ((1..=48).contains(&id.len()) && id.bytes().all(|it| it.is_ascii_alphanumeric())).then_some(id)
+    ((1..=64).contains(&id.len()) && id.bytes().all(|it| it.is_ascii_alphanumeric())).then_some(id)
 }
 
 fn recorded(found: &Found, now: Timestamp) -> Attempt {

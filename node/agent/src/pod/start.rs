@@ -106,7 +106,12 @@ pub(crate) async fn start(world: &World, order: &Start) -> Result<Running, Start
                 order.id
             ))),
         },
+        Err(error @ RuntimeError::StartTimeout(_)) => Err(StartError::Spec(SpecError {
+            reason: "CreateContainerError",
+            message: error.to_string(),
+        })),
         Err(error) => {
+            world.start_failed.notify_one();
             let _ = world.runtime.remove(&order.id).await;
             world.events.container(
                 &order.pod,
@@ -314,11 +319,12 @@ fn pod_files(world: &World, order: &Start, directory: &Path, log: &Path) -> std:
 fn container_log_link(world: &World, order: &Start) -> PathBuf {
     let meta = &order.pod.metadata;
     let name = format!(
-        "{}_{}_{}-{}.log",
+        "{}_{}_{}-{}",
         meta.name.clone().unwrap_or_default(),
         meta.namespace.clone().unwrap_or_default(),
         order.container.name,
         order.id
     );
-    links(world).join(name)
+    // A file name has at most 255 bytes. The kubelet cuts it the same way.
+    links(world).join(format!("{name:.251}.log"))
 }

@@ -263,7 +263,19 @@ fn container(
         Role::Sidecar | Role::Main => started && probes.is_some_and(|p| p.ready),
     };
     let actual = (last.filter(|_| running)).and_then(|it| seen.resize.containers.get(&it.id));
+    // After a reboot only the API knows who an attempt ran as.
+    let user = last.and_then(|attempt| {
+        let before = before.filter(|before| before.container_id == Some(id(&attempt.id)));
+        let read = seen.users.get(&attempt.id).cloned().flatten();
+        read.or_else(|| before?.user.clone())
+    });
     ContainerStatus {
+        user,
+        allocated_resources_status: seen
+            .devices
+            .get(&spec.name)
+            .filter(|_| role == Role::Main)
+            .cloned(),
         name: spec.name.clone(),
         image: last.map_or_else(|| image(spec).to_owned(), |a| a.image.clone()),
         image_id: last.map(|a| a.image_id.clone()).unwrap_or_default(),
@@ -441,19 +453,7 @@ fn why_waiting(
 
 fn terminated(attempt: &Attempt) -> Option<ApiState> {
     let exit = attempt.exit()?;
-    let reason = match exit.code {
-        _ if attempt.start_failed => "StartError",
-        _ if matches!(
-            attempt.state,
-            caravel_runtime::ContainerState::Interrupted(_)
-        ) =>
-        {
-            "Unknown"
-        }
-        _ if exit.oom => "OOMKilled",
-        0 => "Completed",
-        _ => "Error",
-    };
+    let reason = attempt.reason(&exit);
     let terminated = ContainerStateTerminated {
         container_id: Some(id(&attempt.id)),
         exit_code: exit.code,

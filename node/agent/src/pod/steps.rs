@@ -138,6 +138,7 @@ pub(crate) async fn volumes(
         .await
         .map_err(|e| e.to_string())?;
     claims::check_node_affinity(&world.api, &world.config.name, &objects.claims).await?;
+    (world.exclusive_claims).take(pod, &objects.claims, || world.all_pods())?;
     objects.published = Box::pin(csi::publish::all(world, pod, &objects)).await?;
     let (directory, facts, pod) = (pod_directory(world, pod), world.facts(&[]), pod.clone());
     blocking(move || caravel_volumes::setup(&directory, &pod, &objects, &facts, &mut KernelMounter))

@@ -14,6 +14,7 @@ use caravel_runtime::cgroup::stats::disk;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
 use super::{logs, steps};
+use crate::metrics::{self, METRICS};
 use crate::tasks::blocking;
 use crate::world::World;
 
@@ -48,6 +49,7 @@ async fn over_limit(world: &World, pod: &Pod) -> Option<String> {
             )
             .await;
             if let Some(limit) = exceeded(limit, used) {
+                metrics::count(&METRICS.evictions, &["emptydirfs.limit"]);
                 return Some(format!(
                     "Usage of EmptyDir volume {name:?} exceeds the limit \"{limit}\". "
                 ));
@@ -71,6 +73,7 @@ async fn over_limit(world: &World, pod: &Pod) -> Option<String> {
             if let Some(limit) =
                 exceeded(limited(container.resources.as_ref()).remove(RESOURCE), used)
             {
+                metrics::count(&METRICS.evictions, &["ephemeralcontainerfs.limit"]);
                 return Some(format!(
                     "Container {name} exceeded its local ephemeral storage limit \"{limit}\". "
                 ));
@@ -78,6 +81,7 @@ async fn over_limit(world: &World, pod: &Pod) -> Option<String> {
             sum += used;
         }
         if let Some(limit) = exceeded(total, sum) {
+            metrics::count(&METRICS.evictions, &["ephemeralpodfs.limit"]);
             return Some(format!(
                 "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "
             ));

@@ -169,6 +169,7 @@ impl Manager {
             show(victim.used),
             show(victim.requested)
         );
+        crate::metrics::count(&crate::metrics::METRICS.evictions, &[signal.name()]);
         tracing::warn!(uid = victim.uid, signal = signal.name(), "evicting a pod");
         let termination = Termination {
             cause: Cause::NodePressure,

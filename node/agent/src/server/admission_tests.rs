@@ -61,8 +61,10 @@ async fn node(authority: &Authority) -> Node {
         client_ca: &authority.ca_pem(),
     })
     .unwrap();
+    let mut introspection = Introspection::default();
+    introspection.node = "n1".into();
     let state = State::new(
-        "n1".into(),
+        introspection,
         Pods::default(),
         Arc::new(caravel_runtime::fake::Fake::default()),
         Arc::new(Reviews),
@@ -71,6 +73,8 @@ async fn node(authority: &Authority) -> Node {
         Places {
             disk: "/".into(),
             volumes: "/nonexistent".into(),
+            data: "/nonexistent".into(),
+            cgroup_parent: "/nonexistent".into(),
         },
     );
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -20,6 +20,8 @@ const SUBRESOURCES: &[(&str, &[&str])] = &[
     ("runningpods", &["pods", "proxy"]),
     ("healthz", &["healthz", "proxy"]),
     ("configz", &["configz", "proxy"]),
+    ("flagz", &["configz"]),
+    ("statusz", &["statusz"]),
 ];
 
 pub(crate) fn of(node: &str, method: &Method, path: &str, headers: &HeaderMap) -> Attributes {

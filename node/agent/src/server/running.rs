@@ -3,9 +3,12 @@
 use caravel_exporter::Registry;
 use caravel_exporter::prometheus::core::{Collector, Desc};
 use caravel_exporter::prometheus::proto::MetricFamily;
-use caravel_exporter::prometheus::{IntGauge, IntGaugeVec, Opts};
+use caravel_exporter::prometheus::{IntGauge, IntGaugeVec, Opts, PullingGauge};
+use serde_json::{Value, json};
 
-use crate::Pods;
+use crate::machine::rotation;
+use crate::sources::static_pods::is_static;
+use crate::{NodeConfig, Pods, metrics};
 
 pub(crate) struct Running(pub Pods);
 
@@ -24,6 +27,87 @@ pub(crate) fn register_identity(registry: &Registry, node: &str) -> anyhow::Resu
     Ok(())
 }
 
+pub(crate) fn register_certificates(
+    registry: &Registry,
+    config: &NodeConfig,
+) -> anyhow::Result<()> {
+    let client = match &config.client.credential {
+        caravel_client::Credential::Certificate { cert, .. } => cert.as_str(),
+        _ => "",
+    };
+    for (kind, pem) in [("client", client), ("server", &config.serving_cert)] {
+        let Some(expiry) = rotation::expiry(pem) else {
+            continue;
+        };
+        let name = format!("kubelet_certificate_manager_{kind}_ttl_seconds");
+        let left = move || (expiry - jiff::Timestamp::now().as_second()) as f64;
+        registry.register(PullingGauge::new(
+            name,
+            "Time until the certificate expires.",
+            Box::new(left),
+        )?)?;
+    }
+    Ok(())
+}
+
+/// `/runningpods/`: like the kubelet's, each pod has only its identity and its running containers.
+pub(crate) fn pod_list(pods: &Pods) -> Value {
+    let mut items = Vec::new();
+    for view in pods.list() {
+        let running = view
+            .containers
+            .iter()
+            .filter(|(_, container)| container.running);
+        let containers = running
+            .map(|(name, _)| json!({"name": name, "image": view.image(name), "resources": {}}));
+        let containers = Vec::from_iter(containers);
+        if !containers.is_empty() {
+            let meta = &view.pod.metadata;
+            let metadata = json!({"name": meta.name, "namespace": meta.namespace, "uid": view.uid});
+            items.push(
+                json!({"metadata": metadata, "spec": {"containers": containers}, "status": {}}),
+            );
+        }
+    }
+    json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
+}
+
+/// The pods that have not terminated, and their volumes.
+fn active(pods: &Pods) -> caravel_exporter::prometheus::Result<Vec<MetricFamily>> {
+    let gauge =
+        |name: &str, help: &str, labels: &[&str]| IntGaugeVec::new(Opts::new(name, help), labels);
+    let active = gauge(
+        "kubelet_active_pods",
+        "Admitted pods that have not terminated.",
+        &["static"],
+    )?;
+    let volumes = gauge(
+        "volume_manager_total_volumes",
+        "Volumes that pods need, and that are set up.",
+        &["plugin_name", "state"],
+    )?;
+    for view in pods.list() {
+        if view.cleaned || caravel_pod::status::is_terminal(&view.pod) {
+            continue;
+        }
+        active
+            .with_label_values(&[if is_static(&view.uid) { "true" } else { "" }])
+            .inc();
+        for volume in view
+            .pod
+            .spec
+            .iter()
+            .flat_map(|spec| &spec.volumes)
+            .flatten()
+        {
+            let of = |state| volumes.with_label_values(&[metrics::plugin(volume), state]);
+            of("desired_state_of_world").inc();
+            of("actual_state_of_world").add(view.volumes.contains_key(&volume.name).into());
+        }
+    }
+    Ok([active.collect(), volumes.collect()].concat())
+}
+
 impl Collector for Running {
     fn desc(&self) -> Vec<&Desc> {
         // Everything is described with what is collected.
@@ -38,7 +122,8 @@ impl Collector for Running {
         let all: usize = views.iter().map(|view| running(&view)).sum();
         let pods = views.iter().filter(|view| running(view) > 0).count();
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        let mut families = Vec::new();
+        let mut families = active(&self.0).unwrap_or_default();
+        families.retain(|family| !family.get_metric().is_empty());
         let name = "kubelet_running_pods";
         if let Ok(gauge) = IntGauge::new(name, "Number of pods that have a running pod sandbox") {
             gauge.set(count(pods));

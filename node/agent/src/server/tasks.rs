@@ -20,6 +20,13 @@ use super::{HANDSHAKE, HEADERS, MOST_CONNECTIONS, State, handle};
 
 const DIAL: Duration = Duration::from_secs(10);
 
+/// A measurement of a directory, which continues when its request has been answered. It ends by itself.
+pub(super) fn measure(
+    work: impl Future<Output = ()> + Send + 'static,
+) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(work)
+}
+
 pub(super) async fn accept(
     listener: TcpListener,
     acceptor: TlsAcceptor,

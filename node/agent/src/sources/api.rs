@@ -10,6 +10,8 @@ use kube::Client;
 use kube::api::{Patch, PatchParams};
 use parking_lot::RwLock;
 
+use crate::metrics::{self, METRICS};
+
 const DEADLINE: Duration = Duration::from_secs(10);
 /// For a while after a request took longer, which it does if a webhook hangs and is then ignored.
 const LONG_DEADLINE: Duration = Duration::from_secs(65);
@@ -88,7 +90,16 @@ impl Api {
         deadline: Duration,
         request: impl Future<Output = kube::Result<T>>,
     ) -> kube::Result<T> {
-        match tokio::time::timeout(deadline, request).await {
+        let began = Instant::now();
+        let result = tokio::time::timeout(deadline, request).await;
+        let status = match &result {
+            Ok(Ok(_)) => "2xx".to_owned(),
+            Ok(Err(kube::Error::Api(status))) => status.code.to_string(),
+            _ => "<error>".to_owned(),
+        };
+        metrics::count(&METRICS.requests, &[&status]);
+        metrics::observe(&METRICS.request_duration, &[], began);
+        match result {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => {
                 if !matches!(error, kube::Error::Api(_)) {

@@ -1,5 +1,7 @@
 //! The claims that a pod uses, with the volumes that they are bound to: read anew whenever its volumes are set up.
 
+pub(crate) mod exclusive;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

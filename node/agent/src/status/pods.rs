@@ -32,6 +32,31 @@ pub struct PodView {
     pub cleaned: bool,
 }
 
+impl PodView {
+    /// The image of any of its containers: as resolved in the status, or else as the pod names it.
+    pub(crate) fn image(&self, container: &str) -> &str {
+        let lists = self.pod.status.iter().flat_map(|status| {
+            [
+                &status.container_statuses,
+                &status.init_container_statuses,
+                &status.ephemeral_container_statuses,
+            ]
+        });
+        let status = lists
+            .flatten()
+            .flatten()
+            .find(|status| status.name == container);
+        let asked = || {
+            let mut all = caravel_pod::spec::containers(self.pod.spec.as_ref()?);
+            all.find(|own| own.name == container)?.image.as_deref()
+        };
+        status
+            .map(|status| status.image.as_str())
+            .or_else(asked)
+            .unwrap_or_default()
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerView {
     /// The runtime's id of the newest attempt; absent once it was removed.

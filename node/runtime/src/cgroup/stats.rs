@@ -7,7 +7,7 @@ use super::Hierarchy;
 use crate::state::{Stats, Written};
 
 /// A "no limit" of version 1: the largest page-aligned value.
-const UNLIMITED: u64 = 1 << 62;
+pub(super) const UNLIMITED: u64 = 1 << 62;
 
 pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
     let file = |controller: &str, name: &str| -> String {
@@ -40,25 +40,8 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
     };
     let cpu = file("cpu", "cpu.stat");
     let memory_usage = number("memory", usage);
-    let [reads, read_bytes, writes, written_bytes] = if v2 {
-        let io = file("io", "io.stat");
-        ["rios=", "rbytes=", "wios=", "wbytes="].map(|key| summed(&io, key))
-    } else {
-        let times = file("blkio", "blkio.throttle.io_serviced");
-        let bytes = file("blkio", "blkio.throttle.io_service_bytes");
-        [
-            (&times, "Read "),
-            (&bytes, "Read "),
-            (&times, "Write "),
-            (&bytes, "Write "),
-        ]
-        .map(|(text, key)| summed(text, key))
-    };
     Stats {
-        reads,
-        read_bytes,
-        writes,
-        written_bytes,
+        cgroup: group.to_owned(),
         memory_swap: if v2 {
             number("memory", "memory.swap.current")
         } else {
@@ -88,7 +71,7 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
     }
 }
 
-fn keyed(text: &str, key: &str) -> u64 {
+pub(super) fn keyed(text: &str, key: &str) -> u64 {
     text.lines()
         .find_map(|line| {
             line.strip_prefix(key)?
@@ -98,14 +81,6 @@ fn keyed(text: &str, key: &str) -> u64 {
                 .ok()
         })
         .unwrap_or(0)
-}
-
-/// The sum of the numbers that follow `key`, which stands once for each device.
-fn summed(text: &str, key: &str) -> u64 {
-    let numbers = text.split(key).skip(1);
-    numbers
-        .filter_map(|rest| rest.split_whitespace().next()?.parse::<u64>().ok())
-        .sum()
 }
 
 /// How many processes of the group the kernel has killed for want of memory.
@@ -137,18 +112,6 @@ mod tests {
         std::fs::write(dir.path().join("a"), "a").unwrap();
         std::fs::hard_link(dir.path().join("a"), dir.path().join("b")).unwrap();
         assert_eq!(super::disk(dir.path()).inodes, 1);
-    }
-
-    #[test]
-    fn devices_are_summed() {
-        assert_eq!(
-            super::summed("8:0 Read 1\n8:0 Write 5\n8:1 Read 2\nTotal 8\n", "Read "),
-            3
-        );
-        assert_eq!(
-            super::summed("8:0 rbytes=1 wbytes=5\n8:1 rbytes=2 wbytes=6\n", "wbytes="),
-            11
-        );
     }
 
     #[test]

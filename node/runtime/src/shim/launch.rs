@@ -15,7 +15,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::pipe2;
 
 use super::idmap::Mapper;
-use super::{mount_points, volumes};
+use super::{image_volumes, mount_points, volumes};
 use crate::cgroup::Hierarchy;
 use crate::confinement;
 use crate::devices;
@@ -29,6 +29,7 @@ use crate::oci::{self, Context};
 use crate::oom_score;
 use crate::paths::{self, LIBCONTAINER_ID, ROOTFS};
 use crate::seccomp;
+use crate::socket_path::SocketPath;
 use crate::spec::{ContainerSpec, Mount, PidMode, Propagation, Resources, Seccomp};
 use crate::state::{Process, Sandbox, Started, Users};
 use crate::user;
@@ -57,6 +58,13 @@ pub fn launch(
     group: &str,
 ) -> Result<Launched, String> {
     confinement::leave_daemon_session();
+    for mount in &spec.mounts {
+        if mount.propagation != Propagation::Private {
+            crate::propagation::share(&mount.source).map_err(|error| {
+                format!("path {:?} is not on a shared mount: {error}", mount.source)
+            })?;
+        }
+    }
     // From another namespace, the container's mounts would not reach the node.
     if (spec.mounts.iter()).all(|it| it.propagation != Propagation::Bidirectional) {
         crate::mount_table::hide_undecodable().map_err(|error| format!("mount table: {error}"))?;
@@ -66,7 +74,7 @@ pub fn launch(
     let rootfs = dir.join(ROOTFS);
     mount_root(dir, layer, spec, &rootfs, mapper.as_ref())
         .map_err(|error| format!("failed to mount rootfs: {error}"))?;
-    let mut spec = volumes::with_image_volumes(spec, &rootfs)
+    let mut spec = image_volumes::mount(spec, &rootfs, layer, sandbox.host_id(0))
         .map_err(|error| format!("failed to make the image's volumes: {error}"))?;
     let external = External::of(sandbox, dir);
     let devices = match external.is_none() && mapper.is_none() {
@@ -91,7 +99,8 @@ pub fn launch(
         None => save(&oci)?,
     }
 
-    let console_path = dir.join("console.sock");
+    let console_path = SocketPath::of(&dir.join("console.sock"))
+        .map_err(|error| format!("console socket: {error}"))?;
     let console = spec.tty.then(|| UnixListener::bind(&console_path));
     let console = console
         .transpose()
@@ -99,7 +108,7 @@ pub fn launch(
     let (mut streams, theirs) = match spec.tty {
         true => (
             Streams::default(),
-            external::Streams::Terminal(console_path.clone()),
+            external::Streams::Terminal(console_path.as_ref().to_owned()),
         ),
         false => pipes(spec.stdin, uid).map_err(|error| format!("pipe: {error}"))?,
     };
@@ -200,6 +209,7 @@ fn create(
         .with_executor(Payload {
             binary_env: spec.binary_env.clone(),
             confinement: None,
+            is_trial: spec.is_trial,
         })
         .with_root_path(dir)
         .map_err(|error| diagnosis.explain(&error))?;
@@ -318,7 +328,7 @@ fn specification(
 }
 
 /// The layers' paths are long and many, and mount data is one page: short links stand for them.
-fn mount_root(
+pub(super) fn mount_root(
     dir: &Path,
     layer: &Path,
     spec: &ContainerSpec,

@@ -1,4 +1,4 @@
-//! What libcontainer leaves undone of a container's mounts: the image's volumes, mounts over `/dev`, and each mount's propagation.
+//! What libcontainer leaves undone of a container's mounts: mounts over `/dev`, and each mount's propagation.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -16,38 +16,6 @@ use nix::unistd::{ForkResult, fork};
 
 use crate::spec::{ContainerSpec, Mount, Propagation};
 use crate::{inside, oci};
-
-/// Under a read-only root each `VOLUME` is bound onto itself, and so stays a writable part of the container's layer.
-pub fn with_image_volumes(spec: &ContainerSpec, rootfs: &Path) -> io::Result<ContainerSpec> {
-    let mut whole = spec.clone();
-    for volume in &spec.writable {
-        let volume = Path::new("/").join(volume);
-        if spec
-            .mounts
-            .iter()
-            .any(|mount| volume.starts_with(&mount.target))
-        {
-            continue;
-        }
-        match inside::make_directory(rootfs, &volume) {
-            // Images that call a file a volume run elsewhere, too.
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::NotADirectory | io::ErrorKind::NotFound
-                ) =>
-            {
-                continue;
-            }
-            other => other?,
-        }
-        let source = inside::resolve(rootfs, &volume)?;
-        if spec.security.read_only_root && source != rootfs.canonicalize()? {
-            whole.mounts.push(Mount::bind(source, volume, false));
-        }
-    }
-    Ok(whole)
-}
 
 /// libcontainer creates devices below `/dev` only. The others are created there too, and get a mount point. Returns the mounts that
 /// [`finish`] has to make.

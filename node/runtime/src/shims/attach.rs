@@ -11,6 +11,7 @@ use super::tasks::{self, Carried};
 use crate::paths::{self, read_json};
 use crate::protocol;
 use crate::runtime::{Input, RuntimeError, Session};
+use crate::socket_path::SocketPath;
 use crate::spec::ContainerSpec;
 
 /// Bytes between the shim and a caller that does not read.
@@ -26,17 +27,19 @@ impl Shims {
         let spec: Option<ContainerSpec> = read_json(&dir.join(paths::SPEC))
             .map_err(RuntimeError::io(format!("reading container {id}")))?;
         let spec = spec.ok_or_else(|| RuntimeError::NoContainer(id.to_owned()))?;
-        let mut socket = UnixStream::connect(dir.join(paths::SOCKET))
-            .await
-            .map_err(|source| match source.kind() {
-                io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
-                    RuntimeError::NotRunning(id.to_owned())
-                }
-                _ => RuntimeError::Io {
-                    what: format!("connecting to the shim of container {id}"),
-                    source,
-                },
-            })?;
+        let connect = async {
+            let path = SocketPath::of(&dir.join(paths::SOCKET))?;
+            UnixStream::connect(&path).await
+        };
+        let mut socket = connect.await.map_err(|source| match source.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
+                RuntimeError::NotRunning(id.to_owned())
+            }
+            _ => RuntimeError::Io {
+                what: format!("connecting to the shim of container {id}"),
+                source,
+            },
+        })?;
         let stdin = stdin && spec.stdin;
         socket
             .write_all(&protocol::frame(protocol::ATTACH, &[u8::from(stdin)]))

@@ -30,6 +30,7 @@ pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Resul
         hierarchy.remove(&order.group)?;
     }
     unmount_all(&dir.join(paths::ROOTFS))?;
+    unmount_volumes(&paths.layer(id))?;
     // The record first: a record without its state directory means a reboot.
     remove(&paths.layer(id))?;
     remove(&dir)
@@ -43,6 +44,15 @@ pub(super) fn remove(directory: &Path) -> io::Result<()> {
             format!("{}: {error}", directory.display()),
         )),
         _ => Ok(()),
+    }
+}
+
+pub(super) fn unmount_volumes(layer: &Path) -> io::Result<()> {
+    let volumes = layer.join(paths::VOLUMES);
+    if volumes.exists() {
+        unmount_all(&volumes)
+    } else {
+        Ok(())
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use jiff::Timestamp;
 
-use super::cleaner::{remove, unmount_all};
+use super::cleaner::{remove, unmount_all, unmount_volumes};
 use super::names;
 use crate::paths::{self, Paths, read_json};
 use crate::record::{self, Record};
@@ -30,7 +30,7 @@ fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Re
         Some(record) => record,
         None if state.exists() => return adopt(&state, &layer, boot_id, now),
         // The data directory may be a disk that holds other files too.
-        None if id.len() == 32 && id.bytes().all(|it| it.is_ascii_hexdigit()) => {
+        None if matches!(id.len(), 32 | 64) && id.bytes().all(|it| it.is_ascii_hexdigit()) => {
             return remove(&layer);
         }
         None => return Ok(()),
@@ -70,6 +70,8 @@ pub(super) fn copy_exit(state: &Path, layer: &Path) -> io::Result<()> {
 /// Deletes what the container wrote, and keeps its record.
 pub(super) fn remove_writable_layer(layer: &Path) -> io::Result<()> {
     remove(&layer.join("upper"))?;
+    unmount_volumes(layer)?;
+    remove(&layer.join(paths::VOLUMES))?;
     remove(&layer.join("work"))
 }
 

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Actor, Done, REFRESH};
+use crate::metrics::{self, METRICS};
 use crate::pod::backoff;
 use crate::pod::observed::{Attempt, Condemned, ImageState, Probes, Stage, StartFailure};
 use crate::pod::order;
@@ -34,8 +35,8 @@ use crate::world::World;
 
 /// Seconds before a sandbox or a volume is tried again: doubled from the first to the last.
 const AGAIN: (i64, i64) = (1, 16);
-/// Container ids are random: a new daemon must not meet one of its predecessor's.
-const ID_BYTES: usize = 16;
+/// Container IDs are random. Log collectors and security agents recognize them by their 64 hexadecimal digits.
+const ID_BYTES: usize = 32;
 
 impl Actor {
     pub(super) fn start(&mut self, name: &str, restart: u32, streak: u32) {
@@ -269,6 +270,8 @@ impl Actor {
             resized: false,
             superseded: false,
         };
+        let kind = metrics::container_type(&self.pod, &name);
+        metrics::count(&METRICS.started_containers, &[kind]);
         match result {
             Ok(running) => {
                 self.seen.failures.remove(&name);
@@ -308,6 +311,7 @@ impl Actor {
                 }
             }
             Err(StartError::Spec(error)) => {
+                metrics::count(&METRICS.started_containers_errors, &[kind, error.reason]);
                 self.world.events.container(
                     &self.pod,
                     &name,
@@ -342,6 +346,11 @@ impl Actor {
                 });
                 attempt.message = Some(message);
                 attempt.start_failed = true;
+                metrics::count(
+                    &METRICS.started_containers_errors,
+                    &[kind, "RunContainerError"],
+                );
+                super::look::count_exit(&self.pod, &name, &attempt);
                 self.seen.attempts.entry(name).or_default().push(attempt);
             }
         }

@@ -1,6 +1,8 @@
-//! A pod's network counters, read through the /proc of one of its processes. Pure but for the one read.
+//! The network counters of a pod or the node, read through the /proc of one of its processes.
 
-/// Of the pod's interface.
+use std::collections::BTreeMap;
+
+/// Of one interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NetworkUse {
     pub receive_bytes: u64,
@@ -13,20 +15,40 @@ pub(crate) struct NetworkUse {
     pub transmit_dropped: u64,
 }
 
-pub(crate) const INTERFACE: &str = "eth0";
+/// A privileged pod can create any number.
+const MOST: usize = 64;
+/// Name prefixes of the interfaces that are left out: loopback aside, the node's ends of containers' links.
+const IGNORED: [&str; 3] = ["cv", "veth", "docker"];
 
-/// None when the process has ended or its pod has no interface of its own.
-pub(crate) fn of_process(pid: i32) -> Option<NetworkUse> {
-    parse(
-        &std::fs::read_to_string(format!("/proc/{pid}/net/dev")).ok()?,
-        INTERFACE,
-    )
+/// By name.
+pub(crate) type Interfaces = BTreeMap<String, NetworkUse>;
+
+/// The interfaces in a process's network namespace; none if it has exited.
+pub(crate) fn of_process(pid: impl std::fmt::Display) -> Interfaces {
+    let dev = std::fs::read(format!("/proc/{pid}/net/dev")).unwrap_or_default();
+    parse(&String::from_utf8_lossy(&dev))
 }
 
-fn parse(dev: &str, interface: &str) -> Option<NetworkUse> {
-    let line = dev
-        .lines()
-        .find_map(|line| line.trim_start().strip_prefix(interface)?.strip_prefix(':'))?;
+/// The name of the interface with the node's IPv4 default route.
+pub(crate) fn default_interface() -> Option<String> {
+    let routes = std::fs::read_to_string("/proc/net/route").ok()?;
+    routes.lines().find_map(|line| {
+        let mut fields = line.split_whitespace();
+        let name = fields.next()?;
+        (fields.next()? == "00000000").then(|| name.to_owned())
+    })
+}
+
+fn parse(dev: &str) -> Interfaces {
+    dev.lines()
+        .filter_map(|line| line.trim_start().split_once(':'))
+        .filter(|(name, _)| *name != "lo" && !IGNORED.iter().any(|prefix| name.starts_with(prefix)))
+        .filter_map(|(name, line)| Some((name.to_owned(), counters(line)?)))
+        .take(MOST)
+        .collect()
+}
+
+fn counters(line: &str) -> Option<NetworkUse> {
     let fields: Vec<u64> = line
         .split_whitespace()
         .map(|field| field.parse().unwrap_or(0))
@@ -61,7 +83,6 @@ mod tests {
             receive_dropped: 7,
             transmit_dropped: 8,
         };
-        assert_eq!(parse(dev, "eth0"), Some(want));
-        assert_eq!(parse(dev, "eth1"), None);
+        assert_eq!(parse(dev), Interfaces::from([("eth0".into(), want)]));
     }
 }

@@ -1,84 +1,278 @@
-//! `/stats/summary`: what each pod and container uses, in the kubelet's own shape (`k8s.io/kubelet/pkg/apis/stats/v1alpha1`).
+//! `/stats/summary`: what the node, each pod and each container use, in the kubelet's shape (`k8s.io/kubelet/pkg/apis/stats/v1alpha1`).
+//!
+//! An unknown value is built as null, and left out at the end.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use caravel_runtime::Stats;
+use caravel_runtime::cgroup::details::{Details, Pressure, Stall};
 use http::Response;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
-use super::network_use::INTERFACE;
-use super::usage::{ContainerUse, Look, PodUse, booted, machine, pods};
+use super::disks::{self, FileSystem};
+use super::network_use::{self, Interfaces, NetworkUse};
+use super::node_use::{self, GroupUse, NodeUse};
+use super::usage::{ContainerUse, Look, PodUse, booted, pods};
+use super::volume_stats;
+use super::walks::PATIENCE;
 use crate::server::{Body, State, json as answer_json};
+use crate::status::pods::VolumeUsage;
 
-pub(crate) async fn answer(state: &State) -> Response<Body> {
-    let pods = pods(state, Look::Everything).await;
-    let machine = machine(state);
-    let time = seconds(machine.at);
-    let disk = crate::machine::disk(&state.places.disk);
-    let fs = disk.map(|disk| json!({"time": time, "capacityBytes": disk.total, "availableBytes": disk.free, "usedBytes": disk.total - disk.free}));
-    answer_json(&json!({
-        "node": {
-            "nodeName": state.node,
-            "startTime": booted().map(seconds),
-            "cpu": cpu(state, "", machine.cpu_nanos, machine.at),
-            "memory": {"time": time, "availableBytes": machine.memory_available, "usageBytes": machine.memory_total.saturating_sub(machine.memory_free),
-                "workingSetBytes": machine.working_set(), "rssBytes": 0, "pageFaults": 0, "majorPageFaults": 0},
-            "fs": fs,
-            "runtime": {"imageFs": fs},
-        },
-        "pods": pods.iter().map(|pod| of_pod(state, pod)).collect::<Vec<_>>(),
-    }))
+/// The keys that `only_cpu_and_memory` leaves out.
+const OTHER_RESOURCES: [&str; 10] = [
+    "fs",
+    "runtime",
+    "rlimit",
+    "network",
+    "io",
+    "volume",
+    "ephemeral-storage",
+    "process_stats",
+    "rootfs",
+    "logs",
+];
+
+struct Summary<'a> {
+    state: &'a State,
+    node: NodeUse,
+    claims: BTreeMap<PathBuf, VolumeUsage>,
+    deadline: Instant,
 }
 
-fn of_pod(state: &State, pod: &PodUse) -> Value {
-    let meta = &pod.view.pod.metadata;
-    let status = pod.view.pod.status.as_ref();
-    let containers = pod.containers.iter().map(|one| of_container(state, one));
-    let mut shown = json!({
-        "podRef": {"name": meta.name, "namespace": meta.namespace, "uid": pod.view.uid},
-        "startTime": status.and_then(|status| status.start_time.clone()),
-        "containers": containers.collect::<Vec<_>>(),
-        "cpu": cpu(state, &pod.view.uid, pod.stats.cpu_nanos, pod.at),
-        "memory": memory(&pod.stats, pod.at),
-        "process_stats": {"process_count": pod.stats.pids},
-    });
-    if let Some(network) = &pod.network {
-        let interface = json!({"name": INTERFACE, "rxBytes": network.receive_bytes, "rxErrors": network.receive_errors,
-            "txBytes": network.transmit_bytes, "txErrors": network.transmit_errors});
-        shown["network"] = interface.clone();
-        shown["network"]["time"] = json!(seconds(pod.at));
-        shown["network"]["interfaces"] = json!([interface]);
+pub(crate) async fn answer(state: &State, only_cpu_and_memory: bool) -> Response<Body> {
+    let deadline = Instant::now() + PATIENCE;
+    let (pods, node, claims) = tokio::join!(
+        pods(state, Look::Everything(deadline)),
+        node_use::read(state),
+        volume_stats::of_claims(&state.pods)
+    );
+    let summary = Summary {
+        state,
+        node,
+        claims,
+        deadline,
+    };
+    let mut shown = Vec::new();
+    for pod in &pods {
+        shown.push(summary.pod(pod).await);
+    }
+    let mut whole = json!({"node": summary.node().await, "pods": shown});
+    prune(
+        &mut whole,
+        if only_cpu_and_memory {
+            &OTHER_RESOURCES
+        } else {
+            &[]
+        },
+    );
+    answer_json(&whole)
+}
+
+impl Summary<'_> {
+    async fn node(&self) -> Value {
+        let (node, at) = (&self.node, self.node.at);
+        let started = booted().map(time);
+        let system = |name: &str, group: &GroupUse| {
+            let mut shown = self.group(&group.stats.cgroup, &group.stats, &group.details, at);
+            shown["name"] = json!(name);
+            shown["startTime"] = json!(started);
+            shown
+        };
+        let mut containers =
+            Vec::from_iter(node.daemon.iter().map(|daemon| system("kubelet", daemon)));
+        containers.push(system("pods", &node.classes[0]));
+        let store = self.state.places.data.join("image-store");
+        let images = disks::tree(self.state, &store, self.deadline).await;
+        let image_fs = node.image_fs.as_ref().map(|found| {
+            let usage = images.map_or_else(
+                || disks::whole(&found.space),
+                |used| disks::part(&found.space, used),
+            );
+            file_system(usage, at)
+        });
+        let mut shown = self.group("", &node.root.stats, &node.root.details, at);
+        shown["nodeName"] = json!(self.state.node);
+        shown["startTime"] = json!(started);
+        shown["systemContainers"] = json!(containers);
+        shown["network"] = network(
+            &node.network,
+            &network_use::default_interface().unwrap_or_default(),
+            at,
+        );
+        shown["fs"] = json!(
+            node.node_fs
+                .as_ref()
+                .map(|found| file_system(disks::whole(&found.space), at))
+        );
+        shown["runtime"] = json!({"imageFs": image_fs, "containerFs": image_fs});
+        shown["rlimit"] = json!({"time": time(at), "maxpid": node.root.details.pids_limit, "curproc": node.root.stats.pids});
+        shown
+    }
+
+    async fn pod(&self, pod: &PodUse) -> Value {
+        let (view, meta) = (&pod.view, &pod.view.pod.metadata);
+        let mut ephemeral = caravel_runtime::Written::default();
+        let mut add = |bytes, inodes| {
+            ephemeral.bytes += bytes;
+            ephemeral.inodes += inodes;
+        };
+        let mut containers = Vec::new();
+        for container in &pod.containers {
+            let logs = disks::logs(self.state, view, &container.name, self.deadline).await;
+            for used in logs.iter().chain(&container.written) {
+                add(used.bytes, used.inodes);
+            }
+            containers.push(self.container(container, logs));
+        }
+        let mut volumes = Vec::new();
+        for volume in disks::volumes(self.state, view, &self.claims, self.deadline).await {
+            if let ([Some([.., bytes]), Some([.., inodes])], true) =
+                (volume.usage, volume.is_ephemeral)
+            {
+                add(bytes, inodes);
+            }
+            let mut shown = file_system(volume.usage, pod.at);
+            shown["name"] = json!(volume.name);
+            shown["pvcRef"] = json!(
+                volume
+                    .claim
+                    .map(|name| json!({"name": name, "namespace": meta.namespace}))
+            );
+            volumes.push(shown);
+        }
+        let started = view
+            .pod
+            .status
+            .as_ref()
+            .and_then(|status| status.start_time.as_ref());
+        let processes = pod
+            .containers
+            .iter()
+            .map(|container| container.details.processes.len());
+        let mut shown = self.group(&view.uid, &pod.stats, &pod.details, pod.at);
+        shown["podRef"] = json!({"name": meta.name, "namespace": meta.namespace, "uid": view.uid});
+        shown["startTime"] = json!(started);
+        shown["containers"] = json!(containers);
+        shown["network"] = network(&pod.network, "eth0", pod.at);
+        shown["volume"] = json!((!volumes.is_empty()).then_some(volumes));
+        shown["ephemeral-storage"] = part(self.node.node_fs.as_ref(), Some(ephemeral), pod.at);
+        shown["process_stats"] = json!({"process_count": processes.sum::<usize>()});
+        shown
+    }
+
+    fn container(&self, container: &ContainerUse, logs: Option<caravel_runtime::Written>) -> Value {
+        let mut shown = self.group(
+            &container.id,
+            &container.stats,
+            &container.details,
+            container.at,
+        );
+        shown["name"] = json!(container.name);
+        shown["startTime"] = json!(container.started.map(time));
+        shown["rootfs"] = part(self.node.image_fs.as_ref(), container.written, container.at);
+        shown["logs"] = part(self.node.node_fs.as_ref(), logs, container.at);
+        shown
+    }
+
+    /// What every cgroup has. `id` names its CPU rate, which is absent until there are two samples.
+    fn group(&self, id: &str, stats: &Stats, details: &Details, at: Timestamp) -> Value {
+        let time = time(at);
+        json!({
+            "cpu": {
+                "time": time,
+                "usageCoreNanoSeconds": stats.cpu_nanos,
+                "usageNanoCores": self.state.rates.of(id),
+                "psi": details.cpu_pressure.map(psi),
+            },
+            "memory": {
+                "time": time,
+                "availableBytes": stats.memory_limit.map(|limit| limit.saturating_sub(stats.memory_working_set)),
+                "usageBytes": stats.memory_usage,
+                "workingSetBytes": stats.memory_working_set,
+                "rssBytes": stats.memory_rss,
+                "pageFaults": stats.page_faults,
+                "majorPageFaults": stats.major_page_faults,
+                "psi": details.memory_pressure.map(psi),
+            },
+            "io": details.io_pressure.map(|pressure| json!({"time": time, "psi": psi(pressure)})),
+            "swap": {
+                "time": time,
+                "swapUsageBytes": stats.memory_swap,
+                "swapAvailableBytes": details.swap_limit.map(|limit| limit.saturating_sub(stats.memory_swap)),
+            },
+        })
+    }
+}
+
+fn psi(pressure: Pressure) -> Value {
+    let data = |Stall {
+                    total_micros,
+                    averages: [avg10, avg60, avg300],
+                }| {
+        json!({"total": total_micros, "avg10": avg10, "avg60": avg60, "avg300": avg300})
+    };
+    json!({"some": data(pressure.some), "full": data(pressure.full)})
+}
+
+/// The counters of the interface `main`, or else of the first, are repeated at the top.
+fn network(interfaces: &Interfaces, main: &str, at: Timestamp) -> Value {
+    let interface = |(name, counters): (&String, &NetworkUse)| {
+        json!({
+            "name": name,
+            "rxBytes": counters.receive_bytes,
+            "rxErrors": counters.receive_errors,
+            "txBytes": counters.transmit_bytes,
+            "txErrors": counters.transmit_errors,
+        })
+    };
+    let Some(main) = interfaces
+        .get_key_value(main)
+        .or(interfaces.first_key_value())
+    else {
+        return Value::Null;
+    };
+    let mut shown = interface(main);
+    shown["time"] = json!(time(at));
+    shown["interfaces"] = interfaces.iter().map(interface).collect();
+    shown
+}
+
+fn part(on: Option<&FileSystem>, used: Option<caravel_runtime::Written>, at: Timestamp) -> Value {
+    json!(
+        on.zip(used)
+            .map(|(on, used)| file_system(disks::part(&on.space, used), at))
+    )
+}
+
+fn file_system([bytes, inodes]: VolumeUsage, at: Timestamp) -> Value {
+    let mut shown = json!({"time": time(at)});
+    let bytes = ["capacityBytes", "availableBytes", "usedBytes"]
+        .into_iter()
+        .zip(bytes.into_iter().flatten());
+    let inodes = ["inodes", "inodesFree", "inodesUsed"]
+        .into_iter()
+        .zip(inodes.into_iter().flatten());
+    for (key, amount) in bytes.chain(inodes) {
+        shown[key] = json!(amount);
     }
     shown
 }
 
-fn of_container(state: &State, one: &ContainerUse) -> Value {
-    json!({
-        "name": one.name,
-        "startTime": one.started.map(seconds),
-        "cpu": cpu(state, &one.id, one.stats.cpu_nanos, one.at),
-        "memory": memory(&one.stats, one.at),
-        "rootfs": {"time": seconds(one.at), "usedBytes": one.written.bytes, "inodesUsed": one.written.inodes},
-    })
-}
-
-/// Without `usageNanoCores` until there is a rate.
-fn cpu(state: &State, id: &str, nanos: u64, at: Timestamp) -> Value {
-    let mut cpu = json!({"time": seconds(at), "usageCoreNanoSeconds": nanos});
-    if let Some(rate) = state.rates.of(id) {
-        cpu["usageNanoCores"] = json!(rate);
+/// Removes nulls, and the keys `unwanted`.
+fn prune(value: &mut Value, unwanted: &[&str]) {
+    match value {
+        Value::Object(fields) => fields.retain(|key, field| {
+            prune(field, unwanted);
+            !field.is_null() && !unwanted.contains(&key.as_str())
+        }),
+        Value::Array(items) => items.iter_mut().for_each(|item| prune(item, unwanted)),
+        _ => {}
     }
-    cpu
 }
 
-fn memory(stats: &Stats, at: Timestamp) -> Value {
-    let mut memory = json!({"time": seconds(at), "usageBytes": stats.memory_usage, "workingSetBytes": stats.memory_working_set,
-        "rssBytes": stats.memory_rss, "pageFaults": stats.page_faults, "majorPageFaults": stats.major_page_faults});
-    if let Some(limit) = stats.memory_limit {
-        memory["availableBytes"] = json!(limit.saturating_sub(stats.memory_working_set));
-    }
-    memory
-}
-
-fn seconds(at: Timestamp) -> String {
+fn time(at: Timestamp) -> String {
     caravel_api::time::rfc3339(at)
 }

@@ -4,13 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use caravel_runtime::cgroup::Hierarchy;
+use caravel_runtime::cgroup::details::{self, Details};
 use caravel_runtime::{ContainerState, Stats, Written};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-use super::network_use::{self, NetworkUse};
+use super::disks;
+use super::network_use::{self, Interfaces};
+use super::open_files::{self, OpenFiles};
 use crate::PodView;
 use crate::server::State;
+use crate::tasks::blocking;
 
 /// A rate over less than this would be noise: the last one is given again.
 const WINDOW: Duration = Duration::from_secs(5);
@@ -21,9 +26,10 @@ pub(crate) struct PodUse {
     pub view: Arc<PodView>,
     pub at: Timestamp,
     pub stats: Stats,
+    pub details: Details,
     pub containers: Vec<ContainerUse>,
-    /// Absent on the machine's own network, and where only counters were asked for.
-    pub network: Option<NetworkUse>,
+    /// Empty on the machine's own network.
+    pub network: Interfaces,
 }
 
 #[derive(Debug, Default)]
@@ -31,59 +37,77 @@ pub(crate) struct ContainerUse {
     pub name: String,
     pub id: String,
     pub started: Option<Timestamp>,
+    pub pid: Option<i32>,
     pub at: Timestamp,
     pub stats: Stats,
-    /// Zero where only counters were asked for.
-    pub written: Written,
+    pub details: Details,
+    pub files: OpenFiles,
+    /// `None` until it has been measured.
+    pub written: Option<Written>,
 }
 
-/// How much is looked at.
+/// How much is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Look {
-    /// Processor time and memory, which is asked for every few seconds.
+    /// Only `stats`, which is requested every few seconds.
     Counters,
-    /// Disks and network too: a walk through every writable layer.
-    Everything,
+    /// All fields, and only of the pods that have a cgroup. Waits for walks of writable layers until this time.
+    Everything(tokio::time::Instant),
 }
 
 pub(crate) async fn pods(state: &State, look: Look) -> Vec<PodUse> {
     let mut list = Vec::new();
     for view in state.pods.list() {
         let mut containers = Vec::new();
-        let mut network = None;
         for (name, container) in &view.containers {
-            let Some(id) = container.id.as_ref().filter(|_| container.running) else {
-                continue;
-            };
-            let Some((used, pid)) = container_use(state, name, id, look).await else {
-                continue;
-            };
-            if look == Look::Everything && network.is_none() && view.netns.is_some() {
-                network = pid.and_then(network_use::of_process);
+            if let Some(id) = container.id.as_ref().filter(|_| container.running) {
+                containers.extend(container_use(state, name, id).await);
             }
-            containers.push(used);
         }
-        let at = Timestamp::now();
-        let stats = state.runtime.pod_stats(&view.uid).await.unwrap_or_default();
         list.push(PodUse {
+            at: Timestamp::now(),
+            stats: state.runtime.pod_stats(&view.uid).await.unwrap_or_default(),
             view,
-            at,
-            stats,
             containers,
-            network,
+            ..PodUse::default()
         });
     }
     state.rates.note(&list);
-    list
+    let Look::Everything(deadline) = look else {
+        return list;
+    };
+    state.walks.prune();
+    list.retain(|pod| !pod.stats.cgroup.is_empty());
+    for pod in &mut list {
+        for container in &mut pod.containers {
+            container.written = disks::writable_layer(state, &container.id, deadline).await;
+        }
+    }
+    blocking(move || {
+        let hierarchy = Hierarchy::detect();
+        for pod in &mut list {
+            read_details(&hierarchy, pod);
+        }
+        list
+    })
+    .await
+}
+
+/// Blocks.
+fn read_details(hierarchy: &Hierarchy, pod: &mut PodUse) {
+    pod.details = details::read(hierarchy, &pod.stats.cgroup);
+    for container in &mut pod.containers {
+        container.details = details::read(hierarchy, &container.stats.cgroup);
+        container.files = open_files::of(&container.details.processes);
+    }
+    let process = pod.containers.iter().find_map(|container| container.pid);
+    if let Some(pid) = process.filter(|_| pod.view.netns.is_some()) {
+        pod.network = network_use::of_process(pid);
+    }
 }
 
 /// None for a container that has ended since: its cgroup, and so every counter, is gone.
-async fn container_use(
-    state: &State,
-    name: &str,
-    id: &str,
-    look: Look,
-) -> Option<(ContainerUse, Option<i32>)> {
+async fn container_use(state: &State, name: &str, id: &str) -> Option<ContainerUse> {
     let started = match state.runtime.state(id).await {
         Ok(ContainerState::Running(started)) => Some(started),
         _ => None,
@@ -93,19 +117,15 @@ async fn container_use(
     if stats.cpu_nanos == 0 && stats.memory_usage == 0 {
         return None;
     }
-    let written = match look {
-        Look::Counters => Written::default(),
-        Look::Everything => state.runtime.written(id).await.unwrap_or_default(),
-    };
-    let used = ContainerUse {
+    Some(ContainerUse {
         name: name.to_owned(),
         id: id.to_owned(),
         started: started.map(|started| started.started_at),
+        pid: started.map(|started| started.pid),
         at,
         stats,
-        written,
-    };
-    Some((used, started.map(|started| started.pid)))
+        ..ContainerUse::default()
+    })
 }
 
 /// The machine itself.
@@ -189,15 +209,15 @@ impl Rates {
         }
         let known: BTreeSet<&str> = counters.iter().map(|(id, _)| *id).collect();
         let mut samples = self.0.lock();
-        samples.retain(|id, _| id.is_empty() || known.contains(id.as_str()));
+        samples.retain(|id, _| id.is_empty() || id.starts_with('/') || known.contains(id.as_str()));
     }
 
-    /// Nanocores used of late; None before there were two samples. The machine's own id is empty.
+    /// Nanocores used of late; None before there were two samples. The machine's own id is empty; a cgroup's is its path.
     pub(crate) fn of(&self, id: &str) -> Option<u64> {
         self.0.lock().get(id)?.rate
     }
 
-    fn rate(&self, id: &str, cpu_nanos: u64, now: Instant) {
+    pub(super) fn rate(&self, id: &str, cpu_nanos: u64, now: Instant) {
         let mut samples = self.0.lock();
         let last = samples.get(id).copied();
         // A counter that fell began anew.

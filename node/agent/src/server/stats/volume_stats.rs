@@ -1,6 +1,6 @@
 //! `kubelet_volume_stats_*`: how full the file system of each claim in use is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -27,24 +27,36 @@ const SERIES: [(&str, &str); 6] = [
     ("inodes_used", "Inodes in use."),
 ];
 
-/// A volume that does not respond in time is left out.
 pub(crate) async fn page(pods: &Pods) -> String {
+    let measured = of_claims(pods).await;
+    let seen = claims(pods)
+        .into_iter()
+        .filter_map(|(labels, path)| Some((labels, *measured.get(&path)?)));
+    render(&Vec::from_iter(BTreeMap::from_iter(seen)))
+}
+
+/// By path, for every pod that uses a claim. A volume that does not respond in time is left out.
+pub(crate) async fn of_claims(pods: &Pods) -> BTreeMap<PathBuf, VolumeUsage> {
     let _turn = LOOKING.lock().await;
-    let each = claims(pods).into_iter().map(|(labels, path)| async move {
+    let paths = BTreeSet::from_iter(claims(pods).into_iter().map(|(_, path)| path));
+    let each = paths.into_iter().map(|path| async move {
         let usage = match pods.volume_usage(&path) {
             Some(reported) => reported,
-            None => measure(path).await?,
+            None => measure(path.clone()).await?,
         };
-        Some((labels, usage))
+        Some((path, usage))
     });
-    let seen = futures::future::join_all(each).await;
-    render(&Vec::from_iter(seen.into_iter().flatten()))
+    futures::future::join_all(each)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Paths by the labels of their claims. Several pods may use one.
-fn claims(pods: &Pods) -> BTreeMap<String, PathBuf> {
-    let mut found = BTreeMap::new();
-    for view in pods.list() {
+fn claims(pods: &Pods) -> Vec<(String, PathBuf)> {
+    let mut found = Vec::new();
+    for view in pods.list().into_iter().filter(|view| !view.cleaned) {
         let namespace = view.pod.metadata.namespace.as_deref().unwrap_or_default();
         for volume in view
             .pod
@@ -56,7 +68,7 @@ fn claims(pods: &Pods) -> BTreeMap<String, PathBuf> {
                 && let Some(path) = view.volumes.get(&volume.name)
             {
                 let labels = format!("namespace=\"{namespace}\",persistentvolumeclaim=\"{claim}\"");
-                found.insert(labels, path.clone());
+                found.push((labels, path.clone()));
             }
         }
     }
@@ -69,7 +81,7 @@ async fn measure(path: PathBuf) -> Option<VolumeUsage> {
         space::of(&path)
     });
     let space = timeout(WITHIN, measured).await.ok()??.ok()?;
-    Some([space.bytes, space.inodes].map(|it| Some([it.total, it.available, it.used])))
+    Some(super::disks::whole(&space))
 }
 
 fn render(seen: &[(String, VolumeUsage)]) -> String {

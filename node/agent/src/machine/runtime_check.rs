@@ -1,0 +1,53 @@
+//! Keeps the node NotReady while it cannot run a container.
+//!
+//! A trial container runs when the daemon starts, while the node fails the check, and after a pod's container did not start.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_runtime::trial::TrialError;
+
+use super::health::{self, Part};
+use crate::container::handler;
+use crate::world::World;
+
+const RETRY: Duration = Duration::from_secs(10);
+/// A pod that fails by its own fault causes at most one trial in this time.
+const REST: Duration = Duration::from_secs(60);
+/// Failures in a row that make a node NotReady that has run containers: a short lack of memory or processes must not.
+const TOLERANCE: usize = 3;
+
+/// Runs the first trial, and returns the task for the later ones. The task never returns.
+pub(crate) async fn start(world: Arc<World>) -> impl Future<Output = ()> {
+    let first = problem(&world).await;
+    let mut failures = if first.is_some() { TOLERANCE } else { 0 };
+    health::report(&world.health, Part::Runtime, first);
+    async move {
+        loop {
+            if failures == 0 {
+                tokio::time::sleep(REST).await;
+                world.start_failed.notified().await;
+            } else {
+                tokio::time::sleep(RETRY).await;
+            }
+            let found = problem(&world).await;
+            failures = found.as_ref().map_or(0, |_| failures + 1);
+            health::report(
+                &world.health,
+                Part::Runtime,
+                found.filter(|_| failures >= TOLERANCE),
+            );
+        }
+    }
+}
+
+async fn problem(world: &World) -> Option<String> {
+    match world.runtime.trial(handler::default().is_some()).await {
+        // A full disk is DiskPressure. NotReady would also take the running pods out of their Services.
+        Ok(()) | Err(TrialError::DiskFull(_)) => None,
+        Err(error) => Some(format!(
+            "container runtime is down: {error}; {}",
+            error.remedy()
+        )),
+    }
+}

@@ -1,0 +1,138 @@
+//! Reads the state of a pod's containers from the runtime, and counts what happened to them.
+
+use std::time::Instant;
+
+use caravel_runtime::ContainerState;
+use k8s_openapi::api::core::v1::{ContainerUser, LinuxContainerUser, Pod};
+
+use super::Actor;
+use crate::metrics::{self, METRICS, NO_LABELS};
+use crate::pod::logs;
+use crate::pod::observed::{Attempt, Stage};
+
+impl Actor {
+    /// Asks the runtime about every attempt that may have ended.
+    pub(super) async fn look(&mut self) {
+        let now = caravel_api::time::now_micro();
+        let began = Instant::now();
+        let mut ended = Vec::new();
+        for (name, attempts) in &mut self.seen.attempts {
+            for attempt in attempts.iter_mut().filter(|a| a.running()) {
+                let state = match self.world.runtime.state(&attempt.id).await {
+                    Ok(state) => state,
+                    Err(caravel_runtime::RuntimeError::NoContainer(_)) => ContainerState::Lost,
+                    Err(error) => {
+                        tracing::warn!(container = attempt.id, %error, "container's state not read");
+                        continue;
+                    }
+                };
+                if !state.is_running() {
+                    attempt.seen = now;
+                    ended.push((
+                        name.clone(),
+                        attempt.id.clone(),
+                        attempt.restart,
+                        matches!(&state, ContainerState::Exited(e) if e.code == 0),
+                    ));
+                }
+                // One that exited before this daemon started is first seen as Creating.
+                let was_running = matches!(attempt.state, ContainerState::Running(_));
+                attempt.state = state;
+                if was_running {
+                    count_exit(&self.pod, name, attempt);
+                }
+            }
+        }
+        metrics::observe(&METRICS.relist, &[], began);
+        if let Some(last) = self.looked.replace(began) {
+            metrics::observe(&METRICS.relist_interval, &[], last);
+        }
+        self.read_users().await;
+        self.seen.devices = self.world.devices.health(self.uid());
+        // With a shared PID namespace its first process may have died too: the sandbox is looked after before anything starts in it.
+        let shared = self
+            .pod
+            .spec
+            .as_ref()
+            .and_then(|s| s.share_process_namespace)
+            == Some(true);
+        if shared && !ended.is_empty() && self.seen.sandbox.is_ready() && !self.seen.cleaning {
+            self.seen.sandbox = Stage::Absent;
+        }
+        for (name, id, restart, well) in ended {
+            self.stop_probes(&id);
+            let file = logs::message_path(&self.world, &self.pod, &name, restart);
+            let log = logs::log_path(&self.world, &self.pod, &name, restart);
+            let falls_back = self.container(&name).is_some_and(|c| {
+                c.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
+            });
+            let message = logs::termination_message(&file, &log, falls_back && !well);
+            if let Some(attempt) = self
+                .seen
+                .attempts
+                .get_mut(&name)
+                .and_then(|a| a.iter_mut().find(|a| a.id == id))
+            {
+                attempt.message = message;
+            }
+            // The next start says again whether the image is there.
+            self.seen.images.remove(&name);
+            self.told.remove(&name);
+        }
+    }
+
+    /// Once for each container's latest attempt.
+    async fn read_users(&mut self) {
+        let latest = self
+            .seen
+            .attempts
+            .values()
+            .filter_map(|attempts| attempts.last());
+        let mut users = std::collections::BTreeMap::new();
+        for attempt in latest.filter(|attempt| attempt.state != ContainerState::Creating) {
+            let user = match self.seen.users.remove(&attempt.id) {
+                Some(known) => known,
+                None => self.world.runtime.user(&attempt.id).await.map(reported),
+            };
+            users.insert(attempt.id.clone(), user);
+        }
+        self.seen.users = users;
+    }
+
+    /// Records how long the pod took to start, when it first is Running.
+    pub(super) fn measure_start(&mut self) {
+        let phase = self
+            .last
+            .as_ref()
+            .and_then(|status| status.phase.as_deref());
+        let Some(began) = self.first_seen.take_if(|_| phase == Some("Running")) else {
+            return;
+        };
+        metrics::observe(&METRICS.pod_start, &[], began);
+        if let Some(created) = &self.pod.metadata.creation_timestamp {
+            let total = caravel_api::time::now_micro().duration_since(created.0);
+            let histogram = METRICS.pod_start_total.with_label_values(NO_LABELS);
+            histogram.observe(total.as_secs_f64().max(0.0));
+        }
+    }
+}
+
+fn reported(user: caravel_runtime::User) -> ContainerUser {
+    let groups = user.additional_gids.into_iter().map(i64::from);
+    ContainerUser {
+        linux: Some(LinuxContainerUser {
+            uid: user.uid.into(),
+            gid: user.gid.into(),
+            supplemental_groups: Some(groups.collect()),
+        }),
+    }
+}
+
+/// Does nothing for an attempt that runs.
+pub(super) fn count_exit(pod: &Pod, container: &str, attempt: &Attempt) {
+    if let Some(exit) = attempt.exit() {
+        let kind = metrics::container_type(pod, container);
+        let labels = [kind, &exit.code.to_string(), attempt.reason(&exit)];
+        metrics::count(&METRICS.terminated_containers, &labels);
+    }
+}

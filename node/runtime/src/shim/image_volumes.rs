@@ -1,0 +1,265 @@
+//! An image's `VOLUME`s: directories on the node's disk that start with the image's content and are deleted with the container.
+//!
+//! They are outside the container's overlay, so they can hold another overlay's upper layer, as `docker:dind` and BuildKit need.
+//! Upstream: containerd `volumeMounts` and `WithVolumes`.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs::{self, File, Metadata, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
+use std::path::{Path, PathBuf};
+
+use nix::mount::MsFlags;
+use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
+
+use crate::inside;
+use crate::paths::{COPIED, VOLUMES, write_atomic};
+use crate::spec::{ContainerSpec, Mount, Propagation};
+
+/// Further volumes stay in the writable layer.
+const MOST: usize = 128;
+/// So does a volume with directories deeper than this.
+const DEEPEST: usize = 256;
+/// The kernel's file systems hide the image's files there.
+const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
+/// The kernel's limit for a list of extended attributes, and for a value.
+const XATTR_BYTES: usize = 64 * 1024;
+
+/// Returns `spec` with a mount for each volume. `first_id` is the node's UID and GID of the pod's root.
+pub fn mount(
+    spec: &ContainerSpec,
+    rootfs: &Path,
+    layer: &Path,
+    first_id: u32,
+) -> io::Result<ContainerSpec> {
+    let mut mounts = Vec::new();
+    let volumes = layer.join(VOLUMES);
+    for (index, target) in targets(spec, rootfs)?.into_iter().enumerate() {
+        let in_image = rootfs.join(target.strip_prefix("/").unwrap_or(&target));
+        let on_disk = volumes.join(index.to_string());
+        fs::create_dir_all(&volumes)?;
+        let mut copy = Copy {
+            first_id,
+            links: HashMap::new(),
+            buffer: vec![0; XATTR_BYTES],
+        };
+        let copied = if index < MOST {
+            copy.entry(&in_image, &on_disk, 0)
+        } else {
+            Err(ErrorKind::InvalidFilename.into())
+        };
+        match copied {
+            Ok(()) => mounts.push(Mount::bind(on_disk, target, false)),
+            Err(error) if error.kind() != ErrorKind::InvalidFilename => return Err(error),
+            // Bound onto itself, it stays writable.
+            Err(_) if spec.security.read_only_root => {
+                mounts.push(Mount::bind(in_image, target, false));
+            }
+            Err(_) => {}
+        }
+    }
+    if volumes.exists() {
+        let copied = caravel_tree::usage(&volumes);
+        let copied = serde_json::to_vec(&[copied.bytes, copied.inodes])?;
+        write_atomic(&layer.join(COPIED), &copied)?;
+        if spec
+            .mounts
+            .iter()
+            .any(|mount| mount.propagation == Propagation::Bidirectional)
+        {
+            make_private(&volumes)?;
+        }
+    }
+    let mut whole = spec.clone();
+    whole.mounts.splice(..0, mounts);
+    Ok(whole)
+}
+
+/// A container with a `Bidirectional` mount starts with all mounts shared. What is mounted within its volumes must not reach the node.
+fn make_private(directory: &Path) -> nix::Result<()> {
+    let none = None::<&str>;
+    nix::mount::mount(Some(directory), directory, none, MsFlags::MS_BIND, none)?;
+    nix::mount::mount(none, directory, none, MsFlags::MS_PRIVATE, none)
+}
+
+/// The volumes' directories, without symlinks. Leaves out those in another volume, and those in a mount of the pod, whose data they
+/// would hide.
+fn targets(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Vec<PathBuf>> {
+    if spec.writable.is_empty() {
+        return Ok(Vec::new());
+    }
+    let top = rootfs.canonicalize()?;
+    let resolve = |path: &Path| -> io::Result<PathBuf> {
+        let found = inside::resolve(rootfs, path)?;
+        Ok(Path::new("/").join(found.strip_prefix(&top).map_err(io::Error::other)?))
+    };
+    let mut covered = Vec::from(KERNEL.map(PathBuf::from));
+    covered.extend(spec.mounts.iter().map(|mount| mount.target.clone()));
+    let mut found = BTreeSet::new();
+    for volume in &spec.writable {
+        let volume = Path::new("/").join(volume);
+        if covered.iter().any(|outer| volume.starts_with(outer)) {
+            continue;
+        }
+        match inside::make_directory(rootfs, &volume) {
+            Ok(()) => drop(found.insert(resolve(&volume)?)),
+            // Images that call a file a volume run elsewhere, too.
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    found.remove(Path::new("/"));
+    covered.extend(spec.mounts.iter().flat_map(|mount| resolve(&mount.target)));
+    let mut targets: Vec<PathBuf> = Vec::new();
+    for volume in found {
+        let mut outer = covered.iter().chain(targets.last());
+        if !outer.any(|outer| volume.starts_with(outer)) {
+            targets.push(volume);
+        }
+    }
+    Ok(targets)
+}
+
+/// Copies a tree that nothing else uses yet, with owners, modes, times, extended attributes and hard links. Follows no symlink.
+struct Copy {
+    first_id: u32,
+    /// The first copy of each file that has several names.
+    links: HashMap<(u64, u64), PathBuf>,
+    buffer: Vec<u8>,
+}
+
+impl Copy {
+    fn entry(&mut self, from: &Path, to: &Path, depth: usize) -> io::Result<()> {
+        if depth > DEEPEST {
+            return Err(ErrorKind::InvalidFilename.into());
+        }
+        let found = from.symlink_metadata()?;
+        if !found.is_dir() && found.nlink() > 1 {
+            let first = self.links.entry((found.dev(), found.ino()));
+            let first = first.or_insert_with(|| to.to_owned());
+            if first != to {
+                return fs::hard_link(first, to);
+            }
+        }
+        match FileType::from_raw_mode(found.mode()) {
+            FileType::Directory => {
+                fs::create_dir(to)?;
+                let names = fs::read_dir(from)?.map(|entry| Ok(entry?.file_name()));
+                for name in names.collect::<io::Result<Vec<_>>>()? {
+                    self.entry(&from.join(&name), &to.join(&name), depth + 1)?;
+                }
+            }
+            FileType::RegularFile => {
+                io::copy(&mut File::open(from)?, &mut File::create_new(to)?)?;
+            }
+            FileType::Symlink => symlink(fs::read_link(from)?, to)?,
+            special => rustix::fs::mknodat(CWD, to, special, Mode::empty(), found.rdev())?,
+        }
+        self.attributes(from, to, &found)
+    }
+
+    fn attributes(&mut self, from: &Path, to: &Path, found: &Metadata) -> io::Result<()> {
+        // The volume gets an ID-mapped mount like any other, so it has the image's own IDs on disk.
+        let unmapped = |id: u32| Some(id.checked_sub(self.first_id).unwrap_or(id));
+        lchown(to, unmapped(found.uid()), unmapped(found.gid()))?;
+        if !found.is_symlink() {
+            fs::set_permissions(to, Permissions::from_mode(found.mode() & 0o7777))?;
+        }
+        let length = rustix::fs::llistxattr(from, &mut self.buffer[..]).unwrap_or(0);
+        let names = self.buffer[..length].to_vec();
+        for name in names
+            .split(|byte| *byte == 0)
+            .filter(|name| !name.is_empty())
+        {
+            if let Ok(length) = rustix::fs::lgetxattr(from, name, &mut self.buffer[..]) {
+                // Not every file system has every kind of attribute.
+                let _ =
+                    rustix::fs::lsetxattr(to, name, &self.buffer[..length], XattrFlags::empty());
+            }
+        }
+        let modified = Timespec {
+            tv_sec: found.mtime(),
+            tv_nsec: found.mtime_nsec(),
+        };
+        let times = Timestamps {
+            last_access: modified,
+            last_modification: modified,
+        };
+        Ok(rustix::fs::utimensat(
+            CWD,
+            to,
+            &times,
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec(volumes: &[&str], mounts: &[&str]) -> ContainerSpec {
+        ContainerSpec {
+            writable: volumes.iter().map(PathBuf::from).collect(),
+            mounts: Vec::from_iter(mounts.iter().map(|target| Mount::bind("/x", target, false))),
+            ..ContainerSpec::default()
+        }
+    }
+
+    #[test]
+    fn a_volume_never_hides_a_mount_of_the_pod() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("real")).unwrap();
+        fs::write(root.path().join("file"), "").unwrap();
+        symlink("/real", root.path().join("link")).unwrap();
+        for (volumes, mounts, expected) in [
+            (
+                &["data", "/data/in", "/data-2"][..],
+                &[][..],
+                &["/data", "/data-2"][..],
+            ),
+            (&["/data"], &["/data/in"], &["/data"]),
+            (&["/data/in"], &["/data"], &[]),
+            (&["/link"], &[], &["/real"]),
+            (&["/link"], &["/real"], &[]),
+            (&["/real"], &["/link"], &[]),
+            (&["/", "/..", "/file", "/sys/fs/cgroup"], &[], &[]),
+        ] {
+            let found = targets(&spec(volumes, mounts), root.path()).unwrap();
+            assert_eq!(
+                found,
+                Vec::from_iter(expected.iter().map(PathBuf::from)),
+                "{volumes:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_volume_starts_with_the_content_of_the_image() {
+        let root = tempfile::tempdir().unwrap();
+        let layer = tempfile::tempdir().unwrap();
+        let data = root.path().join("data");
+        fs::create_dir_all(data.join("in")).unwrap();
+        fs::write(data.join("in/file"), "text").unwrap();
+        fs::hard_link(data.join("in/file"), data.join("second")).unwrap();
+        symlink("/etc", data.join("link")).unwrap();
+        fs::set_permissions(&data, Permissions::from_mode(0o1777)).unwrap();
+        fs::create_dir_all(root.path().join("d/".repeat(DEEPEST + 2))).unwrap();
+
+        let whole = mount(&spec(&["/data", "/d"], &[]), root.path(), layer.path(), 0).unwrap();
+        let [Mount { source, .. }] = &whole.mounts[..] else {
+            panic!("{:?}", whole.mounts)
+        };
+        assert!(source.starts_with(layer.path()));
+        assert_eq!(fs::read_to_string(source.join("second")).unwrap(), "text");
+        assert_eq!(source.join("in/file").metadata().unwrap().nlink(), 2);
+        assert_eq!(
+            fs::read_link(source.join("link")).unwrap(),
+            Path::new("/etc")
+        );
+        let (copy, original) = (source.metadata().unwrap(), data.metadata().unwrap());
+        assert_eq!(copy.mode() & 0o7777, 0o1777);
+        assert_eq!(copy.modified().unwrap(), original.modified().unwrap());
+    }
+}

@@ -1,0 +1,165 @@
+//! `caravel shim trial`: runs one container the way a pod's are run, and prints the result.
+//!
+//! Its mounts are in a mount namespace of its own, and disappear with it.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::Pid;
+
+use super::launch;
+use crate::cgroup::Hierarchy;
+use crate::paths::{LAYERS, ROOTFS};
+use crate::sandbox;
+use crate::spec::{ContainerSpec, Resources, SandboxSpec};
+use crate::trial::{self, REPLACED, Trial, TrialError};
+
+/// Of the trial's directory and cgroup, before its process ID. No container's ID starts with a dot.
+const PREFIX: &str = ".caravel-trial-";
+const NONE: Option<&str> = None;
+
+pub fn run(argument: &[u8]) -> i32 {
+    let Ok(trial) = serde_json::from_slice::<Trial>(argument) else {
+        return 2;
+    };
+    let layers = trial.data.join(LAYERS);
+    let parent = layers.ancestors().find(|directory| directory.is_dir());
+    let parent = parent.unwrap_or(Path::new("."));
+    let parent = parent.canonicalize().unwrap_or_else(|_| parent.to_owned());
+    let name = format!("{PREFIX}{}", std::process::id());
+    let group = |name: &str| format!("{}/{name}", trial.cgroup_parent.trim_end_matches('/'));
+    let hierarchy = Hierarchy::detect();
+    let remove = |name: &str| {
+        let _ = hierarchy.remove(&group(name));
+        let _ = caravel_tree::remove(&parent.join(name));
+    };
+    for leftover in leftovers(&parent) {
+        remove(&leftover);
+    }
+    let result = attempt(&trial, &parent.join(&name), &hierarchy, &group(&name));
+    let _ = nix::mount::umount2(
+        &parent.join(&name).join("run"),
+        nix::mount::MntFlags::MNT_DETACH,
+    );
+    remove(&name);
+    let report = serde_json::to_vec(&result).unwrap_or_default();
+    let mut stdout = io::stdout();
+    i32::from(
+        stdout
+            .write_all(&report)
+            .and_then(|()| stdout.flush())
+            .is_err(),
+    )
+}
+
+/// Names of trials whose process was killed.
+fn leftovers(parent: &Path) -> Vec<String> {
+    let entries = fs::read_dir(parent).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    let is_left =
+        |pid: &str| pid == std::process::id().to_string() || !Path::new("/proc").join(pid).exists();
+    names
+        .filter(|name| name.strip_prefix(PREFIX).is_some_and(is_left))
+        .collect()
+}
+
+fn attempt(
+    trial: &Trial,
+    top: &Path,
+    hierarchy: &Hierarchy,
+    group: &str,
+) -> Result<(), TrialError> {
+    let of_data = |step: &str, error: io::Error| TrialError::of_data(&trial.data, step, &error);
+    let (image, run) = (top.join("image"), top.join("run"));
+    let create = || {
+        fs::create_dir_all(image.join(REPLACED))?;
+        fs::write(image.join(REPLACED).join("file"), "image")?;
+        // What would otherwise be created in the upper layer, where a full disk has no error of its own.
+        for directory in ["dev", "proc", "sys"] {
+            fs::create_dir(image.join(directory))?;
+        }
+        fs::create_dir(&run)
+    };
+    create().map_err(|error| of_data("write", error))?;
+    isolate(&run).map_err(|error| TrialError::Sandbox(format!("mount namespace: {error}")))?;
+    let resources = Resources {
+        cpu_shares: Some(1024),
+        ..Resources::default()
+    };
+    let spec = ContainerSpec {
+        id: "trial".into(),
+        lower: vec![image],
+        args: vec!["trial".into()],
+        resources: resources.clone(),
+        is_trial: true,
+        ..ContainerSpec::default()
+    };
+
+    // The root alone first, to tell the data directory's faults from others.
+    let rootfs = run.join("root").join(ROOTFS);
+    launch::mount_root(&run.join("root"), &top.join("root"), &spec, &rootfs, None)
+        .map_err(|error| of_data("mount an overlay", error))?;
+    trial::write_files(&rootfs).map_err(|error| of_data("write to an overlay", error))?;
+    if trial.root_only {
+        return Ok(());
+    }
+    if lacks_mount_setattr() {
+        return Err(TrialError::Kernel);
+    }
+
+    let pod = SandboxSpec {
+        pod_uid: "trial".into(),
+        hostname: "trial".into(),
+        resources,
+        ..SandboxSpec::default()
+    };
+    let sandbox = sandbox::create(&run.join("sandbox"), pod, hierarchy, group)
+        .map_err(|error| TrialError::Sandbox(error.to_string()))?;
+    let failed = |error: nix::Error| TrialError::Start(error.to_string());
+    nix::sys::prctl::set_child_subreaper(true).map_err(failed)?;
+    let own_group = format!("{}/trial", sandbox.cgroup);
+    let launched = launch::launch(
+        &run.join("container"),
+        &top.join("layer"),
+        &spec,
+        &sandbox,
+        &own_group,
+    );
+    let launched = launched.map_err(|message| {
+        if message.contains("No space left on device") && message.contains("rootfs") {
+            return TrialError::DiskFull(trial.data.clone());
+        }
+        TrialError::Start(message)
+    })?;
+    match waitpid(Pid::from_raw(launched.process.pid), None).map_err(failed)? {
+        WaitStatus::Exited(_, 0) => Ok(()),
+        WaitStatus::Exited(_, errno) => Err(of_data(
+            "write in a container",
+            io::Error::from_raw_os_error(errno),
+        )),
+        other => Err(TrialError::Start(format!("its process ended as {other:?}"))),
+    }
+}
+
+/// Enters a new mount namespace, with a tmpfs at `run` that stands in for `/run/caravel`.
+fn isolate(run: &Path) -> nix::Result<()> {
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
+    mount(
+        Some("trial"),
+        run,
+        Some("tmpfs"),
+        MsFlags::empty(),
+        Some("mode=700"),
+    )
+}
+
+fn lacks_mount_setattr() -> bool {
+    // SAFETY: the call is refused for its size of zero before any pointer is read.
+    let result = unsafe { libc::syscall(libc::SYS_mount_setattr, -1, 0usize, 0, 0usize, 0usize) };
+    result < 0 && nix::errno::Errno::last() == nix::errno::Errno::ENOSYS
+}

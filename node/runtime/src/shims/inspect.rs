@@ -1,0 +1,55 @@
+//! Facts that are read from a container's files: its user, and how much it has written.
+
+use std::path::Path;
+
+use serde::Deserialize;
+
+use crate::cgroup::stats::disk;
+use crate::paths::{COPIED, VOLUMES, read_json};
+use crate::state::{User, Written};
+
+/// From the OCI bundle, which containers of earlier releases have too.
+pub(super) fn user(directory: &Path) -> Option<User> {
+    #[derive(Deserialize)]
+    struct Bundle {
+        process: Process,
+    }
+    #[derive(Deserialize)]
+    struct Process {
+        user: User,
+    }
+    let bundle: Bundle = read_json(&directory.join("config.json")).ok()??;
+    Some(bundle.process.user)
+}
+
+/// The writable layer, and the growth of the image's volumes. Blocks.
+pub(super) fn written(layer: &Path) -> Written {
+    let (upper, volumes) = (disk(&layer.join("upper")), disk(&layer.join(VOLUMES)));
+    let copied = read_json::<[u64; 2]>(&layer.join(COPIED)).ok().flatten();
+    let [bytes, inodes] = copied.unwrap_or_default();
+    Written {
+        bytes: upper.bytes + volumes.bytes.saturating_sub(bytes),
+        inodes: upper.inodes + volumes.inodes.saturating_sub(inodes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn what_the_image_put_into_its_volumes_is_not_counted() {
+        let layer = tempfile::tempdir().unwrap();
+        let released = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/upgrade/image-volumes/copied.json"
+        );
+        fs::create_dir_all(layer.path().join("volumes/0/new")).unwrap();
+        fs::create_dir_all(layer.path().join("upper/new")).unwrap();
+        assert_eq!(written(layer.path()).inodes, 3);
+        fs::copy(released, layer.path().join(COPIED)).unwrap();
+        assert_eq!(written(layer.path()).inodes, 2);
+    }
+}

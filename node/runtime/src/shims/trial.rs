@@ -1,0 +1,30 @@
+//! Starts the process that runs a trial container, and reads its result.
+
+use std::path::Path;
+use std::process::Stdio;
+
+use super::{START, program};
+use crate::trial::{Trial, TrialError};
+
+/// Takes some tens of milliseconds, and leaves nothing behind. `program` must dispatch `shim`.
+///
+/// # Errors
+/// Why a pod's container would not start either.
+pub async fn try_container(program: &Path, trial: &Trial) -> Result<(), TrialError> {
+    let failed = |error: &dyn std::fmt::Display| TrialError::Start(error.to_string());
+    let argument = serde_json::to_string(trial).map_err(|error| failed(&error))?;
+    let mut command = program::command(program);
+    command
+        .args(["shim", "trial", &argument])
+        .stdin(Stdio::null());
+    let output = tokio::time::timeout(START, command.output()).await;
+    let output = output.map_err(|_| failed(&format!("it timed out after {START:?}")))?;
+    let output = output.map_err(|error| failed(&format!("run {}: {error}", program.display())))?;
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        Err(failed(&format!(
+            "the shim exited without a report: {}",
+            errors.trim()
+        )))
+    })
+}

@@ -1,0 +1,74 @@
+//! Proves that this machine can run containers by running one, without an image, in the node's data directory.
+//!
+//! The container is made by `caravel shim trial` (see `shim/trial.rs`), since libcontainer needs a process with one thread.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// libcontainer calls `mount_setattr` for every mount.
+pub const MINIMUM_KERNEL: (u32, u32) = (5, 12);
+
+/// Where and what to try.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Trial {
+    /// The node's data directory. It need not exist.
+    pub data: PathBuf,
+    /// The trial's cgroup is created below this one, which must exist, and is removed again.
+    pub cgroup_parent: String,
+    /// Only mounts a root file system: an external runtime does the rest on this node.
+    pub root_only: bool,
+}
+
+/// Why no container ran. Each displays as its cause; see [`TrialError::remedy`].
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum TrialError {
+    #[error("the kernel lacks the system call mount_setattr")]
+    Kernel,
+    #[error("the disk of {0} is full")]
+    DiskFull(PathBuf),
+    #[error("{0} cannot hold the writable layer of a container: {1}")]
+    DataDirectory(PathBuf, String),
+    #[error("the namespaces and cgroup of a pod cannot be created: {0}")]
+    Sandbox(String),
+    #[error("a container cannot be started: {0}")]
+    Start(String),
+}
+
+impl TrialError {
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::Kernel => "use Linux 5.12 or later",
+            Self::DiskFull(_) => "free some space, or set node-data-dir to another disk",
+            Self::DataDirectory(..) => {
+                "set node-data-dir to a writable ext4, XFS or Btrfs file system; overlayfs, NFS and ZFS before 2.2 do not work"
+            }
+            Self::Sandbox(_) | Self::Start(_) => {
+                "run as root with all capabilities and a writable /sys/fs/cgroup; in a container, make it privileged"
+            }
+        }
+    }
+
+    /// For an error while the root file system in `data` is prepared or written.
+    pub(crate) fn of_data(data: &Path, step: &str, error: &io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                Self::DiskFull(data.into())
+            }
+            _ => Self::DataDirectory(data.into(), format!("{step}: {error}")),
+        }
+    }
+}
+
+/// The directory of the image that the container replaces.
+pub(crate) const REPLACED: &str = "replaced";
+
+/// Runs in the container instead of a program: it needs a whiteout, an opaque directory and a new file in the upper layer.
+pub(crate) fn write_files(root: &Path) -> io::Result<()> {
+    let directory = root.join(REPLACED);
+    std::fs::remove_file(directory.join("file"))?;
+    std::fs::remove_dir(&directory)?;
+    std::fs::create_dir(&directory)?;
+    std::fs::write(directory.join("file"), "written")
+}
