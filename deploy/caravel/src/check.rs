@@ -2,11 +2,15 @@
 //!
 //! Looks and tries, in throw-away namespaces, and leaves nothing behind. It changes no setting.
 
+mod link;
+
 use crate::cli::{CheckArgs, Output};
+use caravel_runtime::cgroup::Hierarchy;
+use caravel_runtime::trial::{MINIMUM_KERNEL, Trial};
 use nix::sched::{CloneFlags, unshare};
 use serde::Serialize;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 #[derive(Debug, Serialize)]
@@ -20,8 +24,9 @@ struct Finding {
     remedy: Option<&'static str>,
 }
 
-pub fn run(args: &CheckArgs) -> anyhow::Result<ExitCode> {
-    let findings = all();
+pub async fn run(args: &CheckArgs, data: anyhow::Result<PathBuf>) -> anyhow::Result<ExitCode> {
+    let mut findings = all();
+    findings.extend(container(data).await);
     match args.output {
         Output::Json => println!(
             "{}",
@@ -51,17 +56,57 @@ pub fn run(args: &CheckArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// What this machine lacks to run pods, and what to do.
+/// What this machine lacks to run pods, and what to do. Starts no container.
 pub fn lacking() -> Vec<(String, String)> {
-    let missing = all().into_iter().filter(|one| one.required && !one.ok);
+    missing(all())
+}
+
+/// The same, with a container in the node's data directory, if there is a node.
+pub async fn lacking_for(data: Option<PathBuf>) -> Vec<(String, String)> {
+    let mut findings = all();
+    if let Some(data) = data {
+        findings.extend(container(Ok(data)).await);
+    }
+    missing(findings)
+}
+
+fn missing(findings: Vec<Finding>) -> Vec<(String, String)> {
+    let missing = findings.into_iter().filter(|one| one.required && !one.ok);
     missing
         .map(|one| {
             (
                 one.name.to_owned(),
-                one.remedy.unwrap_or_default().to_owned(),
+                format!("{}; {}", one.found, one.remedy.unwrap_or_default()),
             )
         })
         .collect()
+}
+
+/// Runs a container in the data directory. Only root can.
+async fn container(data: anyhow::Result<PathBuf>) -> Option<Finding> {
+    if !nix::unistd::geteuid().is_root() {
+        return None;
+    }
+    let outcome = |ok, found: String, remedy| Some(finding("container", ok, true, &found, remedy));
+    let (data, program) = match data.and_then(|data| Ok((data, caravel_lab::daemon::program()?))) {
+        Ok(paths) => paths,
+        Err(error) => {
+            return outcome(
+                false,
+                format!("{error:#}"),
+                "correct the configuration file",
+            );
+        }
+    };
+    let trial = Trial {
+        data,
+        cgroup_parent: String::new(),
+        root_only: false,
+    };
+    match caravel_runtime::try_container(&program, &trial).await {
+        Ok(()) => outcome(true, format!("runs in {}", trial.data.display()), ""),
+        Err(error) => outcome(false, error.to_string(), error.remedy()),
+    }
 }
 
 /// In the order in which a machine is set up.
@@ -175,10 +220,10 @@ fn kernel() -> Finding {
     let version = (parts.next().unwrap_or(0), parts.next().unwrap_or(0));
     finding(
         "kernel",
-        version >= (5, 10),
+        version >= MINIMUM_KERNEL,
         true,
         release.trim(),
-        "use Linux 5.10 or later",
+        caravel_runtime::trial::TrialError::Kernel.remedy(),
     )
 }
 
@@ -192,6 +237,9 @@ fn cgroups() -> Finding {
         .collect();
     let (one, two) = (kinds.contains(&"cgroup"), kinds.contains(&"cgroup2"));
     let found = match (one, two) {
+        (true, true) if matches!(Hierarchy::detect(), Hierarchy::V2 { .. }) => {
+            "v1 and v2 (v2 is used)"
+        }
         (true, true) => "v1 and v2 (v1 is used)",
         (true, false) => "v1",
         (false, true) => "v2",
@@ -257,32 +305,20 @@ fn modprobe(name: &str) -> bool {
 
 /// Makes a link of this kind in a network namespace that ends with the thread.
 fn link(name: &'static str, kind: &str, required: bool, remedy: &'static str) -> Finding {
-    let extra: &[&str] = match kind {
-        "veth" => &["peer", "name", "probe1"],
-        "vxlan" => &["id", "1", "dstport", "8472"],
-        _ => &[],
-    };
-    let mut args = vec!["link", "add", "name", "probe0", "type", kind];
-    args.extend(extra);
-    let there = in_namespace(|| {
-        Command::new("ip")
-            .args(&args)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .status()
-            .is_ok_and(|s| s.success())
+    let created = crate::tasks::on_own_thread(|| {
+        Some(unshare(CloneFlags::CLONE_NEWNET).and_then(|()| link::create(kind)))
     });
-    finding(
-        name,
-        there,
-        required,
-        if there {
-            "yes"
-        } else {
-            "cannot be made (by ip)"
-        },
-        remedy,
-    )
+    match created {
+        Some(Ok(())) => finding(name, true, required, "yes", remedy),
+        Some(Err(error)) => finding(
+            name,
+            false,
+            required,
+            &format!("cannot be created: {error}"),
+            remedy,
+        ),
+        None => finding(name, false, required, "cannot be created", remedy),
+    }
 }
 
 fn nftables() -> Finding {

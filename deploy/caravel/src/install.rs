@@ -181,7 +181,7 @@ pub async fn run(args: &InstallArgs, config: &Path) -> anyhow::Result<ExitCode> 
         settings::added(&before, &given, config)?;
     }
     settings::complete(&daemon)?;
-    let lacking = check::lacking();
+    let lacking = check::lacking_for(crate::data_directory::of(&daemon)).await;
     if !lacking.is_empty() && !dry_run {
         for (name, remedy) in &lacking {
             eprintln!("MISSING  {name}: {remedy}");

@@ -11,6 +11,7 @@ mod balancer;
 mod certificate;
 mod check;
 mod cli;
+mod data_directory;
 mod dns;
 mod doctor;
 mod duration;
@@ -144,7 +145,9 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
         Command::Ui(args) => Box::pin(ui::run(args)).await.map(|()| ExitCode::SUCCESS),
         Command::Doctor(args) => Box::pin(doctor::run(args)).await,
         Command::ExplainPending(args) => Box::pin(explain_pending::run(args)).await,
-        Command::Check(args) => check::run(&args),
+        Command::Check(args) => {
+            Box::pin(check::run(&args, data_directory::configured(config))).await
+        }
         Command::Install(args) => Box::pin(install::run(&args, config)).await,
         Command::Uninstall(args) => uninstall::run(&args, config).await,
         Command::Completion { shell } => {
