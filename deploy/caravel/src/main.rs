@@ -11,6 +11,7 @@ mod balancer;
 mod certificate;
 mod check;
 mod cli;
+mod control_plane_label;
 mod data_directory;
 mod dns;
 mod doctor;

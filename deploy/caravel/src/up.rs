@@ -1,7 +1,7 @@
 //! `caravel up`: a server and a node on this machine, in one process. The node joins like any other, by a token.
 
 use crate::cli::UpArgs;
-use crate::{node, server, tasks};
+use crate::{control_plane_label, node, server, tasks};
 use anyhow::Context as _;
 use caravel_agent::Drain;
 use caravel_auth::join::JoinToken;
@@ -33,14 +33,30 @@ pub async fn run(args: UpArgs) -> anyhow::Result<()> {
             () = shutdown.cancelled() => return Ok(()),
         };
         tracing::info!("kubectl --kubeconfig {} get nodes", kubeconfig.display());
-        Box::pin(node::join_and_run(
+        let name = args
+            .node
+            .node_name
+            .clone()
+            .map_or_else(server::host_name, Ok)?;
+        let identity = crate::joining::identity_file(&args.node.node_data_dir);
+        let label = Box::pin(control_plane_label::keep(
+            &kubeconfig,
+            &own,
+            &name,
+            &identity,
+        ));
+        let urls = [url];
+        let node = Box::pin(node::join_and_run(
             args.node,
-            &[url],
+            &urls,
             Some(token),
             drain,
             shutdown.clone(),
-        ))
-        .await
+        ));
+        tokio::select! {
+            result = node => result,
+            never = label => match never {},
+        }
     };
     // Either's failure ends both.
     let both = async {

@@ -1,0 +1,51 @@
+//! Keeps the label `node-role.kubernetes.io/control-plane` on the Node of a machine that runs a server too.
+//!
+//! A node may not give itself a role, so the server's administrator credentials are used.
+
+use std::convert::Infallible;
+use std::path::Path;
+use std::time::Duration;
+
+use caravel_client::{Api, Kubeconfig, connect};
+use k8s_openapi::api::core::v1::Node;
+use kube::api::{Patch, PatchParams};
+
+const LABEL: &str = "node-role.kubernetes.io/control-plane";
+/// The first retry; doubled up to `PERIOD`.
+const RETRY: Duration = Duration::from_millis(100);
+/// The Node may be deleted and registered again.
+const PERIOD: Duration = Duration::from_secs(30);
+
+/// `server` is the URL of this machine's server. Waits for the file `identity`: until the node has joined, its name may be another's.
+pub async fn keep(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -> Infallible {
+    while !identity.exists() {
+        tokio::time::sleep(RETRY).await;
+    }
+    let mut retry = RETRY;
+    loop {
+        let labelled = tokio::time::timeout(PERIOD, label(kubeconfig, server, node)).await;
+        match labelled.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(()) => retry = PERIOD,
+            Err(error) if retry == PERIOD => {
+                tracing::warn!("the label {LABEL} is not set: {error:#}")
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(retry).await;
+        retry = (retry * 2).min(PERIOD);
+    }
+}
+
+/// Any value is kept. The value is k3s's; kubeadm's is empty.
+async fn label(kubeconfig: &Path, server: &str, name: &str) -> anyhow::Result<()> {
+    let kubeconfig = Kubeconfig::parse(&std::fs::read_to_string(kubeconfig)?)?;
+    let nodes = Api::<Node>::all(connect::connect(&kubeconfig.at(server).config()).await?);
+    let labels = nodes.get(name).await?.metadata.labels.unwrap_or_default();
+    if !labels.contains_key(LABEL) {
+        let patch = serde_json::json!({"metadata": {"labels": {LABEL: "true"}}});
+        nodes
+            .patch(name, &PatchParams::default(), &Patch::Merge(&patch))
+            .await?;
+    }
+    Ok(())
+}
