@@ -5,6 +5,7 @@
 
 mod connect;
 mod proxy;
+mod redirect;
 mod retry;
 pub mod tls;
 
@@ -21,6 +22,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client with the program's TLS, proxy and time-out rules. No limit applies to a whole transfer unless the caller sets one.
+/// Use [`send`] to follow every redirect.
 ///
 /// # Errors
 /// A CA bundle or client certificate that cannot be used.
@@ -30,6 +32,7 @@ pub fn client(tls: &Tls) -> Result<reqwest::ClientBuilder, TlsError> {
         .user_agent("caravel")
         .tls_backend_preconfigured(tls.config()?)
         .proxy(proxy)
+        .redirect(redirect::policy())
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(STALL_TIMEOUT))
 }

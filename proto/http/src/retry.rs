@@ -69,7 +69,7 @@ pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
 pub async fn send(request: impl Fn() -> RequestBuilder) -> reqwest::Result<Response> {
     let mut retry = Retry::new();
     loop {
-        let result = request().send().await;
+        let result = crate::redirect::follow(request()).await;
         let delay = match &result {
             Ok(response) if is_transient(response.status()) => retry_after(response.headers()),
             Err(error) if error.is_request() && !error.is_connect() && !error.is_timeout() => None,

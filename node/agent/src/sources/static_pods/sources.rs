@@ -145,7 +145,9 @@ async fn fetch(url: &url::Url) -> Content {
         .timeout(URL_WITHIN)
         .build()
         .map_err(told)?;
-    let response = client.get(url.clone()).send().await.map_err(told)?;
+    let response = caravel_http::send(|| client.get(url.clone()))
+        .await
+        .map_err(told)?;
     let (mut response, mut bytes) = (response.error_for_status().map_err(told)?, Vec::new());
     while let Some(chunk) = response.chunk().await.map_err(told)? {
         bytes.extend_from_slice(&chunk);

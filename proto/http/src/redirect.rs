@@ -1,0 +1,53 @@
+//! Follows redirects, and sends credentials only to the origin of the first URL.
+//!
+//! reqwest drops them only for the hop that changes the origin, and restores them for a further hop within the new one. The policy
+//! stops before such a hop, and [`follow`] continues without them.
+
+use http::{Method, header};
+use reqwest::redirect::Policy;
+use reqwest::{RequestBuilder, Response, Url};
+
+const MAX_REDIRECTS: usize = 10;
+
+pub(crate) fn policy() -> Policy {
+    Policy::custom(|attempt| match attempt.previous() {
+        [first, .., last] if restores_credentials(first, last, attempt.url()) => attempt.stop(),
+        _ => Policy::limited(MAX_REDIRECTS).redirect(attempt),
+    })
+}
+
+fn restores_credentials(first: &Url, last: &Url, next: &Url) -> bool {
+    next.origin() == last.origin() && next.origin() != first.origin()
+}
+
+/// Sends the request. Only GET and HEAD continue where the policy has stopped.
+pub(crate) async fn follow(request: RequestBuilder) -> reqwest::Result<Response> {
+    let (client, request) = request.build_split();
+    let mut request = request?;
+    for _ in 0..MAX_REDIRECTS {
+        let is_safe = matches!(*request.method(), Method::GET | Method::HEAD);
+        let Some(mut next) = request.try_clone().filter(|_| is_safe) else {
+            break;
+        };
+        let response = client.execute(request).await?;
+        let target = location(&response)
+            .filter(|target| restores_credentials(next.url(), response.url(), target));
+        let Some(target) = target else {
+            return Ok(response);
+        };
+        *next.url_mut() = target;
+        next.headers_mut().remove(header::AUTHORIZATION);
+        next.headers_mut().remove(header::COOKIE);
+        request = next;
+    }
+    client.execute(request).await
+}
+
+fn location(response: &Response) -> Option<Url> {
+    if !matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
+        return None;
+    }
+    let location = response.headers().get(header::LOCATION)?;
+    let location = str::from_utf8(location.as_bytes()).ok()?;
+    response.url().join(location).ok()
+}
