@@ -92,4 +92,14 @@ private stranger Never ''
 k wait --for=condition=Ready pod/cached --timeout=60s
 eventually 30 shows ErrImageNeverPull k get pod stranger
 ok 'a private image is given only to pods whose credentials pulled it'
+
+k run survivor --image=private.test/team/tool:1 --overrides='{"spec": {"nodeName": "node-1", "imagePullSecrets": [{"name": "login"}]}}' \
+  --command -- sh -c 'until [ -e /stop ]; do sleep 0.2; done'
+k wait --for=condition=Ready pod/survivor --timeout=60s
+k delete secret login
+lab stop node-1
+lab start node-1
+eventually 30 k exec survivor -- sh -c '(sleep 1; touch /stop) > /dev/null 2>&1 &'
+eventually 40 shows '1 true' k get pod survivor -o jsonpath='{.status.containerStatuses[0].restartCount} {.status.containerStatuses[0].ready}'
+ok 'a container restarts from its private image without the Secret, also after a restart of the node'
 k delete pods --all --now > /dev/null

@@ -18,11 +18,12 @@ use futures::{StreamExt, TryStreamExt};
 use crate::blobs::Blobs;
 use crate::compression::{BUFFER, Window, decompressed};
 use crate::image::Image;
+use crate::lease::Lease;
 use crate::rooted::clean;
-use crate::store::{ImageStore, Lease, StoreError};
+use crate::store::{ImageStore, StoreError};
 use crate::tarball::{Kind, Reader};
 use crate::tasks::blocking;
-use crate::unpack::PARALLEL_LAYERS;
+use crate::unpack::{Names, PARALLEL_LAYERS};
 use layout::LayoutError;
 
 const MAX_FILES: usize = 100_000;
@@ -40,11 +41,22 @@ pub enum ImportError {
 impl ImageStore {
     /// Adds every image of the archive at `path`. Any pod may use them.
     pub async fn import(&self, path: &Path) -> Result<Vec<Image>, ImportError> {
+        self.import_archive(path, true).await
+    }
+
+    async fn import_archive(
+        &self,
+        path: &Path,
+        moves_existing: bool,
+    ) -> Result<Vec<Image>, ImportError> {
         let in_store = |source| ImportError::Store {
             path: path.to_owned(),
             source,
         };
-        let lease = self.lease().await.map_err(in_store)?;
+        let store = self.clone();
+        let lease = blocking(move || store.inner.lease_all())
+            .await
+            .map_err(in_store)?;
         let blobs = self.inner.blobs.clone();
         let archive = path.to_owned();
         let found = blocking(move || {
@@ -64,8 +76,13 @@ impl ImageStore {
         });
         let mut images = Vec::new();
         for (manifest, references) in found.await? {
+            let names = Names {
+                references,
+                proofs: Vec::new(),
+                moves_existing,
+            };
             images.push(
-                self.import_image(manifest, references, &lease)
+                self.import_image(manifest, names, &lease)
                     .await
                     .map_err(in_store)?,
             );
@@ -76,7 +93,7 @@ impl ImageStore {
     async fn import_image(
         &self,
         manifest: String,
-        references: Vec<String>,
+        names: Names,
         lease: &Lease,
     ) -> Result<Image, StoreError> {
         let layers = self.layers_of(&manifest).await?;
@@ -88,7 +105,7 @@ impl ImageStore {
             .buffer_unordered(PARALLEL_LAYERS)
             .try_collect::<()>()
             .await?;
-        self.commit(manifest, references, Vec::new(), lease).await
+        self.commit(manifest, names, lease).await
     }
 
     /// Adds the images of every archive in `directory` that has changed since it was last imported; goes on after one that fails.
@@ -97,7 +114,9 @@ impl ImageStore {
         let directory = directory.to_owned();
         let mut results = Vec::new();
         for archive in blocking(move || directory::changed(&root, &directory)).await {
-            let result = self.import(&archive.path).await;
+            let result = self
+                .import_archive(&archive.path, !archive.was_imported)
+                .await;
             if let Ok(images) = &result {
                 let root = self.inner.root().to_owned();
                 let ids = images.iter().map(|image| image.id.clone()).collect();

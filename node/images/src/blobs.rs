@@ -179,6 +179,7 @@ impl Write for BlobWriter {
         if buffer.len() as u64 > self.left {
             return Err(io::Error::other(BlobError::TooLong(self.most)));
         }
+        crate::space::check(self.file.as_file())?;
         let written = self.file.write(buffer)?;
         self.hash.update(&buffer[..written]);
         self.left -= written as u64;

@@ -1,7 +1,7 @@
 //! Deletes what no image needs: layers without a name that leads to them, and the leftovers of pulls and imports.
 //!
-//! Never touches a layer that a container stands on, whatever became of the image it came from, nor anything while an
-//! image is being added. Which images lose their names is decided by the node's agent.
+//! Never touches a layer that a container stands on, whatever became of the image it came from, nor what a pull
+//! has leased, nor anything during an import. Which images lose their names is decided by the node's agent.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirEntry};
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use rustix::fs::FlockOperation;
 
+use crate::lease::USERS;
 use crate::store::{ImageStore, StoreError};
 use crate::tasks::lock;
 use crate::unpack::STAGED;
@@ -31,11 +32,28 @@ impl ImageStore {
 
     fn collect(&self, in_use: Option<&BTreeSet<PathBuf>>) -> Result<u64, StoreError> {
         let store = &self.inner;
-        // An image is being added just now: next time.
-        let Some(_alone) = store.lock("users.lock", FlockOperation::NonBlockingLockExclusive)?
-        else {
+        // An archive is being imported just now: next time.
+        let Some(_alone) = store.lock(USERS, FlockOperation::NonBlockingLockExclusive)? else {
             return Ok(0);
         };
+        // Before the index is read: a pull names its image before it ends its lease.
+        let lease = store.lease()?;
+        let unleased = |directory: &Path| -> Vec<DirEntry> {
+            entries(directory)
+                .filter(|entry| !lease.is_pinned_by_others(&entry.path()))
+                .collect()
+        };
+        let downloads = unleased(store.blobs.ingest());
+        let directories = unleased(&store.layers());
+        let mut digests = store.blobs.digests();
+        digests.retain(|digest| {
+            !store
+                .blobs
+                .path(digest)
+                .is_ok_and(|path| lease.is_pinned_by_others(&path))
+        });
+
+        lock(&store.cache).read_at = None;
         let mut blobs = BTreeSet::new();
         let mut layers = in_use.cloned().unwrap_or_default();
         let named: BTreeSet<String> = store.index()?.references.into_values().collect();
@@ -52,22 +70,17 @@ impl ImageStore {
             .retain(|digest, _| named.contains(digest));
 
         let mut garbage = Vec::new();
-        for digest in store
-            .blobs
-            .digests()
-            .iter()
-            .filter(|digest| !blobs.contains(*digest))
-        {
+        for digest in digests.iter().filter(|digest| !blobs.contains(*digest)) {
             garbage.push(store.blobs.path(digest)?);
         }
         let is_pressed = in_use.is_some();
-        for entry in entries(store.blobs.ingest()) {
+        for entry in downloads {
             let is_temporary = entry.file_name().as_encoded_bytes().starts_with(b".");
             if is_pressed || is_temporary || is_abandoned(&entry) {
                 garbage.push(entry.path());
             }
         }
-        for entry in entries(&store.layers()) {
+        for entry in directories {
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_leftover =
                 name.starts_with('.') && (!name.starts_with(&*STAGED) || is_abandoned(&entry));
@@ -106,6 +119,10 @@ fn delete(path: PathBuf) -> Result<u64, StoreError> {
             .filter(|doomed| fs::rename(&path, doomed).is_ok());
         caravel_tree::remove(doomed.as_ref().unwrap_or(&path)).map(|()| bytes)
     });
+    // A pull that has just ended may have removed it.
+    if deleted.is_err() && !path.exists() {
+        return Ok(0);
+    }
     deleted.map_err(|source| StoreError::Io {
         operation: "remove",
         path,

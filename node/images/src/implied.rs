@@ -10,6 +10,9 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::io::Errno;
+
 use crate::rooted;
 
 /// The attribute that marks such a directory when it is unpacked.
@@ -20,6 +23,10 @@ pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
 
 /// Longer paths, joined to the layer's own, might not fit into `PATH_MAX`. Such directories stay as they were unpacked.
 const LONGEST_PATH: usize = 3072;
+/// So do deeper ones, since the cost of a directory grows with its depth.
+const MAX_DEPTH: usize = 128;
+/// And all after this many lookups of a name in a layer, for one image.
+const MAX_LOOKUPS: usize = 20_000_000;
 const SET_GROUP_ID: u32 = 0o2000;
 
 #[derive(PartialEq, Eq)]
@@ -60,22 +67,39 @@ impl Attributes {
     }
 }
 
-/// Fills the empty directory `top` for `layers`, lowest first. False if they need no such layer.
-pub(crate) fn restore(layers: &[PathBuf], top: &Path) -> io::Result<bool> {
+/// Fills the empty directory `top` for `layers`, lowest first. False if they need no such layer. An error of `proceed` ends the work.
+pub(crate) fn restore(
+    layers: &[PathBuf],
+    top: &Path,
+    proceed: impl Fn() -> io::Result<()>,
+) -> io::Result<bool> {
+    let mut lookups = 0;
     let mut is_needed = false;
-    for (level, layer) in layers.iter().enumerate() {
+    'layers: for (level, layer) in layers.iter().enumerate() {
         let (up_to_here, upper) = layers.split_at(level + 1);
         let mut pending = vec![PathBuf::new()];
         while let Some(path) = pending.pop() {
+            proceed()?;
+            let depth = path.iter().count();
             let directory = layer.join(&path);
             let mut has_whiteout = false;
             for entry in fs::read_dir(&directory)? {
                 let entry = entry?;
                 let kind = entry.file_type()?;
-                if kind.is_dir() && path.as_os_str().len() <= LONGEST_PATH {
+                if kind.is_dir() && depth < MAX_DEPTH && path.as_os_str().len() <= LONGEST_PATH {
                     pending.push(path.join(entry.file_name()));
                 }
                 has_whiteout |= kind.is_char_device() && entry.metadata()?.rdev() == 0;
+            }
+            let is_inheriting = level > 0 && inherits(&directory);
+            if is_inheriting || has_whiteout {
+                lookups += depth * layers.len();
+            }
+            if lookups > MAX_LOOKUPS {
+                tracing::warn!(
+                    "an image has too many directories without an entry: the rest keep the default mode"
+                );
+                break 'layers;
             }
             // overlayfs lists the whiteouts of a directory that only one layer has.
             let is_alone = || {
@@ -84,10 +108,10 @@ pub(crate) fn restore(layers: &[PathBuf], top: &Path) -> io::Result<bool> {
                     .any(|lower| is_directory(&lower.join(&path)))
             };
             let shows_whiteout = has_whiteout && path.parent().is_some() && is_alone();
-            let is_wrong = level > 0
-                && inherits(&directory)
-                && intended(up_to_here, &path)? != Attributes::of(&directory)?;
+            let is_wrong =
+                is_inheriting && intended(up_to_here, &path)? != Attributes::of(&directory)?;
             if (shows_whiteout || is_wrong) && !upper.iter().any(|layer| covers(layer, &path)) {
+                crate::space::check(fs::File::open(top)?)?;
                 create(layers, &path, top)?;
                 is_needed = true;
             }
@@ -146,7 +170,7 @@ fn sources(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
     let mut sources: Vec<(usize, PathBuf)> = Vec::new();
     for (level, layer) in layers.iter().enumerate().rev() {
         let wanted = sources.last().map_or(path, |(_, path)| path);
-        let Ok(resolved) = rooted::resolve(wanted, |link| fs::read_link(layer.join(link))) else {
+        let Ok(resolved) = resolve(layer, wanted) else {
             break;
         };
         let candidate = layer.join(&resolved);
@@ -162,6 +186,21 @@ fn sources(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
         }
     }
     sources
+}
+
+/// One system call, unless there is a symlink on the way.
+fn resolve(layer: &Path, path: &Path) -> io::Result<PathBuf> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    match openat2(
+        fs::File::open(layer)?,
+        path,
+        flags,
+        Mode::empty(),
+        ResolveFlags::NO_SYMLINKS,
+    ) {
+        Ok(_) | Err(Errno::NOENT | Errno::NOTDIR) => Ok(path.to_owned()),
+        Err(_) => rooted::resolve(path, |link| fs::read_link(layer.join(link))),
+    }
 }
 
 fn inherits(directory: &Path) -> bool {

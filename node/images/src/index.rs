@@ -61,6 +61,15 @@ impl Index {
         true
     }
 
+    /// The manifests of `reference`'s repository that any pod may use.
+    pub fn open_manifests<'a>(&'a self, reference: &'a str) -> impl Iterator<Item = &'a str> {
+        self.references.iter().filter_map(move |(name, manifest)| {
+            let wanted = key(reference, manifest);
+            (key(name, manifest) == wanted && !self.private.contains_key(&wanted))
+                .then_some(manifest.as_str())
+        })
+    }
+
     fn is_named(&self, wanted: &str, manifest: &str) -> bool {
         self.references
             .iter()

@@ -71,9 +71,7 @@ impl Ingest {
     }
 
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.length > 0 {
-            crate::space::check(&self.file)?;
-        }
+        crate::space::check(&self.file)?;
         self.file.write_all(bytes)?;
         self.hash.update(bytes);
         self.length += bytes.len() as u64;

@@ -3,9 +3,15 @@
 use std::collections::BTreeMap;
 
 use serde::de::value::{MapDeserializer, SeqDeserializer};
-use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
+use serde::de::{
+    DeserializeOwned, Deserializer, Error as _, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess,
+    Visitor,
+};
 use serde_json::Error;
 use serde_json::value::RawValue;
+
+/// Of one array or object. Parsed, an item takes many times its size as text.
+const MAX_ITEMS: usize = 1 << 14;
 
 pub(crate) fn from_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     let text = String::from_utf8_lossy(bytes);
@@ -20,8 +26,44 @@ impl<'de> Lenient<'de> {
         Ok(serde_json::from_str::<Option<T>>(self.0.get())?.unwrap_or_default())
     }
 
+    /// Fails for an array or object with too many items, without holding any.
+    fn bounded(self) -> Result<Self, Error> {
+        if self.0.get().len() > MAX_ITEMS && self.0.deserialize_any(Count)? > MAX_ITEMS {
+            return Err(Error::custom(format!(
+                "an array or object has more than {MAX_ITEMS} items"
+            )));
+        }
+        Ok(self)
+    }
+
     fn is_null(&self) -> bool {
         self.0.get() == "null"
+    }
+}
+
+struct Count;
+
+impl<'de> Visitor<'de> for Count {
+    type Value = usize;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("an array or an object")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<usize, A::Error> {
+        let mut count = 0;
+        while items.next_element::<IgnoredAny>()?.is_some() {
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<usize, A::Error> {
+        let mut count = 0;
+        while members.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {
+            count += 1;
+        }
+        Ok(count)
     }
 }
 
@@ -61,12 +103,12 @@ impl<'de> Deserializer<'de> for Lenient<'de> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let items: Vec<&RawValue> = self.parse()?;
+        let items: Vec<&RawValue> = self.bounded()?.parse()?;
         visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(Lenient)))
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let members: BTreeMap<String, &RawValue> = self.parse()?;
+        let members: BTreeMap<String, &RawValue> = self.bounded()?.parse()?;
         visitor.visit_map(MapDeserializer::new(
             members
                 .into_iter()
@@ -80,7 +122,7 @@ impl<'de> Deserializer<'de> for Lenient<'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let members: BTreeMap<String, &RawValue> = self.parse()?;
+        let members: BTreeMap<String, &RawValue> = self.bounded()?.parse()?;
         let present = fields.iter().filter_map(|field| {
             let in_any_case = || {
                 members
@@ -97,6 +139,17 @@ impl<'de> Deserializer<'de> for Lenient<'de> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn arrays_and_objects_are_bounded() {
+        for (count, is_read) in [(MAX_ITEMS, true), (MAX_ITEMS + 1, false)] {
+            let array = serde_json::to_vec(&vec![0; count]).unwrap();
+            let object = BTreeMap::from_iter((0..count).map(|key| (key.to_string(), 0)));
+            let object = serde_json::to_vec(&object).unwrap();
+            assert_eq!(from_slice::<Vec<u8>>(&array).is_ok(), is_read);
+            assert_eq!(from_slice::<BTreeMap<String, u8>>(&object).is_ok(), is_read);
+        }
+    }
 
     #[test]
     fn case_and_nulls_do_not_matter() {

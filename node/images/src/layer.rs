@@ -25,7 +25,7 @@ use root::{Root, file_type, mark, set_mtime};
 /// What one layer may cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Entries of the archive.
+    /// Entries of the archive, and the directories that they imply.
     pub entries: u64,
     /// Bytes of the archive, compressed or not.
     pub bytes: u64,
@@ -39,6 +39,9 @@ impl Default for Limits {
         }
     }
 }
+
+/// Entries between two checks of the free space.
+const CHECK_SPACE: u64 = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
@@ -78,6 +81,7 @@ fn entries(
         root: Root::open(root).map_err(failed)?,
     };
     let mut count = 0;
+    let mut checked = 0;
     while let Some(header) = reader.next_header().map_err(LayerError::Read)? {
         count += 1;
         if count > limits.entries {
@@ -86,6 +90,14 @@ fn entries(
         let path = clean(Path::new(OsStr::from_bytes(&header.name)));
         if let Err(source) = unpacker.entry(&path, &header, reader) {
             return Err(LayerError::Create { path, source });
+        }
+        count += std::mem::take(&mut unpacker.root.implied);
+        if count > limits.entries {
+            return Err(LayerError::TooMany(limits.entries));
+        }
+        if count - checked >= CHECK_SPACE {
+            checked = count;
+            crate::space::check(unpacker.root.fd()).map_err(failed)?;
         }
     }
     unpacker.root.leave().map_err(failed)
@@ -127,10 +139,14 @@ impl Unpacker {
             if existing.is_some() || header.kind == Kind::Symlink {
                 self.root.invalidate();
             }
+            let replaces_whiteout = existing.is_some() && root::is_whiteout(at, name);
             if existing.is_some() {
                 caravel_tree::remove_at(at, name)?;
             }
             create(at, name, header, content)?;
+            if replaces_whiteout && header.kind == Kind::Directory {
+                mark(at, name, OPAQUE)?;
+            }
         }
         set_metadata(at, name, header, || {
             self.root.absolute(&parent.path.join(name))

@@ -17,6 +17,7 @@ mod index;
 mod ingest;
 mod json;
 mod layer;
+mod lease;
 mod manifest;
 mod platform;
 mod pull;

@@ -8,6 +8,8 @@ use crate::manifest::{Descriptor, Document, Platform};
 
 /// Documents that are read for one image. Indexes may nest.
 const MAX_DOCUMENTS: usize = 32;
+/// What is kept of a digest. Longer ones are invalid.
+const MAX_DIGEST: usize = 200;
 
 /// Verified documents by digest, from a registry or an archive.
 pub(crate) trait Documents: Sync {
@@ -53,8 +55,13 @@ pub(crate) async fn select<D: Documents>(
                 return Err(SelectError::SchemaOne.into());
             }
             let is_alone = document.manifests.len() == 1;
-            for entry in candidates(&document.manifests).into_iter().rev() {
-                pending.push((entry.digest.clone(), label(entry).is_none() && !is_alone));
+            for entry in candidates(&document.manifests)
+                .into_iter()
+                .take(MAX_DOCUMENTS)
+                .rev()
+            {
+                let digest = entry.digest.chars().take(MAX_DIGEST).collect();
+                pending.push((digest, label(entry).is_none() && !is_alone));
             }
             continue;
         };

@@ -15,13 +15,14 @@ use crate::credentials::{Credential, Login};
 use crate::flights::{PullError, Reason};
 use crate::image::Image;
 use crate::ingest;
+use crate::lease::Lease;
 use crate::manifest::Descriptor;
 use crate::platform::{self, Documents};
 use crate::reference::{Reference, is_digest};
 use crate::repository::Repository;
 use crate::store::ImageStore;
 use crate::tasks::{blocking, lock};
-use crate::unpack::PARALLEL_LAYERS;
+use crate::unpack::{Names, PARALLEL_LAYERS};
 use download::Failure;
 
 impl ImageStore {
@@ -55,6 +56,14 @@ impl ImageStore {
         credentials: &[Credential],
     ) -> Result<Image, PullError> {
         let registries = lock(&self.inner.registries).clone();
+        let failed = |cause: String| PullError {
+            reason: Reason::ErrImagePull,
+            message: format!("failed to pull and unpack image \"{name}\": {cause}"),
+        };
+        let store = self.clone();
+        let lease = blocking(move || store.inner.lease())
+            .await
+            .map_err(|error| failed(error.to_string()))?;
         let mut failures = Vec::new();
         'endpoints: for endpoint in
             registries.endpoints(&name.registry, self.inner.settings.disable_default_endpoint)
@@ -71,6 +80,7 @@ impl ImageStore {
                             store: self,
                             name,
                             repository,
+                            lease: &lease,
                             documents: Mutex::default(),
                         }
                         .run(proofs)
@@ -94,13 +104,7 @@ impl ImageStore {
                 }
             }
         }
-        Err(PullError {
-            reason: Reason::ErrImagePull,
-            message: format!(
-                "failed to pull and unpack image \"{name}\": {}",
-                failures.join("; ")
-            ),
-        })
+        Err(failed(failures.join("; ")))
     }
 }
 
@@ -109,13 +113,13 @@ struct Pull<'a> {
     store: &'a ImageStore,
     name: &'a Reference,
     repository: Repository,
+    lease: &'a Lease,
     /// Manifests are kept in `ingest/` until the pull succeeds: fetching them at each retry would use up Docker Hub's limit.
     documents: Mutex<Vec<PathBuf>>,
 }
 
 impl Pull<'_> {
     async fn run(self, mut proofs: Vec<String>) -> Result<Image, Failure> {
-        let lease = self.store.lease().await?;
         let (top, manifest) = match self.resolve().await? {
             (top, Some(manifest)) => (top, manifest),
             (top, None) => {
@@ -125,7 +129,7 @@ impl Pull<'_> {
                     store: self.store,
                     repository: &self.repository,
                     name: self.name.name(),
-                    lease: &lease,
+                    lease: self.lease,
                 };
                 layers
                     .map(|(blob, diff)| source.layer(blob, diff))
@@ -144,7 +148,15 @@ impl Pull<'_> {
         }
         let image = self
             .store
-            .commit(manifest, references, proofs, &lease)
+            .commit(
+                manifest,
+                Names {
+                    references,
+                    proofs,
+                    moves_existing: true,
+                },
+                self.lease,
+            )
             .await?;
         let documents = std::mem::take(&mut *lock(&self.documents));
         blocking(move || {
@@ -165,9 +177,15 @@ impl Pull<'_> {
             .or(self.name.tag.as_deref())
             .unwrap_or("latest");
         let announced = self.repository.head(wanted).await?;
-        if let Some(digest) = announced.and_then(|header| self.name.digest.clone().or(header)) {
+        if let Some(digest) = announced
+            && self
+                .name
+                .digest
+                .as_ref()
+                .is_none_or(|wanted| *wanted == digest)
+        {
             let manifest = self.known(&digest).await?;
-            if manifest.is_some() || self.kept(&digest).await.is_some() {
+            if manifest.is_some() || self.kept(&digest).await?.is_some() {
                 return Ok((digest, manifest));
             }
         }
@@ -177,15 +195,27 @@ impl Pull<'_> {
             .digest
             .clone()
             .unwrap_or_else(|| digest_of(&bytes));
-        self.keep(&digest, bytes).await?;
+        download::verify(&digest, digest_of(&bytes))?;
         let manifest = self.known(&digest).await?;
+        if manifest.is_none() {
+            self.keep(&digest, bytes).await?;
+        }
         Ok((digest, manifest))
     }
 
     async fn known(&self, digest: &str) -> Result<Option<String>, Failure> {
         let store = self.store.clone();
-        let mut index = blocking(move || store.inner.index()).await?;
-        Ok(index.references.remove(&self.name.at(digest)))
+        let lease = self.lease.clone();
+        let reference = self.name.at(digest);
+        blocking(move || {
+            let _no_collection = store.inner.lease_all()?;
+            let manifest = store.inner.index()?.references.remove(&reference);
+            if let Some(manifest) = &manifest {
+                store.inner.pin_image(&lease, manifest)?;
+            }
+            Ok(manifest)
+        })
+        .await
     }
 
     /// Stores the manifest for this machine and its configuration. Returns the manifest's digest.
@@ -193,35 +223,50 @@ impl Pull<'_> {
         let (digest, document) = platform::select(self, top).await?;
         let manifest = self.manifest(&digest).await?;
         let config = self.config(&document.config.unwrap_or_default()).await?;
-        let blobs = self.store.inner.blobs.clone();
-        Ok(blocking(move || blobs.put(&config).and_then(|_| blobs.put(&manifest))).await?)
-    }
-
-    fn document_path(&self, digest: &str) -> PathBuf {
-        let path = ingest::path(self.store.inner.blobs.ingest(), &self.name.name(), digest)
-            .with_extension("json");
-        lock(&self.documents).push(path.clone());
-        path
-    }
-
-    async fn kept(&self, digest: &str) -> Option<Vec<u8>> {
-        let path = self.document_path(digest);
-        let digest = digest.to_owned();
+        let store = self.store.inner.clone();
+        let lease = self.lease.clone();
         blocking(move || {
-            std::fs::read(path)
-                .ok()
-                .filter(|bytes| digest_of(bytes) == digest)
+            let _no_collection = store.lease_all()?;
+            store.blobs.put(&config)?;
+            let digest = store.blobs.put(&manifest)?;
+            store.pin_image(&lease, &digest)?;
+            Ok(digest)
         })
         .await
     }
 
+    async fn document_path(&self, digest: &str) -> Result<PathBuf, Failure> {
+        let path = ingest::path(self.store.inner.blobs.ingest(), &self.name.name(), digest)
+            .with_extension("json");
+        lock(&self.documents).push(path.clone());
+        let store = self.store.inner.clone();
+        let lease = self.lease.clone();
+        Ok(blocking(move || store.pin(&lease, &path).map(|()| path)).await?)
+    }
+
+    async fn kept(&self, digest: &str) -> Result<Option<Vec<u8>>, Failure> {
+        let path = self.document_path(digest).await?;
+        let digest = digest.to_owned();
+        let read = move || {
+            std::fs::read(path)
+                .ok()
+                .filter(|bytes| digest_of(bytes) == digest)
+        };
+        Ok(blocking(read).await)
+    }
+
     /// Verifies `bytes`.
     async fn keep(&self, digest: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
-        let path = self.document_path(digest);
+        let path = self.document_path(digest).await?;
         let expected = digest.to_owned();
         blocking(move || {
             download::verify(&expected, digest_of(&bytes))?;
-            std::fs::write(&path, &bytes).map_err(|source| Failure::Disk { path, source })?;
+            let write = || {
+                let mut file = std::fs::File::create(&path)?;
+                crate::space::check(&file)?;
+                std::io::Write::write_all(&mut file, &bytes)
+            };
+            write().map_err(|source| Failure::Disk { path, source })?;
             Ok(bytes)
         })
         .await
@@ -233,7 +278,7 @@ impl Documents for Pull<'_> {
 
     async fn manifest(&self, digest: &str) -> Result<Vec<u8>, Failure> {
         self.store.inner.blobs.path(digest)?;
-        match self.kept(digest).await {
+        match self.kept(digest).await? {
             Some(bytes) => Ok(bytes),
             None => {
                 self.keep(digest, self.repository.manifest(digest).await?)
@@ -244,7 +289,7 @@ impl Documents for Pull<'_> {
 
     async fn config(&self, blob: &Descriptor) -> Result<Vec<u8>, Failure> {
         self.store.inner.blobs.path(&blob.digest)?;
-        match self.kept(&blob.digest).await {
+        match self.kept(&blob.digest).await? {
             Some(bytes) => Ok(bytes),
             None => {
                 self.keep(&blob.digest, self.repository.config(&blob.digest).await?)

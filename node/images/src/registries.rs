@@ -56,8 +56,15 @@ impl Registries {
         let mirror = entries(&self.0.mirrors, registry).into_iter().next();
         let mut endpoints = Vec::new();
         if let Some(mirror) = mirror {
-            for address in mirror.endpoint.iter().filter_map(|url| Address::parse(url).ok()) {
-                let base = Endpoint { rewrite: mirror.rewrite.clone(), ..self.endpoint(registry, &address.host) };
+            for address in mirror
+                .endpoint
+                .iter()
+                .filter_map(|url| Address::parse(url).ok())
+            {
+                let base = Endpoint {
+                    rewrite: mirror.rewrite.clone(),
+                    ..self.endpoint(registry, &address.host)
+                };
                 endpoints.extend(readings(&address, &base));
             }
         }
@@ -121,7 +128,11 @@ fn readings(address: &Address, base: &Endpoint) -> Vec<Endpoint> {
     paths.extend((!address.path.is_empty()).then(|| address.path.clone()));
     let mut endpoints = Vec::new();
     for plain_http in schemes {
-        endpoints.extend(paths.iter().map(|path| Endpoint { plain_http, path: path.clone(), ..base.clone() }));
+        endpoints.extend(paths.iter().map(|path| Endpoint {
+            plain_http,
+            path: path.clone(),
+            ..base.clone()
+        }));
     }
     endpoints
 }

@@ -69,16 +69,16 @@ impl Repository {
         self.has_sent_login.load(Ordering::Relaxed)
     }
 
-    /// If the manifest exists, the digest that the registry states for it. `None` if only GET will tell: not all registries
-    /// take HEAD, and its response has no room for an error message.
-    pub async fn head(&self, reference: &str) -> Result<Option<Option<String>>, RegistryError> {
+    /// The digest that the registry states for a manifest. `None` if only GET will tell: not all registries take HEAD, its
+    /// response has no room for an error message, and a success without a digest may be a sign-in page.
+    pub async fn head(&self, reference: &str) -> Result<Option<String>, RegistryError> {
         let url = self.url_of("manifests", reference);
         let response = self
             .send(Method::HEAD, url, |request| {
                 request.header(ACCEPT, MANIFESTS)
             })
             .await?;
-        if matches!(response.status().as_u16(), 400 | 403..=406 | 501) {
+        if !response.status().is_success() && response.status() != StatusCode::TOO_MANY_REQUESTS {
             return Ok(None);
         }
         let response = successful(response).await?;
@@ -86,9 +86,7 @@ impl Repository {
             .headers()
             .get("docker-content-digest")
             .and_then(|value| value.to_str().ok());
-        Ok(Some(
-            digest.filter(|digest| is_digest(digest)).map(String::from),
-        ))
+        Ok(digest.filter(|digest| is_digest(digest)).map(String::from))
     }
 
     pub async fn manifest(&self, reference: &str) -> Result<Vec<u8>, RegistryError> {

@@ -1,16 +1,19 @@
 //! Keeps a pull from filling the disk, which the datastore and the pods' logs may share.
 
-use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 
 const RESERVED_PERCENT: u64 = 2;
 const MAX_RESERVED: u64 = 1 << 30;
+const MAX_RESERVED_INODES: u64 = 1 << 16;
 
-/// Fails with `StorageFull` if the file system of `file` is down to its reserve.
-pub(crate) fn check(file: &File) -> io::Result<()> {
+/// Fails with `StorageFull` if the file system of `file` is down to its reserve of bytes or inodes.
+pub(crate) fn check(file: impl AsFd) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-    if is_full(bytes(disk.f_blocks), bytes(disk.f_bavail)) {
+    if is_full(bytes(disk.f_blocks), bytes(disk.f_bavail), MAX_RESERVED)
+        || is_full(disk.f_files, disk.f_favail, MAX_RESERVED_INODES)
+    {
         return Err(io::Error::new(
             io::ErrorKind::StorageFull,
             "no space left on the image file system",
@@ -19,8 +22,8 @@ pub(crate) fn check(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-fn is_full(total: u64, available: u64) -> bool {
-    available < (total / 100 * RESERVED_PERCENT).min(MAX_RESERVED)
+fn is_full(total: u64, available: u64, max_reserved: u64) -> bool {
+    available < (total / 100 * RESERVED_PERCENT).min(max_reserved)
 }
 
 #[cfg(test)]
@@ -35,7 +38,7 @@ mod tests {
             (0, 0, false),
         ] {
             assert_eq!(
-                super::is_full(total, available),
+                super::is_full(total, available, super::MAX_RESERVED),
                 expected,
                 "{available} of {total}"
             );

@@ -80,7 +80,7 @@ pub(crate) struct Inner {
 #[derive(Default)]
 pub(crate) struct Cache {
     index: Index,
-    read_at: Option<(SystemTime, u64)>,
+    pub read_at: Option<(SystemTime, u64)>,
     pub images: BTreeMap<String, Image>,
 }
 
@@ -209,8 +209,6 @@ impl ImageStore {
     }
 }
 
-pub(crate) type Lease = Arc<Option<File>>;
-
 impl Inner {
     pub(crate) fn layers(&self) -> PathBuf {
         self.root.join("layers")
@@ -218,12 +216,6 @@ impl Inner {
 
     pub(crate) fn root(&self) -> &Path {
         &self.root
-    }
-
-    /// Held while an image is being added, so that a collection, also in another process, leaves its files alone.
-    pub(crate) fn using(&self) -> Result<Lease, StoreError> {
-        self.lock("users.lock", FlockOperation::LockShared)
-            .map(Arc::new)
     }
 
     pub(crate) fn lock(

@@ -360,3 +360,38 @@ async fn leftovers_are_collected_and_recent_downloads_stay() {
             .exists()
     );
 }
+
+#[tokio::test]
+async fn a_new_generation_adds_missing_names_and_moves_none() {
+    let case = case();
+    let [old, new] = [b"1", b"2"].map(|version| {
+        let layer = tar_of(&[("version", version)]);
+        docker_archive(&layer, &sha(&layer))
+    });
+    let archive = case.file("old.tar", &old);
+    case.store.import_directory(case.dir.path()).await;
+    let current = || case.store.get("busybox:1.36").unwrap().unwrap().id;
+    let old_id = current();
+    case.store.import(&case.file("new", &new)).await.unwrap();
+    let new_id = current();
+    let upgrade = async || {
+        let record = case.dir.path().join("store/imported.json");
+        let text = std::fs::read_to_string(&record).unwrap();
+        std::fs::write(record, text.replace(" 2\"", "\"")).unwrap();
+        assert!(case.store.import_directory(case.dir.path()).await[0].is_ok());
+    };
+    upgrade().await;
+    assert_eq!(current(), new_id);
+    case.store.remove("busybox:1.36").unwrap();
+    upgrade().await;
+    assert_eq!(current(), old_id);
+
+    case.store
+        .import(&case.dir.path().join("new"))
+        .await
+        .unwrap();
+    let changed = std::fs::File::open(archive).unwrap();
+    changed.set_modified(std::time::UNIX_EPOCH).unwrap();
+    case.store.import_directory(case.dir.path()).await;
+    assert_eq!(current(), old_id, "a changed archive moves its tags");
+}

@@ -12,15 +12,16 @@ use crate::blobs::Hashing;
 use crate::compression::{BUFFER, Window, decompressed, needs_larger_window};
 use crate::image::Image;
 use crate::layer::{self, LayerError};
+use crate::lease::Lease;
 use crate::manifest::Descriptor;
 use crate::scratch::Scratch;
-use crate::store::{ImageStore, Inner, Lease, StoreError};
+use crate::store::{ImageStore, Inner, StoreError};
 use crate::tasks::{blocking, lock};
 
 /// Layers of one image that are downloaded or unpacked at a time.
 pub(crate) const PARALLEL_LAYERS: usize = 4;
 /// Bytes of a layer between two checks of the free space.
-const CHECK_SPACE: usize = 16 << 20;
+const CHECK_SPACE: usize = 1 << 20;
 
 pub(crate) static STAGED: LazyLock<String> = LazyLock::new(|| {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id");
@@ -31,12 +32,16 @@ pub(crate) static STAGED: LazyLock<String> = LazyLock::new(|| {
 /// Only one layer at a time may take up to 512 MiB.
 static LARGEST_WINDOW: Mutex<()> = Mutex::new(());
 
-impl ImageStore {
-    pub(crate) async fn lease(&self) -> Result<Lease, StoreError> {
-        let store = self.clone();
-        blocking(move || store.inner.using()).await
-    }
+/// What an image is added under.
+pub(crate) struct Names {
+    pub references: Vec<String>,
+    /// Of the credentials that pulled it; none if any pod may use it.
+    pub proofs: Vec<String>,
+    /// Whether a reference that the store has already is moved to it.
+    pub moves_existing: bool,
+}
 
+impl ImageStore {
     /// The distinct layers of a stored manifest with their diff IDs, largest first, which shortens the tail of parallel work.
     pub(crate) async fn layers_of(
         &self,
@@ -89,16 +94,18 @@ impl ImageStore {
         .await
     }
 
-    /// Makes the image of `manifest`, whose layers are all staged or present, usable under `references`.
+    /// Makes the image of `manifest`, whose layers are all staged or present, usable under `names`. The work stops when the
+    /// future is dropped.
     pub(crate) async fn commit(
         &self,
         manifest: String,
-        references: Vec<String>,
-        proofs: Vec<String>,
+        mut names: Names,
         lease: &Lease,
     ) -> Result<Image, StoreError> {
         let store = self.clone();
         let lease = lease.clone();
+        let waiting = Arc::new(());
+        let caller = Arc::downgrade(&waiting);
         blocking(move || {
             let _lease = lease;
             let store = &store.inner;
@@ -108,9 +115,19 @@ impl ImageStore {
                 .values()
                 .any(|known| *known == manifest)
             {
-                store.publish_layers(&manifest)?;
+                store.publish_layers(&manifest, &caller)?;
             }
-            store.change(|index| index.add(&manifest, &references, &proofs))?;
+            if !names.proofs.is_empty() && store.is_open(&manifest, &names.references)? {
+                names.proofs.clear();
+            }
+            store.change(|index| {
+                if !names.moves_existing {
+                    names
+                        .references
+                        .retain(|name| !index.references.contains_key(name));
+                }
+                index.add(&manifest, &names.references, &names.proofs);
+            })?;
             store.index()?;
             store.image(&manifest)
         })
@@ -126,9 +143,24 @@ impl Inner {
         Ok(staged(&path).exists() || path.exists())
     }
 
-    fn scratch(&self) -> io::Result<(Scratch, PathBuf)> {
+    /// Whether the repository of `references` has this image open under any manifest: `docker save` loses the registry's.
+    fn is_open(&self, manifest: &str, references: &[String]) -> Result<bool, StoreError> {
+        let id = |manifest: &str| Some(self.documents(manifest).ok()?.0.config?.digest);
+        let wanted = id(manifest);
+        let index = self.index()?;
+        let mut open = references
+            .iter()
+            .take(1)
+            .flat_map(|name| index.open_manifests(name));
+        Ok(wanted.is_some() && open.any(|other| id(other) == wanted))
+    }
+
+    /// Its name ends with `digest`, so a lease on that covers it.
+    fn scratch(&self, digest: &str) -> io::Result<(Scratch, PathBuf)> {
+        let suffix = format!("-{}", digest.trim_start_matches("sha256:"));
         let work = tempfile::Builder::new()
             .prefix(".unpack-")
+            .suffix(&suffix)
             .tempdir_in(self.layers())?;
         let work = Scratch(work.keep());
         let root = work.0.join("root");
@@ -136,7 +168,7 @@ impl Inner {
         Ok((work, root))
     }
 
-    fn publish_layers(&self, manifest: &str) -> Result<(), StoreError> {
+    fn publish_layers(&self, manifest: &str, caller: &Weak<()>) -> Result<(), StoreError> {
         let (_, config) = self.documents(manifest)?;
         let layers = config.rootfs.diff_ids.iter().map(|diff| self.layer(diff));
         let layers: Vec<PathBuf> = layers.collect::<Result<_, _>>()?;
@@ -149,8 +181,8 @@ impl Inner {
             for layer in &layers {
                 rename(&staged(layer), layer)?;
             }
-            let (_work, root) = self.scratch()?;
-            if !top.exists() && crate::implied::restore(&layers, &root)? {
+            let (_work, root) = self.scratch(manifest)?;
+            if !top.exists() && crate::implied::restore(&layers, &root, || check_caller(caller))? {
                 sync()?;
                 rename(&root, &top)?;
             }
@@ -163,6 +195,13 @@ impl Inner {
             source,
         })
     }
+}
+
+fn check_caller(caller: &Weak<()>) -> io::Result<()> {
+    if caller.strong_count() == 0 {
+        return Err(io::Error::other("cancelled"));
+    }
+    Ok(())
 }
 
 fn staged(layer: &Path) -> PathBuf {
@@ -198,7 +237,7 @@ impl Job {
             path: self.file.clone(),
             source,
         };
-        let (_work, root) = store.scratch().map_err(failed)?;
+        let (_work, root) = store.scratch(&self.diff).map_err(failed)?;
         let content = File::open(&self.file)
             .and_then(|file| decompressed(file, window))
             .map_err(failed)?;
@@ -206,7 +245,7 @@ impl Job {
             content,
             root: &root,
             caller: &self.caller,
-            unchecked: 0,
+            unchecked: CHECK_SPACE,
         };
         let mut tar = BufReader::with_capacity(BUFFER, Hashing::new(guarded));
         layer::unpack(&mut tar, &root, store.settings.limits).map_err(|source| {
@@ -237,12 +276,10 @@ struct Guarded<'a, R> {
 
 impl<R: Read> Read for Guarded<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.caller.strong_count() == 0 {
-            return Err(io::Error::other("cancelled"));
-        }
+        check_caller(self.caller)?;
         if self.unchecked >= CHECK_SPACE {
             self.unchecked = 0;
-            crate::space::check(&File::open(self.root)?)?;
+            crate::space::check(File::open(self.root)?)?;
         }
         let read = self.content.read(buffer)?;
         self.unchecked += read;

@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use caravel_exporter::warnings::Warning;
 use caravel_images::{ImageStore, Registries};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::io::unix::AsyncFd;
@@ -25,6 +26,8 @@ pub(crate) async fn follow(
     let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
     let events = events.and_then(|descriptor| caravel_runtime::async_fd(descriptor).ok());
     let (mut loaded, mut archives) = (None, None);
+    let mut registries_warning = None;
+    let mut archive_warnings = Vec::new();
     loop {
         let watched = directories.iter().map(PathBuf::as_path);
         for (events, directory) in events
@@ -38,6 +41,7 @@ pub(crate) async fn follow(
         let now = Some(version(&registries));
         if loaded != now {
             loaded = now;
+            drop(registries_warning.take());
             match Registries::load(&registries) {
                 Ok(registries) => images.set_registries(registries),
                 Err(error) => {
@@ -45,6 +49,8 @@ pub(crate) async fn follow(
                         "{error}. The previous registries stay in use, but the node will not start with this file."
                     );
                     tracing::error!("{message}");
+                    let remedy = format!("correct {}", registries.display());
+                    registries_warning = Some(Warning::problem(&message, remedy));
                     invalid(message);
                 }
             }
@@ -52,7 +58,9 @@ pub(crate) async fn follow(
         let now = Some(listing(&directories));
         if archives != now {
             archives = now;
-            import(&images, &directories).await;
+            let failed = import(&images, &directories).await;
+            archive_warnings.clear();
+            archive_warnings.extend(failed);
             imported.send_replace(true);
         }
         let _ = tokio::time::timeout(PERIOD, next_event(events.as_ref())).await;
@@ -60,17 +68,24 @@ pub(crate) async fn follow(
     }
 }
 
-async fn import(images: &ImageStore, directories: &[PathBuf]) {
+/// Returns a warning for each archive that is not imported.
+async fn import(images: &ImageStore, directories: &[PathBuf]) -> Vec<Warning> {
+    let mut warnings = Vec::new();
     for directory in directories {
         for result in images.import_directory(directory).await {
             match result {
                 Ok(images) => {
                     tracing::info!(images = ?images.iter().flat_map(|i| &i.references).collect::<Vec<_>>(), "imported")
                 }
-                Err(error) => tracing::error!(%error, "archive not imported"),
+                Err(error) => {
+                    tracing::error!(%error, "archive not imported");
+                    let remedy = "replace or delete the archive, or touch it to try again";
+                    warnings.push(Warning::problem(error.to_string(), remedy));
+                }
             }
         }
     }
+    warnings
 }
 
 async fn next_event(events: Option<&AsyncFd<OwnedFd>>) {

@@ -160,6 +160,9 @@ impl Actor {
             suspended: world.health.borrow().is_shutting_down().then_some(0),
             ..recovery::recover(&pod, &found, sandbox.as_ref(), node_ip, now)
         };
+        world
+            .verified_images
+            .adopt(&pod, found.iter().map(Found::labels));
         seen.resize.pending.clone_from(&handed.pending);
         if seen.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();

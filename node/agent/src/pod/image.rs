@@ -71,11 +71,24 @@ pub(crate) async fn ensure(
     if may_reuse && let Some(found) = found.map_err(uninspected)? {
         return present(found);
     }
+    // A restart must not depend on the API server, nor on a Secret that is gone. Only a tag that has moved is checked again.
+    let store = world.images.clone();
+    let tag = image.to_owned();
+    let lookup = world.verified_images.lookup(&store, pod, image);
+    let lookups = blocking(move || Ok((lookup()?, store.get(&tag)?)));
+    let (verified, current) = lookups.await.unwrap_or_else(|_: StoreError| (None, None));
+    let verified = verified.filter(|_| may_reuse);
+    if let (Some(verified), Some(current)) = (&verified, current)
+        && verified.id == current.id
+    {
+        return present(current);
+    }
     let credentials = Box::pin(credentials::of_pod(world, pod, &name)).await;
     if may_reuse
         && let Some(found) = find(world, image, &credentials)
             .await
             .map_err(uninspected)?
+            .or(verified)
     {
         return present(found);
     }

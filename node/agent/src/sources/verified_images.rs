@@ -2,13 +2,15 @@
 //!
 //! Until the container starts, the tag may move to a private image, or the pod's spec may be changed to name one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use caravel_images::{Image, ImageStore, StoreError};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
-/// Pod UID -> image name -> image ID.
+use crate::pod::observed::label;
+
+/// Pod UID -> image name -> image ID or digest reference.
 #[derive(Default)]
 pub(crate) struct VerifiedImages(Mutex<BTreeMap<String, BTreeMap<String, String>>>);
 
@@ -20,6 +22,29 @@ impl VerifiedImages {
             .entry(uid)
             .or_default()
             .insert(name.to_owned(), image.id.clone());
+    }
+
+    /// Records the images that the pod ran before the node restarted, from its containers' labels. Its status is no proof.
+    pub fn adopt<'a>(
+        &self,
+        pod: &Pod,
+        containers: impl Iterator<Item = &'a BTreeMap<String, String>>,
+    ) {
+        let runs = containers.filter_map(|labels| {
+            let restart: u32 = labels.get(label::RESTART)?.parse().ok()?;
+            Some((
+                restart,
+                labels.get(label::ASKED)?,
+                labels.get(label::IMAGE_ID)?,
+            ))
+        });
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let mut pods = self.0.lock();
+        for (_, name, id) in BTreeSet::from_iter(runs) {
+            pods.entry(uid.clone())
+                .or_default()
+                .insert(name.clone(), id.clone());
+        }
     }
 
     pub fn forget(&self, uid: &str) {

@@ -20,6 +20,8 @@ pub(super) struct Archive {
     pub path: PathBuf,
     /// Its length and modification time.
     mark: String,
+    /// By an earlier generation, and unchanged since. Its tags may have moved on to newer images.
+    pub was_imported: bool,
 }
 
 fn imported(root: &Path) -> BTreeMap<PathBuf, Imported> {
@@ -37,12 +39,16 @@ pub(super) fn changed(root: &Path, directory: &Path) -> Vec<Archive> {
         .collect();
     let archives = paths.into_iter().filter_map(|path| {
         let metadata = path.metadata().ok()?;
-        let mark = format!(
-            "{} {:?} {GENERATION}",
-            metadata.len(),
-            metadata.modified().ok()
-        );
-        Some(Archive { path, mark })
+        let version = format!("{} {:?}", metadata.len(), metadata.modified().ok());
+        let was_imported = known
+            .get(&path)
+            .is_some_and(|before| before.mark.starts_with(&version));
+        let mark = format!("{version} {GENERATION}");
+        Some(Archive {
+            path,
+            mark,
+            was_imported,
+        })
     });
     archives
         .filter(|archive| {
@@ -53,7 +59,7 @@ pub(super) fn changed(root: &Path, directory: &Path) -> Vec<Archive> {
         .collect()
 }
 
-pub(super) fn record(root: &Path, Archive { path, mark }: Archive, images: Vec<String>) {
+pub(super) fn record(root: &Path, Archive { path, mark, .. }: Archive, images: Vec<String>) {
     let mut known = imported(root);
     known.insert(path, Imported { mark, images });
     let path = root.join(IMPORTED);

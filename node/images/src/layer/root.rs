@@ -27,6 +27,8 @@ pub(super) struct Root {
     current: Option<Rc<Directory>>,
     /// How the archive wrote the current directory's path, as long as that still leads to it.
     written: Option<PathBuf>,
+    /// Directories that were created without an entry, and are not counted yet.
+    pub implied: u64,
 }
 
 pub(super) struct Directory {
@@ -56,15 +58,14 @@ impl Directory {
     }
 
     /// Opens a subdirectory, and creates it if the layer has no entry for it so far.
-    fn child(&self, name: &OsStr) -> io::Result<Self> {
-        let stat = fs::statat(self.fd(), name, AtFlags::SYMLINK_NOFOLLOW);
-        let is_whiteout = stat.is_ok_and(|stat| {
-            FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice && stat.st_rdev == 0
-        });
+    fn child(&self, name: &OsStr, implied: &mut u64) -> io::Result<Self> {
+        let is_missing = file_type(self.fd(), name).is_none();
+        let is_whiteout = is_whiteout(self.fd(), name);
         if is_whiteout {
             fs::unlinkat(self.fd(), name, AtFlags::empty())?;
         }
-        if is_whiteout || stat.is_err() {
+        if is_whiteout || is_missing {
+            *implied += 1;
             fs::mkdirat(self.fd(), name, DEFAULT_MODE)?;
             fs::chmodat(self.fd(), name, DEFAULT_MODE, AtFlags::empty())?;
             if is_whiteout {
@@ -88,6 +89,7 @@ impl Root {
             fd,
             current: None,
             written: None,
+            implied: 0,
         })
     }
 
@@ -122,7 +124,7 @@ impl Root {
                 let top = Directory::new(PathBuf::new(), self.fd.try_clone()?)?;
                 self.resolve(written)?
                     .iter()
-                    .try_fold(top, |parent, name| parent.child(name))?
+                    .try_fold(top, |parent, name| parent.child(name, &mut self.implied))?
             }
         };
         self.written = Some(written.to_owned());
@@ -144,6 +146,12 @@ impl Root {
 pub(super) fn file_type(at: BorrowedFd<'_>, name: &OsStr) -> Option<FileType> {
     let stat = fs::statat(at, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
     Some(FileType::from_raw_mode(stat.st_mode))
+}
+
+pub(super) fn is_whiteout(at: BorrowedFd<'_>, name: &OsStr) -> bool {
+    fs::statat(at, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|stat| {
+        FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice && stat.st_rdev == 0
+    })
 }
 
 pub(super) fn open_child(at: BorrowedFd<'_>, name: &OsStr) -> io::Result<OwnedFd> {

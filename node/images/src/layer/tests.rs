@@ -363,7 +363,7 @@ fn implied_directories_take_the_mode_of_the_lower_layers() {
         std::fs::set_permissions(layers[0].join("a"), PermissionsExt::from_mode(0o700)).unwrap();
         let top = tempfile::tempdir().unwrap();
         assert_eq!(
-            crate::implied::restore(&layers, top.path()).unwrap(),
+            crate::implied::restore(&layers, top.path(), || Ok(())).unwrap(),
             !expected.is_empty(),
             "{upper:?}"
         );
@@ -426,14 +426,46 @@ fn a_directory_that_is_deleted_and_made_anew_hides_the_old_one_and_devices_are_l
         File("a/new", "n", 0o644),
         File("b/new", "n", 0o644),
         File(".wh.b", "", 0o644),
+        File(".wh.c", "", 0o644),
+        Dir("c"),
+        File("c/new", "n", 0o644),
         Dev("disk", EntryType::Block, 8, 0),
         Dev("mem", EntryType::Char, 1, 1),
     ]);
     result.unwrap();
     let root = directory.path().join("root");
-    for name in ["a", "b"] {
+    for name in ["a", "b", "c"] {
         assert!(xattr::get(root.join(name), OPAQUE).unwrap().is_some());
         assert!(root.join(name).join("new").exists());
     }
-    assert_eq!(listing(&root), "a/ a/new b/ b/new disk- mem-");
+    assert_eq!(listing(&root), "a/ a/new b/ b/new c/ c/new disk- mem-");
+}
+
+#[test]
+fn implied_directories_count_as_entries() {
+    let directory = tempfile::tempdir().unwrap();
+    let tar = tar_of(&[File("a/b/c/d", "", 0o644)]);
+    let limits = Limits {
+        entries: 3,
+        ..Limits::default()
+    };
+    let result = unpack(tar.as_slice(), directory.path(), limits);
+    assert!(matches!(result, Err(LayerError::TooMany(3))));
+}
+
+#[test]
+fn restoring_directories_is_bounded_and_can_be_cancelled() {
+    let [lower, upper, top] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let tar = crate::tests::tar_of(&[(&("a/".repeat(300) + "f"), b"")]);
+    unpack(tar.as_slice(), upper.path(), Limits::default()).unwrap();
+    let layers = [lower.path().to_owned(), upper.path().to_owned()];
+    let visited = std::cell::Cell::new(0);
+    let count = || {
+        visited.set(visited.get() + 1);
+        Ok(())
+    };
+    crate::implied::restore(&layers, top.path(), count).unwrap();
+    assert_eq!(visited.get(), 130);
+    crate::implied::restore(&layers, top.path(), || Err(io::Error::other("cancelled")))
+        .unwrap_err();
 }

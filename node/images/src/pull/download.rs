@@ -9,10 +9,11 @@ use caravel_http::Retry;
 use crate::blobs::BlobError;
 use crate::ingest::{self, Ingest};
 use crate::layer::LayerError;
+use crate::lease::Lease;
 use crate::manifest::Descriptor;
 use crate::platform::SelectError;
 use crate::repository::{RegistryError, Repository};
-use crate::store::{ImageStore, Lease, StoreError};
+use crate::store::{ImageStore, StoreError};
 use crate::tasks::blocking;
 
 /// Bytes that are collected for one write.
@@ -89,10 +90,12 @@ impl Source<'_> {
         loop {
             let store = self.store.clone();
             let (path, blob, diff) = (path.to_owned(), blob.clone(), diff.to_owned());
+            let lease = self.lease.clone();
             let claimed = blocking(move || -> Result<_, Failure> {
                 if store.inner.has_layer(&diff)? {
                     return Ok(Some(None));
                 }
+                store.inner.pin(&lease, &path)?;
                 let ingest =
                     Ingest::open(&path, &blob).map_err(|source| Failure::Disk { path, source })?;
                 Ok(ingest.map(Some))

@@ -85,7 +85,21 @@ async fn one_transfer_serves_all_and_later_checks_use_head() {
 #[tokio::test]
 async fn odd_registries_are_pulled_from() {
     type Change = fn(&Request, Reply) -> Reply;
-    let table: [(&str, Change); 4] = [
+    let table: [(&str, Change); 6] = [
+        ("HEAD is unauthorized", |request, reply| {
+            if request.has("HEAD /") {
+                Reply::new(401, "", "")
+            } else {
+                reply
+            }
+        }),
+        ("HEAD is broken", |request, reply| {
+            if request.has("HEAD /") {
+                Reply::new(500, "", "")
+            } else {
+                reply
+            }
+        }),
         ("no HEAD", |request, reply| {
             if request.has("HEAD /") {
                 Reply::new(405, "", "")
@@ -361,4 +375,94 @@ async fn a_silent_registry_holds_up_nobody_else() {
         _ = store.pull(&name, &[]) => panic!("it cannot answer"),
         pulled = store.pull(APP, &[]) => drop(pulled.unwrap()),
     }
+}
+
+fn behind_login(request: &Request, reply: Reply) -> Reply {
+    if request.has(LOGIN) {
+        reply
+    } else {
+        Reply::new(401, "www-authenticate: Basic realm=r\r\n", "")
+    }
+}
+
+#[tokio::test]
+async fn the_login_stays_behind_after_any_number_of_redirects() {
+    let storage = Registry::start(content().0, |request, reply| {
+        match request.target().strip_prefix("/hop") {
+            Some(rest) => Reply::new(307, &format!("location: {rest}\r\n"), ""),
+            None => reply,
+        }
+    })
+    .await;
+    let host = storage.host.clone();
+    let registry = Registry::start(Content::default(), move |request, _| {
+        let location = format!("location: http://{host}/hop/hop{}\r\n", request.target());
+        behind_login(request, Reply::new(307, &location, ""))
+    })
+    .await;
+    let (_directory, store) = registry.store();
+    store.pull(APP, &secret("ann", "p")).await.unwrap();
+    assert_eq!(storage.count("authorization:"), 0);
+}
+
+#[tokio::test]
+async fn a_sign_in_page_opens_no_private_image() {
+    let (content, digest) = content();
+    let is_signing_in = Arc::new(AtomicBool::new(false));
+    let switch = is_signing_in.clone();
+    let registry = Registry::start(content, move |request, reply| {
+        if is_signing_in.load(Ordering::SeqCst) {
+            return Reply::new(200, "", "<html>");
+        }
+        behind_login(request, reply)
+    })
+    .await;
+    let (_directory, store) = registry.store();
+    store.pull(APP, &secret("ann", "p")).await.unwrap();
+    switch.store(true, Ordering::SeqCst);
+    store
+        .pull(&format!("a.test/team/app@{digest}"), &[])
+        .await
+        .unwrap_err();
+    assert_eq!(store.get_for(APP, &[]).unwrap(), None);
+}
+
+#[tokio::test]
+async fn an_imported_image_stays_open_under_the_manifest_of_its_registry() {
+    let (content, digest) = content();
+    let manifest: Value = serde_json::from_slice(&content.0[&digest]).unwrap();
+    let blob = |descriptor: &Value| content.0[descriptor["digest"].as_str().unwrap()].as_slice();
+    let listed = json!([{"Config": "c", "RepoTags": [APP], "Layers": ["l"]}]).to_string();
+    let archive = crate::tests::tar_of(&[
+        ("c", blob(&manifest["config"])),
+        ("l", blob(&manifest["layers"][0])),
+        ("manifest.json", listed.as_bytes()),
+    ]);
+    let (directory, store) = Registry::start(content, behind_login).await.store();
+    let path = directory.path().join("a.tar");
+    std::fs::write(&path, archive).unwrap();
+    store.import(&path).await.unwrap();
+    store.pull(APP, &secret("ann", "p")).await.unwrap();
+    assert!(store.get_for(APP, &[]).unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_collection_during_a_pull_deletes_all_but_its_files() {
+    let shared = Arc::new(std::sync::OnceLock::<ImageStore>::new());
+    let collector = shared.clone();
+    let registry = Registry::start(content().0, move |request, reply| {
+        let store = collector.get().unwrap();
+        let garbage = store.inner.layers().join("0".repeat(64));
+        std::fs::create_dir(&garbage).unwrap();
+        store.gc(&Default::default()).unwrap();
+        assert!(!garbage.exists());
+        Reply {
+            cut: is_layer(&reply).then_some(700),
+            ..ranged(request, reply)
+        }
+    })
+    .await;
+    let (_directory, store) = registry.store();
+    let store = shared.get_or_init(|| store);
+    assert_eq!(text(&store.pull(APP, &[]).await.unwrap()), "hello");
 }

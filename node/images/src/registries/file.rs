@@ -109,6 +109,7 @@ impl Auth {
     /// In containerd's order of precedence.
     pub fn login(&self) -> Option<Login> {
         let password = match (&*self.username, &*self.identity_token) {
+            ("", "") if self.auth.is_empty() && !self.password.is_empty() => &self.password,
             ("", "") => return Login::decode(&self.auth),
             ("", token) => token,
             _ => &self.password,

@@ -54,6 +54,7 @@ fn endpoints_in_order() {
         ("configs: {a.io: {auth: {username: u, password: 012345}}}", "a.io", "https://a.io/v2 u:012345"),
         ("configs: {a.io: {auth: {auth: dTpw}}}", "a.io", "https://a.io/v2 u:p"),
         ("configs: {a.io: {auth: {identity_token: t}}}", "a.io", "https://a.io/v2 :t"),
+        ("configs: {a.io: {auth: {password: t}}}", "a.io", "https://a.io/v2 :t"),
         ("auths: {a.io: {username: u, password: p}}", "a.io", "https://a.io/v2 u:p"),
         ("configs: {a.io: {tls: {ca_file: ca, cert_file: cert, key_file: key}}}", "a.io", "https://a.io/v2 ca cert key"),
         ("configs:\n a.io:\n  tls:\n   cert_file: # none\n   ca_file: ''", "a.io", "https://a.io/v2"),

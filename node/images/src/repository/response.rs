@@ -15,6 +15,8 @@ use crate::registries::TlsFiles;
 
 /// A slow transfer still reaches the disk this often, so that little is lost if the process is killed.
 const FLUSH: Duration = Duration::from_millis(500);
+/// For the body of a manifest, a configuration or a token.
+const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RegistryError {
@@ -30,6 +32,8 @@ pub(crate) enum RegistryError {
     PlainRealm(String),
     #[error("the response is longer than {MAX_DOCUMENT} bytes")]
     TooLong,
+    #[error("the response takes longer than {DOCUMENT_TIMEOUT:?}")]
+    TooSlow,
     #[error("the layer is shorter than its manifest says")]
     Truncated,
     #[error("the response has another range than was requested")]
@@ -109,7 +113,11 @@ pub(super) async fn successful(response: Response) -> Result<Response, RegistryE
 pub(super) async fn document(response: Response) -> Result<Vec<u8>, RegistryError> {
     let mut body = Body { response, skip: 0 };
     let mut bytes = Vec::new();
+    let deadline = tokio::time::Instant::now() + DOCUMENT_TIMEOUT;
     while body.read(&mut bytes, MAX_DOCUMENT as usize + 1).await? {
+        if tokio::time::Instant::now() > deadline {
+            return Err(RegistryError::TooSlow);
+        }
         if bytes.len() as u64 > MAX_DOCUMENT {
             return Err(RegistryError::TooLong);
         }

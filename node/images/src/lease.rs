@@ -1,0 +1,114 @@
+//! Keeps a collection, also one in another process, away from the files of an image that is being added.
+//!
+//! A pull may wait for its registry without end, so it pins only its own files. A pin is a lock on the byte of `users.lock` whose
+//! offset is the start of the digest in the file's name: it needs no disk space and ends with its process. Pins are added only under
+//! a `flock` of the whole file, which is independent of such locks and which a collection holds exclusively.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::sync::Arc;
+
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+use rustix::fs::FlockOperation;
+
+use crate::store::{Inner, StoreError};
+
+pub(crate) const USERS: &str = "users.lock";
+/// overlayfs mounts no more.
+const MAX_LAYERS: usize = 500;
+
+#[derive(Clone)]
+pub(crate) struct Lease {
+    pins: Arc<File>,
+    _whole_store: Option<Arc<File>>,
+}
+
+impl Inner {
+    /// Covers nothing until something is pinned.
+    pub(crate) fn lease(&self) -> Result<Lease, StoreError> {
+        let path = self.root().join(USERS);
+        let pins = File::options()
+            .read(true)
+            .append(true)
+            .create(true)
+            .open(&path);
+        let pins = pins.map_err(|source| StoreError::Io {
+            operation: "open",
+            path,
+            source,
+        })?;
+        Ok(Lease {
+            pins: Arc::new(pins),
+            _whole_store: None,
+        })
+    }
+
+    /// Holds off every collection: only for local work.
+    pub(crate) fn lease_all(&self) -> Result<Lease, StoreError> {
+        let whole_store = self.lock(USERS, FlockOperation::LockShared)?;
+        Ok(Lease {
+            _whole_store: whole_store.map(Arc::new),
+            ..self.lease()?
+        })
+    }
+
+    /// Pins every file and directory whose name ends with the same digest as `path`'s.
+    pub(crate) fn pin(&self, lease: &Lease, path: &Path) -> Result<(), StoreError> {
+        let _no_collection = self.lock(USERS, FlockOperation::LockShared)?;
+        if let Some(range) = range(path, libc::F_RDLCK) {
+            fcntl(lease.pins.as_raw_fd(), FcntlArg::F_OFD_SETLK(&range)).map_err(|errno| {
+                StoreError::Io {
+                    operation: "lease",
+                    path: path.to_owned(),
+                    source: io::Error::from(errno),
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Pins a stored manifest, its configuration and its layers.
+    pub(crate) fn pin_image(&self, lease: &Lease, manifest: &str) -> Result<(), StoreError> {
+        let (document, config) = self.documents(manifest)?;
+        let mut digests = std::collections::BTreeSet::from_iter(config.rootfs.diff_ids);
+        if digests.len() > MAX_LAYERS {
+            return Err(StoreError::Malformed {
+                digest: manifest.to_owned(),
+                why: "it has more than 500 layers",
+            });
+        }
+        digests.insert(manifest.to_owned());
+        digests.extend(document.config.map(|config| config.digest));
+        digests
+            .iter()
+            .try_for_each(|digest| self.pin(lease, &self.layer(digest)?))
+    }
+}
+
+impl Lease {
+    /// Whether another lease has pinned `path`. True if that cannot be told.
+    pub fn is_pinned_by_others(&self, path: &Path) -> bool {
+        range(path, libc::F_WRLCK).is_some_and(|mut range| {
+            fcntl(self.pins.as_raw_fd(), FcntlArg::F_OFD_GETLK(&mut range)).is_err()
+                || libc::c_int::from(range.l_type) != libc::F_UNLCK
+        })
+    }
+}
+
+fn range(path: &Path, kind: libc::c_int) -> Option<libc::flock> {
+    let name = path.file_name()?.to_str()?.trim_end_matches(".json");
+    let digest = name
+        .rsplit('-')
+        .next()
+        .filter(|digest| digest.len() == 64)?;
+    Some(libc::flock {
+        l_type: kind as libc::c_short,
+        l_whence: libc::SEEK_SET as libc::c_short,
+        l_start: libc::off_t::from_str_radix(digest.get(..15)?, 16).ok()?,
+        l_len: 1,
+        l_pid: 0,
+    })
+}
