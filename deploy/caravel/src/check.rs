@@ -3,6 +3,7 @@
 //! Looks and tries, in throw-away namespaces, and leaves nothing behind. It changes no setting.
 
 mod link;
+mod network;
 
 use crate::cli::{CheckArgs, Output};
 use caravel_runtime::cgroup::Hierarchy;
@@ -21,12 +22,24 @@ struct Finding {
     required: bool,
     found: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    remedy: Option<&'static str>,
+    remedy: Option<String>,
 }
 
-pub async fn run(args: &CheckArgs, data: anyhow::Result<PathBuf>) -> anyhow::Result<ExitCode> {
+pub async fn run(
+    args: &CheckArgs,
+    data: anyhow::Result<PathBuf>,
+    daemon: Option<crate::cli::Command>,
+) -> anyhow::Result<ExitCode> {
     let mut findings = all();
     findings.extend(container(data).await);
+    let outcomes = network::outcomes(daemon).await.into_iter();
+    findings.extend(outcomes.map(|outcome| Finding {
+        name: outcome.name,
+        ok: outcome.remedy.is_none(),
+        required: false,
+        found: outcome.found,
+        remedy: outcome.remedy,
+    }));
     match args.output {
         Output::Json => println!(
             "{}",
@@ -38,11 +51,13 @@ pub async fn run(args: &CheckArgs, data: anyhow::Result<PathBuf>) -> anyhow::Res
                     "ok"
                 } else if f.required {
                     "MISSING"
+                } else if network::NAMES.contains(&f.name) {
+                    "WARNING"
                 } else {
                     "absent"
                 };
                 println!("{verdict:<8} {:<20} {}", f.name, f.found);
-                if let Some(remedy) = f.remedy {
+                if let Some(remedy) = &f.remedy {
                     println!("{:<29} -> {remedy}", "");
                 }
             }
@@ -208,7 +223,7 @@ fn finding(
         ok,
         required,
         found: found.to_owned(),
-        remedy: (!ok).then_some(remedy),
+        remedy: (!ok).then(|| remedy.to_owned()),
     }
 }
 

@@ -147,7 +147,10 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
         Command::Doctor(args) => Box::pin(doctor::run(args)).await,
         Command::ExplainPending(args) => Box::pin(explain_pending::run(args)).await,
         Command::Check(args) => {
-            Box::pin(check::run(&args, data_directory::configured(config))).await
+            let text = caravel_yaml::read_file(config).unwrap_or_default();
+            let parse = |command| install::settings::daemon(command, &text, config).ok();
+            let daemon = parse("up").or_else(|| parse("node"));
+            Box::pin(check::run(&args, data_directory::configured(config), daemon)).await
         }
         Command::Install(args) => Box::pin(install::run(&args, config)).await,
         Command::Uninstall(args) => uninstall::run(&args, config).await,

@@ -170,6 +170,11 @@ pub(crate) async fn handle(
         ["flagz"] if read_only => state.introspection.flagz(request.headers()),
         ["statusz"] if read_only => state.introspection.statusz(request.headers()),
         ["metrics", "slis"] if read_only => introspection::slis(),
+        ["debug", "warnings"] if read_only => answer(
+            StatusCode::OK,
+            "application/json",
+            caravel_exporter::warnings::report(),
+        ),
         ["runningpods"] if read_only => json(&running::pod_list(&state.pods)),
         ["pods"] if read_only => pods(&state),
         ["metrics"] if read_only => metrics(&state).await,

@@ -1,0 +1,156 @@
+//! The checks of a host that Caravel shares with other programs: its ports, its firewall, and its networks.
+//!
+//! Only a running node knows for certain, so none of these stops an installation.
+
+use crate::cli::{Command, NodeSettings};
+use caravel_lab::process::Process;
+use caravel_net::{Cidrs, Port, nth};
+use caravel_network::firewall::{self, Needs};
+use caravel_network::links::{LinkError, Links, Overlap};
+use caravel_network::listeners;
+use ipnet::IpNet;
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+pub const NAMES: [&str; 3] = [PORTS, FIREWALL, RANGES];
+const PORTS: &str = "ports";
+const FIREWALL: &str = "firewall";
+const RANGES: &str = "address ranges";
+const DEFAULT_RANGES: [&str; 2] = ["10.42.0.0/16", "10.43.0.0/16"];
+
+pub struct Outcome {
+    pub name: &'static str,
+    pub found: String,
+    /// `None` if all is well.
+    pub remedy: Option<String>,
+}
+
+/// For a machine that is to run `daemon`. Nothing without one: another check reports an invalid configuration file.
+pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
+    let (node, server) = match &daemon {
+        Some(Command::Node(args)) => (&args.settings, None),
+        Some(Command::Up(args)) => (&args.node, Some(&args.server)),
+        _ => return Vec::new(),
+    };
+    let configured = server.and_then(|server| {
+        Some([
+            Cidrs::new(&server.cluster.cluster_cidr).ok()?,
+            Cidrs::new(&server.cluster.service_cidr).ok()?,
+        ])
+    });
+    let assumed = || {
+        Some([
+            DEFAULT_RANGES[0].parse().ok()?,
+            DEFAULT_RANGES[1].parse().ok()?,
+        ])
+    };
+    let Some([pods, services]) = joined_ranges(node).or(configured).or_else(assumed) else {
+        return Vec::new();
+    };
+    let needs = Needs {
+        pods,
+        bridge: node.bridge.clone(),
+        dns: nth(services.primary(), 10),
+        api_port: node.balancer_port,
+    };
+    let ranges: Vec<IpNet> = pods.iter().chain(services.iter()).collect();
+    vec![
+        ports(node, &needs),
+        firewall(&needs),
+        overlaps(&ranges, &node.bridge).await,
+    ]
+}
+
+/// The ranges of pods and of Services in the cluster that this node has joined.
+fn joined_ranges(node: &NodeSettings) -> Option<[Cidrs; 2]> {
+    let bytes = std::fs::read(crate::joining::identity_file(&node.node_data_dir)).ok()?;
+    let identity: crate::joining::Identity = serde_json::from_slice(&bytes).ok()?;
+    Some([
+        identity.cluster_cidr.parse().ok()?,
+        identity.service_cidr.parse().ok()?,
+    ])
+}
+
+fn ports(node: &NodeSettings, needs: &Needs) -> Outcome {
+    let open = listeners::read(&BTreeSet::new()).ports(&[needs.dns, Ipv4Addr::LOCALHOST.into()]);
+    let runs = |command: &str| {
+        Process::load(&Path::new("/run/caravel").join(format!("{command}.pid"))).is_some()
+    };
+    // The load balancer is the daemon's first process, so it stands for the daemon.
+    let wanted = [
+        (Port::udp(node.dns.dns_port), "dns-port", "dns"),
+        (Port::tcp(node.dns.dns_port), "dns-port", "dns"),
+        (
+            Port::tcp(node.dns.dns_metrics_port),
+            "dns-metrics-port",
+            "dns",
+        ),
+        (Port::tcp(node.balancer_port), "balancer-port", "balancer"),
+        (Port::tcp(node.kubelet_port), "kubelet-port", "balancer"),
+    ];
+    let taken = wanted
+        .iter()
+        .filter(|(port, _, owner)| open.contains(port) && !runs(owner));
+    let (ports, mut keys): (Vec<String>, Vec<&str>) =
+        taken.map(|(port, key, _)| (port.to_string(), *key)).unzip();
+    keys.dedup();
+    let remedy = format!(
+        "stop that program (`ss -lptun` names it), or set {}",
+        keys.join(" and ")
+    );
+    Outcome {
+        name: PORTS,
+        found: if ports.is_empty() {
+            "no other program has one".to_owned()
+        } else {
+            format!("another program has {}", ports.join(", "))
+        },
+        remedy: (!ports.is_empty()).then_some(remedy),
+    }
+}
+
+fn firewall(needs: &Needs) -> Outcome {
+    let remedy = firewall::suspects(needs);
+    let found = match remedy {
+        Some(_) => format!(
+            "drops by default, and has no rule for the pods' range {}",
+            needs.pods
+        ),
+        None => "needs no rule of yours".to_owned(),
+    };
+    Outcome {
+        name: FIREWALL,
+        found,
+        remedy,
+    }
+}
+
+async fn overlaps(ranges: &[IpNet], bridge: &str) -> Outcome {
+    let find = async {
+        let links = Links::open()?;
+        Ok::<_, LinkError>(
+            links
+                .overlaps(ranges, &links.interfaces().await?, bridge)
+                .await?
+                .into_iter()
+                .next(),
+        )
+    };
+    let (found, remedy) = match find.await {
+        Ok(None) => (
+            Vec::from_iter(ranges.iter().map(IpNet::to_string)).join(", ") + " are free",
+            None,
+        ),
+        Ok(Some(overlap)) => (overlap.to_string(), Some(Overlap::REMEDY)),
+        Err(error) => (
+            error.to_string(),
+            Some("compare `ip route` with the cluster's ranges"),
+        ),
+    };
+    Outcome {
+        name: RANGES,
+        found,
+        remedy: remedy.map(str::to_owned),
+    }
+}
