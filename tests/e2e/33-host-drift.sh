@@ -26,7 +26,7 @@ nft flush ruleset
 nft flush table ip caravel
 ip link delete caravel0
 ip route flush dev caravel0
-ip link delete "$(ip -o link show master caravel0 | sed 's/^[0-9]*: //; s/@.*//')"
+ip link delete "$(ip -o link show master caravel0 | grep -v probe | sed 's/^[0-9]*: //; s/@.*//')"
 echo 0 > /proc/sys/net/ipv4/ip_forward
 ip address del 10.43.0.10/32 dev lo
 END

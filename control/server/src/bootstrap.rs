@@ -131,7 +131,16 @@ async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) ->
             "this cluster's service-cidr is {}, and its primary IP family cannot change: give every server the same cluster-cidr and service-cidr",
             has.join(",")
         );
-        tracing::warn!(cluster = has.join(","), own = %config.service_cidr, "this server's service-cidr is not the cluster's");
+        let message = format!(
+            "this server's service-cidr {} is not the cluster's, {}",
+            config.service_cidr,
+            has.join(",")
+        );
+        caravel_exporter::warnings::Warning::problem(
+            message,
+            "give every server the same service-cidr",
+        )
+        .until_restart();
     }
     let object = json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": wanted}});
     let object: ServiceCIDR = caravel_codec::from_value(&object)?;

@@ -14,8 +14,6 @@ use caravel_agent::{Drain, ImageThresholds, NodeConfig, Sysctls};
 use caravel_auth::join::JoinToken;
 use caravel_client::{Config, Credential};
 use caravel_net::{Cidrs, Family};
-use k8s_openapi::api::core::v1::Taint;
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -262,12 +260,8 @@ fn config(
             },
             namespace: None,
         },
-        labels: labels(&settings.node_label)?,
-        taints: settings
-            .node_taint
-            .iter()
-            .map(|t| taint(t))
-            .collect::<anyhow::Result<_>>()?,
+        labels: settings.node_label.iter().cloned().collect(),
+        taints: settings.node_taint,
         data_dir: settings.node_data_dir,
         kubelet_dir: "/var/lib/kubelet".into(),
         pod_logs: "/var/log/pods".into(),
@@ -290,6 +284,7 @@ fn config(
         mtu: settings.mtu,
         vxlan_port: settings.vxlan_port,
         tunnels: (settings.overlay != Overlay::Auto).then_some(settings.overlay == Overlay::Always),
+        allow_blocked_pods: settings.allow_blocked_pods,
         resolv_conf: settings.resolv_conf,
         listen: SocketAddr::from(([0, 0, 0, 0], settings.kubelet_port)),
         serving_cert: identity.server_cert,
@@ -319,62 +314,4 @@ fn thresholds(high: u8, low: u8) -> anyhow::Result<ImageThresholds> {
         "--image-gc-low-threshold {low} must be below --image-gc-high-threshold {high}"
     );
     Ok(ImageThresholds { high, low })
-}
-
-fn labels(given: &[String]) -> anyhow::Result<BTreeMap<String, String>> {
-    let pair = |text: &String| {
-        text.split_once('=')
-            .map(|(k, v)| (k.to_owned(), v.to_owned()))
-            .with_context(|| format!("--node-label {text:?}: KEY=VALUE is expected"))
-    };
-    given.iter().map(pair).collect()
-}
-
-fn taint(text: &str) -> anyhow::Result<Taint> {
-    let wrong = || {
-        format!(
-            "--node-taint {text:?}: KEY[=VALUE]:EFFECT is expected, EFFECT NoSchedule, PreferNoSchedule or NoExecute"
-        )
-    };
-    let (rest, effect) = text.rsplit_once(':').with_context(wrong)?;
-    anyhow::ensure!(
-        ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect),
-        wrong()
-    );
-    let (key, value) = rest
-        .split_once('=')
-        .map_or((rest, None), |(k, v)| (k, Some(v.to_owned())));
-    anyhow::ensure!(!key.is_empty(), wrong());
-    Ok(Taint {
-        key: key.to_owned(),
-        value,
-        effect: effect.to_owned(),
-        time_added: None,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn taints_and_labels() {
-        for (text, expected) in [
-            ("a=b:NoSchedule", Some(("a", Some("b"), "NoSchedule"))),
-            ("x.io/a:NoExecute", Some(("x.io/a", None, "NoExecute"))),
-            ("a=b", None),
-            ("a:Never", None),
-            (":NoSchedule", None),
-        ] {
-            let found = taint(text).ok();
-            assert_eq!(
-                found
-                    .as_ref()
-                    .map(|t| (t.key.as_str(), t.value.as_deref(), t.effect.as_str())),
-                expected,
-                "{text}"
-            );
-        }
-        assert!(labels(&["a".into()]).is_err());
-    }
 }

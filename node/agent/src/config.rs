@@ -56,6 +56,8 @@ pub struct NodeConfig {
     pub vxlan_port: u16,
     /// VXLAN towards all nodes, or towards none. `None` decides for each.
     pub tunnels: Option<bool>,
+    /// A firewall that blocks pods is a warning, and leaves the node Ready.
+    pub allow_blocked_pods: bool,
     /// The machine's resolver file, for `dnsPolicy: Default`.
     pub resolv_conf: PathBuf,
 

@@ -72,12 +72,20 @@ async fn limit_all_pods(runtime: Arc<Shims>, config: NodeConfig) -> std::convert
             machine.cpu_milli - config.reserved_cpu_milli,
             machine.memory - config.reserved_memory - machine.huge_pages.values().sum::<i64>(),
         );
+        let mut warning = None;
         if applied.as_ref() != Some(&allocatable) {
             // Pods that already use more must not keep the node from starting.
             match runtime.limit_all_pods(&allocatable) {
                 Ok(()) => applied = Some(allocatable),
                 Err(error) => {
                     tracing::warn!(%error, "pods are not limited to the node's allocatable resources");
+                    let message = format!(
+                        "pods are not limited to the node's allocatable resources: {error}"
+                    );
+                    warning.replace(caravel_exporter::warnings::Warning::notice(
+                        message,
+                        "run `caravel check` on the node, which retries every minute",
+                    ));
                 }
             }
         }

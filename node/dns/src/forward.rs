@@ -5,7 +5,7 @@
 mod exchange;
 mod nameservers;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub use nameservers::Nameservers;
 
 /// For one nameserver, and for all together.
 const TIMEOUT: Duration = Duration::from_secs(2);
-const DEADLINE: Duration = Duration::from_secs(6);
+const DEADLINE: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_PAUSE: Duration = Duration::from_millis(500);
 /// Failed checks after which a nameserver is down.
@@ -61,14 +61,19 @@ impl Forwarder {
     ) -> Option<(Reply, usize)> {
         let deadline = Instant::now() + DEADLINE;
         let mut last = None;
-        for (is_down, address) in self.order(nameservers) {
+        let mut queue = VecDeque::from(self.order(nameservers));
+        while let Some((is_down, address)) = queue.pop_front() {
             let start = Instant::now();
             if start >= deadline || is_down && last.is_some() {
                 break;
             }
             let asking = exchange(question, address, transport);
-            let Ok(Ok((reply, size))) = timeout_at(deadline.min(start + TIMEOUT), asking).await
-            else {
+            let result = timeout_at(deadline.min(start + TIMEOUT), asking).await;
+            // One datagram may have been lost. It is sent again unless another nameserver replies.
+            if result.is_err() {
+                queue.push_back((true, address));
+            }
+            let Ok(Ok((reply, size))) = result else {
                 tracing::debug!(%address, name = %question.name, "no response from a nameserver");
                 self.suspect(address);
                 continue;

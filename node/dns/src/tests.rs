@@ -244,3 +244,17 @@ async fn cluster_names_are_not_denied_before_the_first_listing() {
         "ServFail"
     );
 }
+
+#[tokio::test]
+async fn a_lost_datagram_is_sent_again() {
+    let only = Nameserver::new().await;
+    let resolver = resolver(&[only.address()], None);
+    let lossy = async {
+        only.socket.recv(&mut [0; 512]).await.unwrap();
+        only.serve(Some(1)).await;
+    };
+    tokio::select! {
+        shown = show(&resolver, "a.test", RecordType::A) => assert_eq!(shown, "NoError 192.0.2.1"),
+        () = lossy => {}
+    }
+}

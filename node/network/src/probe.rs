@@ -32,7 +32,7 @@ pub struct Targets {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reached {
-    /// Over UDP and TCP. Any response counts: a DNS server that has no API server is not the host's fault.
+    /// Over UDP, without which no pod resolves a name. Any response counts: a DNS server that has no API server is not the host's fault.
     pub dns: bool,
     pub api: bool,
     /// One pod from another, which the host forwards.
@@ -50,10 +50,9 @@ impl Reached {
 impl Targets {
     /// From the calling thread's network namespace.
     pub async fn reach(&self) -> Reached {
-        let dns = SocketAddr::new(self.dns, DNS_PORT);
-        let (tcp, api) = tokio::join!(connects(dns), connects(self.api));
+        let (dns, api) = tokio::join!(self.resolves(), connects(self.api));
         Reached {
-            dns: tcp && self.resolves().await,
+            dns,
             api,
             neighbour: true,
         }

@@ -98,7 +98,9 @@ async fn send(
         Transport::Udp => over_udp(query, to).await,
         Transport::Tcp => match over_tcp(query, to).await {
             // Many home routers serve only UDP.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => over_udp(query, to).await,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                over_udp(query, to).await
+            }
             received => received,
         },
     }

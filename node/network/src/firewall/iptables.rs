@@ -199,10 +199,19 @@ fn drops(listing: &str, target: &str, depth: usize) -> bool {
     if matches!(target, "DROP" | "REJECT") {
         return true;
     }
-    // What a chain may return can still reach the jump.
-    let certain = rules(listing, target).into_iter().take_while(|rule| !rule.ends_with("-j RETURN"));
-    let mut targets = certain.filter_map(unconditional_target).take_while(|next| *next != "ACCEPT");
-    depth > 0 && targets.any(|next| drops(listing, next, depth - 1))
+    for rule in rules(listing, target) {
+        let mut words = rule
+            .split(' ')
+            .skip_while(|word| !matches!(*word, "-j" | "-g"));
+        match (unconditional_target(rule), words.nth(1)) {
+            (Some("ACCEPT"), _) => return false,
+            (Some(next), _) if depth > 0 && drops(listing, next, depth - 1) => return true,
+            (_, None | Some("ACCEPT" | "LOG" | "NFLOG")) => {}
+            // A jump before this chain would bypass the administrator's rule. What the chain returns still reaches the jump.
+            _ => return false,
+        }
+    }
+    false
 }
 
 /// The target of a rule that matches every new connection.
@@ -239,7 +248,9 @@ mod tests {
 
     /// Commands that set up a firewall, and how many rules of FORWARD come before the jump.
     #[rustfmt::skip] // a table
-    const FIREWALLS: [(&str, usize); 9] = [
+    const FIREWALLS: [(&str, usize); 11] = [
+        ("-N fw\n-A FORWARD -j fw\n-A fw -d 192.0.2.0/24 -j DROP\n-A fw -j DROP", 1),
+        ("-N fw\n-A FORWARD -j fw\n-A fw -i eth1 -j ACCEPT\n-A fw -j DROP", 0),
         ("-P FORWARD DROP", 0),
         ("-A FORWARD -d 192.0.2.0/24 -j DROP", 1),
         ("-A FORWARD -i eth1 -j ACCEPT\n-A FORWARD -j DROP\n-A FORWARD -j DROP", 1),

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use caravel_net::Family;
+use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
 use k8s_openapi::api::discovery::v1::{self, EndpointSlice};
 
 use super::machine::Machine;
@@ -60,6 +61,11 @@ pub(crate) fn serving<'a>(
         for endpoint in all.filter(|it| is_ready(it) || is_draining(it)) {
             // One address of another family would have nft refuse the rules of all Services.
             let ip = family.find(endpoint.addresses.first().and_then(|it| it.parse().ok()));
+            // A packet is translated only once, so the rule that leads from the bridge address to DNS would not apply.
+            let is_own_dns = ip == machine.gateway(family)
+                && family.has(machine.dns_ip)
+                && [DNS_PORT, DNS_METRICS_PORT].contains(&number);
+            let ip = ip.map(|ip| if is_own_dns { machine.dns_ip } else { ip });
             chosen.extend(ip.map(|ip| Endpoint {
                 address: SocketAddr::new(ip, number),
                 local: endpoint.node_name.as_deref() == Some(&machine.node),

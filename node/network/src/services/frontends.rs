@@ -66,7 +66,7 @@ pub(super) fn addresses(
     others.chain([(cluster_ip, Role::Cluster)]).collect()
 }
 
-/// Those of the machine's other addresses on which all ports of a load balancer are free. One that asks for an address gets no others.
+/// Those of the machine's other private addresses on which all ports of a load balancer are free. One that asks for an address gets no others.
 fn further_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
     let mut annotations = service.metadata.annotations.iter().flatten();
     let names_address = |key: &str| {
@@ -83,7 +83,8 @@ fn further_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
     }
     let is_usable = |ip: IpAddr, in_use: &BTreeSet<Port>| {
         let is_reserved = |port: Port| ip.is_loopback() && port.number == machine.api.port();
-        (!ip.is_loopback() || machine.gateway(Family::V4).is_some())
+        !is_public(ip)
+            && (!ip.is_loopback() || machine.gateway(Family::V4).is_some())
             && Port::of_service(service).all(|port| !in_use.contains(&port) && !is_reserved(port))
     };
     let usable = machine
@@ -91,4 +92,19 @@ fn further_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
         .iter()
         .filter(|(ip, in_use)| is_usable(**ip, in_use));
     usable.map(|(ip, _)| *ip).collect()
+}
+
+/// A load balancer bypasses the host's INPUT rules, so it opens on a public address only if the Node lists that.
+fn is_public(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => {
+            let is_shared = matches!(ip.octets(), [100, 64..=127, ..]);
+            !(ip.is_private()
+                || ip.is_loopback()
+                || ip.is_link_local()
+                || ip.is_documentation()
+                || is_shared)
+        }
+        IpAddr::V6(ip) => matches!(ip.segments(), [0x2000..=0x3fff, ..]),
+    }
 }

@@ -17,6 +17,8 @@ fn machine() -> Machine {
             ("198.51.100.1", 80),
             ("198.51.100.2", 22),
             ("127.0.0.1", 22),
+            // Public, so no case has it.
+            ("198.18.0.1", 22),
         ]
         .map(|(ip, port)| (ip.parse().unwrap(), [Port::tcp(port)].into()))
         .into(),
@@ -125,6 +127,8 @@ fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
         json!({"ports": [{"name": "https", "port": 443}]}),
     );
     api["metadata"]["namespace"] = json!("default");
+    let mut dns = slice("a", &["10.42.1.1"]);
+    dns["ports"][0]["port"] = json!(53);
     let node_port = json!([{"port": 80, "nodePort": 30080}]);
     let refused = "refused: tcp . 10.43.0.5 . 80 goto no-endpoint";
     let to_far = "pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080\nservices: tcp . 10.43.0.5 . 80 goto pick/1";
@@ -137,6 +141,10 @@ fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
         ("headless has no rules", vec![service("a", json!({"clusterIP": "None"})), far()], ""),
         ("an external name has no rules", vec![service("a", json!({"type": "ExternalName"}))], ""),
         ("DNS is answered here", vec![service("a", json!({"clusterIP": "10.43.0.10"}))], ""),
+        ("this node's endpoint of kube-dns is the DNS address", vec![plain(), dns], "\
+hairpins: 10.43.0.10 . 10.43.0.10
+pick/1: tcp . 10.43.0.5 . 80 . 0 10.43.0.10 . 53
+services: tcp . 10.43.0.5 . 80 goto pick/1"),
         ("another proxy's", vec![labelled(plain(), "service.kubernetes.io/service-proxy-name"), far()], ""),
         ("a headless slice", vec![plain(), labelled(far(), "service.kubernetes.io/headless")], refused),
         ("the API is reached by this machine's own way", vec![api], "\

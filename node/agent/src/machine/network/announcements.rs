@@ -106,7 +106,8 @@ pub(crate) async fn keep(
         () = judge => {}
         ended = announce(name, Delivery::Forwarded, wanted.subscribe(), &owned, stop) => {
             if let Err(error) = ended {
-                tracing::error!(%error, "this node announces no load balancer addresses");
+                let message = format!("this node announces no load balancer addresses: {error}");
+                caravel_exporter::warnings::Warning::problem(message, "remove the cause, and restart the node's daemon").until_restart();
             }
         }
     }

@@ -18,8 +18,8 @@ use super::guard::Guard;
 use super::host_routes::HostRoutes;
 use super::kernel::Events;
 use super::uplink::Uplink;
+use super::warnings::Warnings;
 use crate::machine::health::{self, Part};
-use crate::status::events::Kind;
 use crate::world::World;
 
 /// A burst of events is one reconcile.
@@ -41,7 +41,7 @@ struct Reconciler {
     /// The node's address was on this machine once. One that never was may be translated by a router.
     had_address: bool,
     failing_since: Option<Instant>,
-    refused_routes: Vec<String>,
+    refused_routes: Warnings,
     uplink: Uplink,
     guard: Guard,
     host_routes: HostRoutes,
@@ -61,7 +61,7 @@ pub(crate) async fn keep(
         opened,
         had_address: false,
         failing_since: None,
-        refused_routes: Vec::new(),
+        refused_routes: Warnings::default(),
         uplink,
         guard: Guard::default(),
         host_routes: HostRoutes::default(),
@@ -80,7 +80,7 @@ pub(crate) async fn keep(
         if wanted != last || due <= Instant::now() {
             events.drain();
             if let Some(wanted) = &wanted {
-                reconciler.reconcile(wanted, own.as_deref()).await;
+                reconciler.reconcile(wanted).await;
             }
             last = wanted;
             due = Instant::now() + reconciler.failing_since.map_or(PERIOD, |_| RETRY);
@@ -97,9 +97,9 @@ pub(crate) async fn keep(
 }
 
 impl Reconciler {
-    async fn reconcile(&mut self, wanted: &Wanted, own: Option<&Node>) {
+    async fn reconcile(&mut self, wanted: &Wanted) {
         self.uplink = Uplink::observe(&self.world, Some(&self.uplink)).await;
-        let network = self.repair(wanted, own).await.err().map(|error| {
+        let network = self.repair(wanted).await.err().map(|error| {
             format!("container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:{error}")
         });
         let address = self.address_problem(wanted);
@@ -124,7 +124,7 @@ impl Reconciler {
         }
     }
 
-    async fn repair(&mut self, wanted: &Wanted, own: Option<&Node>) -> Result<(), NetworkError> {
+    async fn repair(&mut self, wanted: &Wanted) -> Result<(), NetworkError> {
         let config = &self.world.config;
         let (ranges, mut site) = (wanted.ranges, self.uplink.site.clone());
         site.segments.take_if(|_| config.tunnels == Some(false));
@@ -168,17 +168,16 @@ impl Reconciler {
             .chain(unguarded.map(|it| it.to_string()))
             .chain(plan.unreachable.iter().map(apart))
             .collect();
-        for error in refused
-            .iter()
-            .filter(|it| !self.refused_routes.contains(it))
-        {
-            let message = format!("Could not create route to another node's pods: {error}");
-            tracing::warn!("{message}");
-            if let Some(own) = own {
-                (self.world.events).node(own, Kind::Warning, "FailedToCreateRoute", message);
-            }
-        }
-        self.refused_routes = refused;
+        let remedy =
+            "pods on the two nodes cannot reach each other; see `caravel doctor --network`";
+        let refused = refused.iter().map(|error| {
+            (
+                format!("Could not create route to another node's pods: {error}"),
+                remedy.to_owned(),
+            )
+        });
+        self.refused_routes
+            .set(&self.world, "FailedToCreateRoute", refused.collect());
         self.host_routes
             .reconcile(&self.world, &self.uplink.interfaces)
             .await;

@@ -17,6 +17,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::reflector::{ObjectRef, Store};
 
 use super::kernel::Events;
+use super::warnings::Warnings;
 use crate::sources::followed::number;
 use crate::sources::policy_feed::{InForce, Known};
 use crate::sources::static_pods::is_static;
@@ -69,6 +70,7 @@ pub(crate) async fn keep(world: Arc<World>, slices: Store<EndpointSlice>) {
     let events = Events::new(Monitor::policies());
     let mut network = world.network.clone();
     let mut enforcer = Enforcer::new(Nft);
+    let mut warnings = Warnings::default();
     let mut timer = tokio::time::interval(PERIOD);
     let (mut last, mut reported) = (None::<(Arc<Objects>, Machine)>, BTreeSet::new());
     loop {
@@ -107,14 +109,17 @@ pub(crate) async fn keep(world: Arc<World>, slices: Store<EndpointSlice>) {
                 error = result.err().map(|error| error.to_string());
                 last = error.is_none().then_some(inputs);
             }
+            let remedy = "run `caravel check` on the node, which retries by itself";
+            let failure = error.iter().map(|cause| {
+                (
+                    format!("NetworkPolicy rules cannot be applied: {cause}"),
+                    remedy.to_owned(),
+                )
+            });
+            warnings.set(&world, "NetworkPolicyFailed", failure.collect());
             world.policies.send_modify(|in_force| {
                 if error.is_none() {
                     (in_force.revision, in_force.pods) = (revision, pods);
-                } else if error != in_force.error {
-                    let cause = error.as_deref().unwrap_or_default();
-                    let message = format!("NetworkPolicy rules cannot be applied: {cause}");
-                    tracing::warn!("{message}");
-                    (world.events).warn_node(&world.config.name, "NetworkPolicyFailed", message);
                 }
                 in_force.error.clone_from(&error);
             });

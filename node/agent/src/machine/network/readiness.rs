@@ -24,6 +24,7 @@ use crate::world::World;
 use verdict::Fault;
 
 const UNCHECKED: &str = "cluster DNS and the API have not been reached from the pods' bridge yet";
+const BLOCKED: &str = "PodsBlockedByFirewall";
 /// Finds changes of the legacy iptables, which send no notification.
 const PERIOD: Duration = Duration::from_secs(30);
 /// Each probe from the bridge leaves a few lines in the kernel's log.
@@ -54,6 +55,8 @@ async fn keep(world: &World) {
     let mut listing = None;
     let mut probed_at: Option<Instant> = None;
     let mut failing: Option<(Instant, u32)> = None;
+    let mut blocked: Option<(Instant, u32)> = None;
+    let mut warnings = Warnings::default();
     let mut network = world.network.clone();
     loop {
         let needs = needs(world);
@@ -69,8 +72,20 @@ async fn keep(world: &World) {
             probed_at = None;
         }
         let mut translated = world.config.residents.translated_to.subscribe();
-        drop(translated.wait_for(Option::is_some).await);
-        drop(network.wait_for(Option::is_some).await);
+        let can_probe = async {
+            drop(translated.wait_for(Option::is_some).await);
+            drop(network.wait_for(Option::is_some).await);
+        };
+        // That takes a server, and the firewall must stay open without one.
+        tokio::select! {
+            biased;
+            () = can_probe => {}
+            () = sleep(PERIOD) => continue,
+            () = events.changed() => {
+                sleep(SETTLE).await;
+                continue;
+            }
+        }
 
         let targets = targets(world);
         let is_fresh = probed_at.is_some_and(|at| at.elapsed() < PROBE_PERIOD);
@@ -81,13 +96,24 @@ async fn keep(world: &World) {
                 *rounds = rounds.saturating_add(1);
                 pause = LONGEST_RETRY.min(FIRST_RETRY * (1 << (*rounds - 1).min(8)));
                 tracing::debug!(?fault, "the probe of the pod network failed");
-                if fault.is_established(*rounds, since.elapsed()) {
-                    report(world, &fault).await;
+                // Rounds that a busy machine explains do not count against the firewall.
+                let (since, rounds) = if matches!(fault, Fault::Blocked(_)) {
+                    let (since, rounds) = blocked.get_or_insert((Instant::now(), 0));
+                    *rounds = rounds.saturating_add(1);
+                    (*since, *rounds)
+                } else {
+                    blocked = None;
+                    (*since, *rounds)
+                };
+                if fault.is_established(rounds, since.elapsed()) {
+                    report(world, &fault, &mut warnings).await;
                 }
                 probed_at = None;
             } else {
                 health::report(&world.health, Part::Reachability, None);
+                warnings.set(world, BLOCKED, Vec::new());
                 failing = None;
+                blocked = None;
                 probed_at = Some(Instant::now());
             }
         }
@@ -123,14 +149,19 @@ async fn probe(world: &World, targets: &Targets) -> Result<(), Fault> {
     }
 }
 
-async fn report(world: &World, fault: &Fault) {
+async fn report(world: &World, fault: &Fault, warnings: &mut Warnings) {
     let (needs, hooks) = (needs(world), fault.hooks());
     let commands = blocking(move || firewall::remedy(&needs, &hooks)).await;
-    health::report(
-        &world.health,
-        Part::Reachability,
-        Some(fault.message(&commands)),
+    let mut problem = Some(fault.message(&commands));
+    let allowed =
+        problem.take_if(|_| world.config.allow_blocked_pods && matches!(fault, Fault::Blocked(_)));
+    let remedy = "the node stays Ready, since allow-blocked-pods is set";
+    warnings.set(
+        world,
+        BLOCKED,
+        Vec::from_iter(allowed.map(|message| (message, remedy.to_owned()))),
     );
+    health::report(&world.health, Part::Reachability, problem);
 }
 
 fn needs(world: &World) -> Needs {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_exporter::warnings::Warning;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -30,6 +31,7 @@ struct Source {
     content: Option<Content>,
     /// Of the last content that was good.
     pods: Option<Vec<Arc<Pod>>>,
+    warning: Option<Warning>,
 }
 
 /// Until the daemon ends.
@@ -62,10 +64,15 @@ pub(crate) async fn follow(world: Arc<World>, node: Node, wanted: watch::Sender<
             if source.content.as_ref() == Some(&content) {
                 continue;
             }
+            source.warning = None;
             match pods(&world, &name, &content) {
                 Ok(pods) => source.pods = Some(pods),
                 Err(why) => {
                     tracing::warn!(manifest = name, why, "static pod not read");
+                    source.warning = Some(Warning::problem(
+                        format!("the static pod manifest {name} is not used: {why}"),
+                        "correct or remove it",
+                    ));
                     world.events.node(
                         &node,
                         Kind::Warning,
