@@ -135,7 +135,8 @@ fn is_this_server(url: &str, args: &ServerArgs) -> bool {
         }
         Err(_) => {
             host == "localhost"
-                || crate::server::host_name()
+                || nix::unistd::gethostname()
+                    .map(|own| own.to_string_lossy().to_ascii_lowercase())
                     .is_ok_and(|own| own.split('.').next() == host.split('.').next())
         }
     };
