@@ -68,7 +68,16 @@ impl Machine {
             value.unwrap_or_default().to_string_lossy().into_owned()
         };
         Self {
-            cpu_milli: count_cpus(&text("/sys/devices/system/cpu/online")).unwrap_or(1) * 1000,
+            cpu_milli: count_cpus(&text("/sys/devices/system/cpu/online"))
+                .or_else(|| {
+                    std::thread::available_parallelism()
+                        .ok()?
+                        .get()
+                        .try_into()
+                        .ok()
+                })
+                .unwrap_or(1)
+                * 1000,
             swap: meminfo("SwapTotal:").unwrap_or_default(),
             memory: meminfo("MemTotal:").unwrap_or_default(),
             huge_pages: huge_pages::read(),

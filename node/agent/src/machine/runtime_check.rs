@@ -17,12 +17,23 @@ const REST: Duration = Duration::from_secs(60);
 /// Failures in a row that make a node NotReady that has run containers: a short lack of memory or processes must not.
 const TOLERANCE: usize = 3;
 
-/// Runs the first trial, and returns the task for the later ones. The task never returns.
+/// Returns the task for the trials, which never returns. Only a node without containers waits for the first one: any other has
+/// merely restarted its daemon, and one failure must not take its pods out of their Services.
 pub(crate) async fn start(world: Arc<World>) -> impl Future<Output = ()> {
-    let first = problem(&world).await;
-    let mut failures = if first.is_some() { TOLERANCE } else { 0 };
-    health::report(&world.health, Part::Runtime, first);
+    let is_proven = world
+        .runtime
+        .sandboxes()
+        .await
+        .is_ok_and(|sandboxes| !sandboxes.is_empty());
+    let mut failures = 0;
+    if !is_proven && let Some(first) = problem(&world).await {
+        failures = TOLERANCE;
+        health::report(&world.health, Part::Runtime, Some(first));
+    }
     async move {
+        if is_proven {
+            failures = usize::from(problem(&world).await.is_some());
+        }
         loop {
             if failures == 0 {
                 tokio::time::sleep(REST).await;

@@ -102,6 +102,15 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
         &["rbind", "rprivate", "nosuid", "noexec", "nodev"],
     )?;
     match &context.machine.hierarchy {
+        // In the host's cgroup namespace, a new mount would reset the host's options, such as nsdelegate.
+        Hierarchy::V2 { root } if privileged && context.sandbox.users.is_none() => {
+            add(
+                CGROUPS,
+                "bind",
+                &root.to_string_lossy(),
+                &["rbind", "rprivate", "nosuid", "noexec", "nodev", "rw"],
+            )?;
+        }
         Hierarchy::V2 { .. } => {
             let writable = if privileged { "rw" } else { "ro" };
             add(

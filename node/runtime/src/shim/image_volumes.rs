@@ -8,6 +8,7 @@ use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use nix::mount::MsFlags;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
@@ -20,6 +21,10 @@ use crate::spec::{ContainerSpec, Mount, Propagation};
 const MOST: usize = 128;
 /// So does a volume with directories deeper than this.
 const DEEPEST: usize = 256;
+/// And one with which a container's copies exceed these. They are not charged to the pod, and delay its start.
+const MAX_BYTES: u64 = 512 << 20;
+const MAX_ENTRIES: u32 = 100_000;
+const MAX_TIME: Duration = Duration::from_secs(30);
 /// The kernel's file systems hide the image's files there.
 const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// The kernel's limit for a list of extended attributes, and for a value.
@@ -34,28 +39,31 @@ pub fn mount(
 ) -> io::Result<ContainerSpec> {
     let mut mounts = Vec::new();
     let volumes = layer.join(VOLUMES);
+    let mut budget = Budget {
+        bytes: MAX_BYTES,
+        entries: MAX_ENTRIES,
+        deadline: Instant::now() + MAX_TIME,
+    };
     for (index, target) in targets(spec, rootfs)?.into_iter().enumerate() {
         let in_image = rootfs.join(target.strip_prefix("/").unwrap_or(&target));
         let on_disk = volumes.join(index.to_string());
         fs::create_dir_all(&volumes)?;
         let mut copy = Copy {
             first_id,
+            budget,
             links: HashMap::new(),
             buffer: vec![0; XATTR_BYTES],
         };
-        let copied = if index < MOST {
-            copy.entry(&in_image, &on_disk, 0)
-        } else {
-            Err(ErrorKind::InvalidFilename.into())
-        };
-        match copied {
-            Ok(()) => mounts.push(Mount::bind(on_disk, target, false)),
-            Err(error) if error.kind() != ErrorKind::InvalidFilename => return Err(error),
+        if index < MOST && copy.entry(&in_image, &on_disk, 0).is_ok() {
+            budget = copy.budget;
+            mounts.push(Mount::bind(on_disk, target, false));
+            continue;
+        }
+        // Also when the disk is too full for the copy: the container can run without one.
+        caravel_tree::remove(&on_disk)?;
+        if spec.security.read_only_root {
             // Bound onto itself, it stays writable.
-            Err(_) if spec.security.read_only_root => {
-                mounts.push(Mount::bind(in_image, target, false));
-            }
-            Err(_) => {}
+            mounts.push(Mount::bind(in_image, target, false));
         }
     }
     if volumes.exists() {
@@ -121,9 +129,31 @@ fn targets(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(targets)
 }
 
+/// What a container may still copy.
+#[derive(Clone, Copy)]
+struct Budget {
+    bytes: u64,
+    entries: u32,
+    deadline: Instant,
+}
+
+impl Budget {
+    fn take(&mut self, bytes: u64, entries: u32) -> io::Result<()> {
+        let left = self
+            .bytes
+            .checked_sub(bytes)
+            .zip(self.entries.checked_sub(entries));
+        (self.bytes, self.entries) = left
+            .filter(|_| Instant::now() < self.deadline)
+            .ok_or(ErrorKind::QuotaExceeded)?;
+        Ok(())
+    }
+}
+
 /// Copies a tree that nothing else uses yet, with owners, modes, times, extended attributes and hard links. Follows no symlink.
 struct Copy {
     first_id: u32,
+    budget: Budget,
     /// The first copy of each file that has several names.
     links: HashMap<(u64, u64), PathBuf>,
     buffer: Vec<u8>,
@@ -134,6 +164,7 @@ impl Copy {
         if depth > DEEPEST {
             return Err(ErrorKind::InvalidFilename.into());
         }
+        self.budget.take(0, 1)?;
         let found = from.symlink_metadata()?;
         if !found.is_dir() && found.nlink() > 1 {
             let first = self.links.entry((found.dev(), found.ino()));
@@ -151,6 +182,7 @@ impl Copy {
                 }
             }
             FileType::RegularFile => {
+                self.budget.take(found.len(), 0)?;
                 io::copy(&mut File::open(from)?, &mut File::create_new(to)?)?;
             }
             FileType::Symlink => symlink(fs::read_link(from)?, to)?,
@@ -247,7 +279,20 @@ mod tests {
         fs::set_permissions(&data, Permissions::from_mode(0o1777)).unwrap();
         fs::create_dir_all(root.path().join("d/".repeat(DEEPEST + 2))).unwrap();
 
-        let whole = mount(&spec(&["/data", "/d"], &[]), root.path(), layer.path(), 0).unwrap();
+        fs::create_dir(root.path().join("big")).unwrap();
+        File::create(root.path().join("big/sparse"))
+            .unwrap()
+            .set_len(MAX_BYTES + 1)
+            .unwrap();
+
+        let whole = mount(
+            &spec(&["/big", "/data", "/d"], &[]),
+            root.path(),
+            layer.path(),
+            0,
+        )
+        .unwrap();
+        assert_eq!(fs::read_dir(layer.path().join(VOLUMES)).unwrap().count(), 1);
         let [Mount { source, .. }] = &whole.mounts[..] else {
             panic!("{:?}", whole.mounts)
         };

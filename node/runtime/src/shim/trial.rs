@@ -45,6 +45,17 @@ pub fn run(argument: &[u8]) -> i32 {
         &parent.join(&name).join("run"),
         nix::mount::MntFlags::MNT_DETACH,
     );
+    // Without room for its work directory, overlayfs mounts read-only instead of failing.
+    let is_full = nix::sys::statvfs::statvfs(&parent).is_ok_and(|disk| {
+        disk.blocks() > 0 && disk.blocks_free() < 64 || disk.files() > 0 && disk.files_free() < 64
+    });
+    let result = result.map_err(|error| {
+        if is_full {
+            TrialError::DiskFull(trial.data.clone())
+        } else {
+            error
+        }
+    });
     remove(&name);
     let report = serde_json::to_vec(&result).unwrap_or_default();
     let mut stdout = io::stdout();

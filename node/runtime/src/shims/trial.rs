@@ -16,6 +16,7 @@ pub async fn try_container(program: &Path, trial: &Trial) -> Result<(), TrialErr
     let mut command = program::command(program);
     command
         .args(["shim", "trial", &argument])
+        .kill_on_drop(true)
         .stdin(Stdio::null());
     let output = tokio::time::timeout(START, command.output()).await;
     let output = output.map_err(|_| failed(&format!("it timed out after {START:?}")))?;
