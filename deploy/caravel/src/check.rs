@@ -1,6 +1,6 @@
 //! `caravel check`: what the kernel and the machine lack, and what to do about it.
 //!
-//! Looks and tries, in throw-away namespaces, and leaves nothing behind. It changes no setting.
+//! Looks and tries, in throw-away namespaces, and leaves nothing behind. On cgroup v2, its container leaves controllers enabled at the root.
 
 mod link;
 mod network;
@@ -81,6 +81,9 @@ pub async fn lacking_for(data: Option<PathBuf>) -> Vec<(String, String)> {
     let mut findings = all();
     if let Some(data) = data {
         findings.extend(container(Ok(data)).await);
+    } else {
+        // Only containers need a recent kernel.
+        findings.retain(|finding| finding.name != "kernel");
     }
     missing(findings)
 }
