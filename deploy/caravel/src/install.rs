@@ -175,7 +175,7 @@ pub async fn run(args: &InstallArgs, config: &Path) -> anyhow::Result<ExitCode> 
         &given,
         config,
     )?;
-    let daemon = settings::daemon(command, &after, config)?;
+    let daemon = settings::starting(command, &after, config)?;
     if settings::has_joined(&daemon) {
         // Fails if a setting would have been replaced.
         settings::added(&before, &given, config)?;

@@ -137,6 +137,17 @@ pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<St
 
 /// `caravel <command>` as the configuration makes it. `path` is where `config` is from, for messages.
 pub fn daemon(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
+    Ok(parse(command, config, path)?.0)
+}
+
+/// As [`daemon`], for one that is about to start.
+pub fn starting(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
+    let (command, file) = parse(command, config, path)?;
+    file::hazards::refuse_second_cluster(&command, &file)?;
+    Ok(command)
+}
+
+fn parse(command: &str, config: &str, path: &Path) -> anyhow::Result<(Command, file::Merged)> {
     let cli = Cli::command();
     let from = format!("--config={}", path.display());
     let words = vec!["caravel".into(), from.into(), command.into()];
@@ -144,9 +155,7 @@ pub fn daemon(command: &str, config: &str, path: &Path) -> anyhow::Result<Comman
     let matches = cli.try_get_matches_from(&file.args);
     let matches =
         matches.map_err(|error| anyhow::anyhow!("{}: {}", path.display(), file.explain(&error)))?;
-    let command = Cli::from_arg_matches(&matches)?.command;
-    file::hazards::refuse_second_cluster(&command, &file)?;
-    Ok(command)
+    Ok((Cli::from_arg_matches(&matches)?.command, file))
 }
 
 /// Is everything said that a first start needs?

@@ -87,6 +87,8 @@ impl Owned {
                     .is_some_and(|name| matches(last, name) && self.is_recorded(name))
             })
             .map(|entry| entry.path())
+            // Docker names its containers alike, and may share the directory.
+            .filter(|path| !path.join("config.v2.json").exists())
             .collect()
     }
 
@@ -134,7 +136,8 @@ mod tests {
         let (id, uid) = ("0f".repeat(16), "5d0c2c3e-7a55-4b3a-9a0e-1c2d3e4f5a6b");
         for (patterns, path, own) in [
             (NODE, format!("containers/{id}"), true),
-            (NODE, format!("containers/{id}{id}"), false),
+            (NODE, format!("containers/{id}{id}"), true),
+            (NODE, format!("containers/{id}{id}/config.v2.json"), false),
             (NODE, "containers/compose.yaml".into(), false),
             (NODE, format!("network/{uid}"), true),
             (NODE, "tls/identity.json".into(), true),

@@ -75,8 +75,8 @@ pub(crate) async fn ensure(
     let store = world.images.clone();
     let tag = image.to_owned();
     let lookup = world.verified_images.lookup(&store, pod, image);
-    let lookups = blocking(move || Ok((lookup()?, store.get(&tag)?)));
-    let (verified, current) = lookups.await.unwrap_or_else(|_: StoreError| (None, None));
+    let lookups = blocking(move || Ok::<_, StoreError>((lookup()?, store.get(&tag)?)));
+    let (verified, current) = lookups.await.unwrap_or_default();
     let verified = verified.filter(|_| may_reuse);
     if let (Some(verified), Some(current)) = (&verified, current)
         && verified.id == current.id
