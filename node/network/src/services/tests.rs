@@ -142,7 +142,6 @@ fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
         ("an external name has no rules", vec![service("a", json!({"type": "ExternalName"}))], ""),
         ("DNS is answered here", vec![service("a", json!({"clusterIP": "10.43.0.10"}))], ""),
         ("this node's endpoint of kube-dns is the DNS address", vec![plain(), dns], "\
-hairpins: 10.43.0.10 . 10.43.0.10
 pick/1: tcp . 10.43.0.5 . 80 . 0 10.43.0.10 . 53
 services: tcp . 10.43.0.5 . 80 goto pick/1"),
         ("another proxy's", vec![labelled(plain(), "service.kubernetes.io/service-proxy-name"), far()], ""),
