@@ -249,7 +249,8 @@ fn es512() {
     let y =
         "AYf8nRXsdEEPoZSTaZK8JvqUG_GcgdkqjmO7XwmViX2qVv0sgMAMsF2iWQ9Aj1FQl02MWFfcFl1His8r694U7ZBX";
     let signature = "ADSVEAE9OwzWJ__IVHXB0BP2NBcn_lQWROo8pQG3S9-kbjwl5je-ds9nRMeKzfbGXISPJh1Xv6J2sfEmpGzTVILyAbkA2hf6R7z8KDwbM55Kg7OvHGjQbwdzZsxw7qlewWSdxhWhTG4lznOZzLGvc-cQNa6kWi8YFcGFHIkrz-NVUOlD";
-    let keys = json!({"keys": [{"kty": "EC", "crv": "P-521", "x": x, "y": y, "n": null, "use": null}]});
+    let keys =
+        json!({"keys": [{"kty": "EC", "crv": "P-521", "x": x, "y": y, "n": null, "use": null}]});
     let keys = KeySet::parse(keys.to_string().as_bytes()).unwrap();
     for (claims, valid) in [(json!({}), true), (json!({"a": 1}), false)] {
         let signed = message(&json!({"alg": "ES512"}), &claims);
