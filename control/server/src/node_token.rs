@@ -88,7 +88,10 @@ fn chosen(given: &str, ca_hash: &str) -> Result<JoinToken> {
         true => given.to_owned(),
         false => format!("K10{ca_hash}::{given}"),
     };
-    whole.parse().context("--server-token")
+    whole
+        .parse()
+        .ok()
+        .context("--server-token: expected ID:SECRET")
 }
 
 /// The tokens that the cluster knows.
@@ -211,6 +214,6 @@ mod tests {
             assert_eq!(chosen(given, &hash).unwrap().to_string(), whole);
         }
         let error = chosen("secret", &hash).unwrap_err();
-        assert_eq!(error.to_string(), "--server-token");
+        assert_eq!(error.to_string(), "--server-token: expected ID:SECRET");
     }
 }

@@ -29,9 +29,20 @@ pub async fn run(
     args: &CheckArgs,
     data: anyhow::Result<PathBuf>,
     daemon: Option<crate::cli::Command>,
+    configuration: Result<(), String>,
 ) -> anyhow::Result<ExitCode> {
     let mut findings = all();
-    findings.extend(container(data).await);
+    if let Err(mistakes) = &configuration {
+        let remedy = "correct it: a daemon would not start";
+        findings.extend(
+            mistakes
+                .lines()
+                .map(|mistake| finding("configuration", false, true, mistake, remedy)),
+        );
+    }
+    if configuration.is_ok() || data.is_ok() {
+        findings.extend(container(data).await);
+    }
     let outcomes = network::outcomes(daemon).await.into_iter();
     findings.extend(outcomes.map(|outcome| Finding {
         name: outcome.name,

@@ -96,7 +96,7 @@ fn main() -> ExitCode {
     if let Err(error) = file::hazards::refuse_second_cluster(&cli.command, &file) {
         return fail(&error);
     }
-    file::hazards::warn(&cli.command, &file);
+    file::hazards::warn(&cli.command, &cli.config, &file);
     caravel_client::connect::install_crypto();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)
@@ -150,7 +150,19 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
             let text = caravel_yaml::read_file(config).unwrap_or_default();
             let parse = |command| install::settings::daemon(command, &text, config).ok();
             let daemon = parse("up").or_else(|| parse("node"));
-            Box::pin(check::run(&args, data_directory::configured(config), daemon)).await
+            // As before an installation, the file need not exist yet.
+            let configuration = if config.exists() || config == Path::new(file::DEFAULT) {
+                upgrade::configuration::mistakes(config)
+            } else {
+                Ok(())
+            };
+            Box::pin(check::run(
+                &args,
+                data_directory::configured(config),
+                daemon,
+                configuration,
+            ))
+            .await
         }
         Command::Install(args) => Box::pin(install::run(&args, config)).await,
         Command::Uninstall(args) => uninstall::run(&args, config).await,

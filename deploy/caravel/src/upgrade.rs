@@ -2,7 +2,7 @@
 //! only requests that every release serves.
 
 mod cluster;
-mod configuration;
+pub mod configuration;
 mod discovery;
 mod objects;
 mod release;

@@ -13,6 +13,7 @@ pub(crate) mod lease;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod node_status;
+mod refused_labels;
 pub(crate) mod reload;
 pub(crate) mod residents;
 pub mod rotation;

@@ -51,6 +51,13 @@ impl Registries {
         }
     }
 
+    /// The certificates and keys that it names, and that do not exist.
+    pub fn missing_files(&self) -> Vec<PathBuf> {
+        let files = self.0.configs.values().filter_map(tls_files);
+        let paths = files.flat_map(|files| files.ca.into_iter().chain(files.identity));
+        paths.filter(|path| !path.exists()).collect()
+    }
+
     /// The endpoints to try for `registry`, in order: its mirrors, then the registry itself.
     pub(crate) fn endpoints(&self, registry: &str, disable_default: bool) -> Vec<Endpoint> {
         let mirror = entries(&self.0.mirrors, registry).into_iter().next();

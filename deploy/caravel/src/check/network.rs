@@ -117,7 +117,7 @@ fn firewall(needs: &Needs) -> Outcome {
             "drops by default, and has no rule for the pods' range {}",
             needs.pods
         ),
-        None => "needs no rule of yours".to_owned(),
+        None => "does not drop pods by default; a running node also tests your rules".to_owned(),
     };
     Outcome {
         name: FIREWALL,

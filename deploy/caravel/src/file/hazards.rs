@@ -7,6 +7,7 @@ use crate::cli::{Command, ServerArgs};
 use caravel_exporter::warnings::Warning;
 use serde_json::Value;
 use std::net::{IpAddr, UdpSocket};
+use std::path::Path;
 
 /// k3s joins a server with `server` and `token`. Here those are a node's keys, so the server would create a second cluster.
 pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result<()> {
@@ -45,7 +46,24 @@ pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result
 }
 
 /// Raises a lasting warning for each setting that has no effect.
-pub fn warn(command: &Command, file: &Merged) {
+pub fn warn(command: &Command, path: &Path, file: &Merged) {
+    let drop_ins = path.with_added_extension("d");
+    let reads_file = matches!(
+        command,
+        Command::Server(_) | Command::Node(_) | Command::Up(_)
+    );
+    if reads_file
+        && drop_ins
+            .read_dir()
+            .is_ok_and(|mut files| files.next().is_some())
+    {
+        let message = format!("the files in {} are not read", drop_ins.display());
+        Warning::notice(
+            message,
+            format!("move their settings into {}", path.display()),
+        )
+        .until_restart();
+    }
     if command.is_daemon() {
         for name in caravel_http::Proxies::of_process().unusable() {
             let remedy =
@@ -80,7 +98,7 @@ pub fn warn(command: &Command, file: &Merged) {
         let message = file.locate("--token has no effect without --join");
         Warning::notice(
             message,
-            "remove it. For a fixed join token, as k3s has it, set \"server-token\"",
+            "remove it. For a fixed join token, as k3s has it, set \"server-token\" to ID:SECRET",
         )
         .until_restart();
     }

@@ -8,6 +8,11 @@ use std::path::Path;
 
 /// The file does not say which daemon reads it. A bad value counts for any of them, a missing key only for all.
 pub fn check(path: &Path) -> Result<(), String> {
+    mistakes(path).map_err(|lines| lines.replace('\n', "; "))
+}
+
+/// As [`check`], with one mistake on each line.
+pub fn mistakes(path: &Path) -> Result<(), String> {
     let mut verdict = Err(String::new());
     for daemon in ["up", "node", "server"] {
         let args = ["caravel", daemon, "--config"]
@@ -22,7 +27,10 @@ pub fn check(path: &Path) -> Result<(), String> {
             read => read,
         };
         let merged = file::merge(args.collect(), &Cli::command(), &|_| false, &read);
-        let merged = merged.map_err(|error| format!("{:#}", anyhow::Error::from(error)))?;
+        let merged = merged.map_err(|error| match error {
+            file::FileError::Mistakes(mistakes) => mistakes.join("\n"),
+            other => format!("{:#}", anyhow::Error::from(other)),
+        })?;
         match Cli::try_parse_from(&merged.args) {
             Ok(cli) => {
                 load_files(cli.command).map_err(|error| merged.locate(&format!("{error:#}")))?;

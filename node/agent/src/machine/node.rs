@@ -32,9 +32,30 @@ const GLANCE: Duration = Duration::from_secs(1);
 
 /// Creates the Node, or brings a known one's labels up to date. Goes on until it is done.
 pub(crate) async fn register(world: &World) -> Option<Node> {
+    let mut labels = node_status::labels(&world.config);
     loop {
-        match register_once(world).await {
+        match register_once(world, &labels).await {
             Ok(node) => return Some(node),
+            Err(kube::Error::Api(status)) => {
+                tracing::warn!(
+                    error = status.message,
+                    node = world.config.name,
+                    "node not registered yet"
+                );
+                for key in super::refused_labels::refused(
+                    status.code,
+                    &status.message,
+                    &world.config.labels,
+                ) {
+                    if labels.remove(&key).is_some() {
+                        let message =
+                            format!("node-label {key} is not applied: {}", status.message);
+                        let remedy = "remove it from the configuration. An administrator can set reserved labels with `kubectl label node`";
+                        caravel_exporter::warnings::Warning::problem(message, remedy)
+                            .until_restart();
+                    }
+                }
+            }
             Err(error) => {
                 tracing::warn!(%error, node = world.config.name, "node not registered yet")
             }
@@ -46,10 +67,12 @@ pub(crate) async fn register(world: &World) -> Option<Node> {
     }
 }
 
-async fn register_once(world: &World) -> kube::Result<Node> {
+async fn register_once(
+    world: &World,
+    labels: &std::collections::BTreeMap<String, String>,
+) -> kube::Result<Node> {
     let nodes = caravel_client::Api::<Node>::all(world.api.client());
     let name = &world.config.name;
-    let labels = node_status::labels(&world.config);
     let node = match world.api.request(nodes.get(name)).await {
         Ok(node) => node,
         Err(error) if code(&error) == Some(404) => {

@@ -27,6 +27,7 @@ pub(crate) async fn follow(
     let events = events.and_then(|descriptor| caravel_runtime::async_fd(descriptor).ok());
     let (mut loaded, mut archives) = (None, None);
     let mut registries_warning = None;
+    let mut lacks_files = false;
     let mut archive_warnings = Vec::new();
     loop {
         let watched = directories.iter().map(PathBuf::as_path);
@@ -39,11 +40,25 @@ pub(crate) async fn follow(
             let _ = inotify::add_watch(events.get_ref(), directory, flags);
         }
         let now = Some(version(&registries));
-        if loaded != now {
+        if loaded != now || std::mem::take(&mut lacks_files) {
             loaded = now;
             drop(registries_warning.take());
             match Registries::load(&registries) {
-                Ok(registries) => images.set_registries(registries),
+                Ok(valid) => {
+                    registries_warning = valid.missing_files().first().map(|path| {
+                        let message = format!(
+                            "{} names {}, which does not exist",
+                            registries.display(),
+                            path.display()
+                        );
+                        Warning::problem(
+                            message,
+                            "create the file, or correct its path: pulls from that registry fail",
+                        )
+                    });
+                    lacks_files = registries_warning.is_some();
+                    images.set_registries(valid);
+                }
                 Err(error) => {
                     let message = format!(
                         "{error}. The previous registries stay in use, but the node will not start with this file."

@@ -20,7 +20,7 @@ const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RegistryError {
-    #[error("{}", caravel_http::describe(.0))]
+    #[error("{}", explain(.0))]
     Transport(#[source] reqwest::Error),
     #[error("{status}{message}")]
     Status { status: StatusCode, message: String },
@@ -44,6 +44,14 @@ pub(crate) enum RegistryError {
     File { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Tls(#[from] TlsError),
+}
+
+fn explain(error: &reqwest::Error) -> String {
+    let text = caravel_http::describe(error);
+    if !text.contains("InvalidContentType") {
+        return text;
+    }
+    "server gave HTTP response to HTTPS client; to allow plain HTTP, give the registry an endpoint with http:// in registries.yaml".to_owned()
 }
 
 impl From<reqwest::Error> for RegistryError {

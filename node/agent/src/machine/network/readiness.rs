@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_exporter::warnings::Warning;
 use caravel_network::Monitor;
 use caravel_network::firewall::{self, Needs};
 use caravel_network::probe::{Reached, Targets};
@@ -24,7 +25,6 @@ use crate::world::World;
 use verdict::Fault;
 
 const UNCHECKED: &str = "cluster DNS and the API have not been reached from the pods' bridge yet";
-const BLOCKED: &str = "PodsBlockedByFirewall";
 /// Finds changes of the legacy iptables, which send no notification.
 const PERIOD: Duration = Duration::from_secs(30);
 /// Each probe from the bridge leaves a few lines in the kernel's log.
@@ -56,7 +56,7 @@ async fn keep(world: &World) {
     let mut probed_at: Option<Instant> = None;
     let mut failing: Option<(Instant, u32)> = None;
     let mut blocked: Option<(Instant, u32)> = None;
-    let mut warnings = Warnings::default();
+    let mut notice = None;
     let mut network = world.network.clone();
     loop {
         let needs = needs(world);
@@ -106,12 +106,12 @@ async fn keep(world: &World) {
                     (*since, *rounds)
                 };
                 if fault.is_established(rounds, since.elapsed()) {
-                    report(world, &fault, &mut warnings).await;
+                    report(world, &fault, &mut notice).await;
                 }
                 probed_at = None;
             } else {
                 health::report(&world.health, Part::Reachability, None);
-                warnings.set(world, BLOCKED, Vec::new());
+                notice = None;
                 failing = None;
                 blocked = None;
                 probed_at = Some(Instant::now());
@@ -149,18 +149,14 @@ async fn probe(world: &World, targets: &Targets) -> Result<(), Fault> {
     }
 }
 
-async fn report(world: &World, fault: &Fault, warnings: &mut Warnings) {
+async fn report(world: &World, fault: &Fault, notice: &mut Option<Warning>) {
     let (needs, hooks) = (needs(world), fault.hooks());
     let commands = blocking(move || firewall::remedy(&needs, &hooks)).await;
     let mut problem = Some(fault.message(&commands));
     let allowed =
         problem.take_if(|_| world.config.allow_blocked_pods && matches!(fault, Fault::Blocked(_)));
     let remedy = "the node stays Ready, since allow-blocked-pods is set";
-    warnings.set(
-        world,
-        BLOCKED,
-        Vec::from_iter(allowed.map(|message| (message, remedy.to_owned()))),
-    );
+    *notice = allowed.map(|message| Warning::notice(message, remedy));
     health::report(&world.health, Part::Reachability, problem);
 }
 

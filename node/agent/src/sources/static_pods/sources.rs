@@ -70,7 +70,9 @@ pub(crate) async fn follow(world: Arc<World>, node: Node, wanted: watch::Sender<
                 Err(why) => {
                     tracing::warn!(manifest = name, why, "static pod not read");
                     source.warning = Some(Warning::problem(
-                        format!("the static pod manifest {name} is not used: {why}"),
+                        format!(
+                            "the static pod manifest {name} cannot be read, so its pods stay as they are: {why}"
+                        ),
                         "correct or remove it",
                     ));
                     world.events.node(
