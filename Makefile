@@ -14,7 +14,7 @@ no_sabotage = ! grep -q CARAVEL_SABOTAGE $(1) || { echo "$(1) was built with the
 help:
 	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer; LAB_FLAGS=--isolated for no outside access"
 	@echo "make down   stop that cluster and remove every trace of it"
-	@echo "make test   everything that is tested, on a debug build; PARTS=e2e ONLY='4*' for less, LABS=N at a time"
+	@echo "make test   everything that is tested, on a debug build; PARTS=e2e ONLY=network for less, LABS=N at a time"
 	@echo "make test-release  the tests on real clusters, with the release program"
 	@echo "make sim    the quorum on simulated time, SEEDS=500 seeds of faults (minutes)"
 	@echo "make fuzz   mutated input for every parser, FUZZ_SECONDS=10 each"

@@ -19,7 +19,7 @@ STEADY_NODE, KILLED_NODE, REBOOTED_NODE = NODES = ("node-1", "node-2", "node-3")
 STEADY_SERVER, KILLED_SERVER, _ = SERVERS = ("server-1", "server-2", "server-3")
 RESTARTED = (KILLED_NODE, REBOOTED_NODE, KILLED_SERVER)
 
-E2E = Path(__file__).resolve().parents[1] / "e2e"
+E2E = Path(__file__).resolve().parents[1] / "e2e" / "support"
 PLUGINS = ["node_plugins.py csi", "node_plugins.py devices", "dra_driver.py v1"]
 CDI_SPEC = {
     "cdiVersion": "0.6.0",

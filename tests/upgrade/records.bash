@@ -24,9 +24,9 @@ start_plugins() {
   on_node tee /var/run/cdi/widget.yaml > /dev/null <<< 'cdiVersion: 0.6.0
 kind: example.com/widget
 devices: [{name: all, containerEdits: {env: [FROM_CDI=yes]}}]'
-  daemon_on_node "${python[@]}" "$upgrade/../e2e/node_plugins.py" csi $plugins node-1
-  daemon_on_node "${python[@]}" "$upgrade/../e2e/node_plugins.py" devices $plugins node-1
-  daemon_on_node env PATH="$PATH" "${python[@]}" "$upgrade/../e2e/dra_driver.py" v1 $plugins node-1
+  daemon_on_node "${python[@]}" "$upgrade/../e2e/support/node_plugins.py" csi $plugins node-1
+  daemon_on_node "${python[@]}" "$upgrade/../e2e/support/node_plugins.py" devices $plugins node-1
+  daemon_on_node env PATH="$PATH" "${python[@]}" "$upgrade/../e2e/support/dra_driver.py" v1 $plugins node-1
 }
 
 create_records() {
@@ -70,7 +70,7 @@ check_records() {
   eventually shows 'lower upper' k logs pulled --container=reader
   eventually shows 'Succeeded 0' field pod/finishes '{.status.phase} {..state.terminated.exitCode}'
   eventually shows '1 true' field pod/widget '{.status.containerStatuses[0].restartCount} {.status.containerStatuses[0].ready}'
-  shows 'widget pause example.com/widget b' on_node /var/lib/caravel-tests/grpc/bin/python -B "$upgrade/../e2e/node_plugins.py" pod-resources
+  shows 'widget pause example.com/widget b' on_node /var/lib/caravel-tests/grpc/bin/python -B "$upgrade/../e2e/support/node_plugins.py" pod-resources
   eventually on_node grep -q ' unpublish csi-' $plugins/calls
   eventually on_node grep -q ' release gadget' $plugins/calls
   eventually shows configmap/kept k get configmaps kept pruned --ignore-not-found --output name

@@ -1,6 +1,6 @@
 //! An unmodified kube-rs client does to a real cluster what controllers do: list, watch, patch, apply, delete.
 //!
-//! Run by `tests/e2e/55-kube-rs.sh` with KUBECONFIG and a namespace; exits non-zero at the first surprise.
+//! Run by `tests/e2e/clients/kube-rs.sh` with KUBECONFIG and a namespace; exits non-zero at the first surprise.
 
 use std::time::Duration;
 

@@ -1,0 +1,48 @@
+#!/usr/bin/env bash
+# Pods are kept apart from the machine and its users: kernel settings, files, volumes that are for reading, users.
+source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+k create configmap settings --from-literal=key=one > /dev/null
+k apply -f - > /dev/null << 'END'
+apiVersion: v1
+kind: Pod
+metadata: {name: tuned}
+spec:
+  terminationGracePeriodSeconds: 1
+  securityContext: {sysctls: [{name: net.ipv4.tcp_keepalive_time, value: "77"}, {name: kernel.shm_rmid_forced, value: "1"}]}
+  volumes: [{name: settings, configMap: {name: settings}}]
+  containers:
+  - name: main
+    image: busybox:1.36
+    command: [sleep, "3600"]
+    env: [{name: PASSWORD, value: secret}]
+    volumeMounts: [{name: settings, mountPath: /settings}]
+END
+k wait --for=condition=Ready pod/tuned --timeout=60s > /dev/null
+node=$(k get pod tuned -o jsonpath='{.spec.nodeName}')
+of() { "$@" cat /proc/sys/net/ipv4/tcp_keepalive_time /proc/sys/kernel/shm_rmid_forced | xargs; }
+is "$(of k exec tuned --)" '77 1' 'the settings in the pod'
+[[ $(of lab exec "$node" --) != 77* ]] || die 'the setting reached the machine'
+ok "safe kernel settings hold in the pod and nowhere else"
+
+is "$(k exec tuned -- sh -c 'touch /settings/mine 2>&1 || true')" 'touch: /settings/mine: Read-only file system'
+ok 'a configMap is for reading'
+
+readable=$(lab exec "$node" -- setpriv --reuid=65534 --regid=65534 --clear-groups \
+  find /var/lib/kubelet /run/caravel /var/lib/caravel/node -type f -readable 2> /dev/null || true)
+is "$readable" '' 'what other users of the node can read'
+ok "other users of a node read nothing of its pods"
+
+said=$(k create -f - 2>&1 <<< 'apiVersion: v1
+kind: Pod
+metadata: {name: apart}
+spec:
+  containers: [{name: main, image: "busybox:1.36"}]
+  volumes: [{name: v, projected: {sources: [{podCertificate: {signerName: example.com/s, keyType: ED25519, credentialBundlePath: p}}]}}]') || die "$said"
+[[ $said == *'Warning: spec.volumes[0].projected.sources[0].podCertificate: Caravel does not support'* ]] || die "$said"
+k wait --for=jsonpath='{.status.containerStatuses[0].state.waiting.message}' pod/apart --timeout=30s > /dev/null
+said=$(k get pod apart -o jsonpath='{.status.phase} {.status.containerStatuses[0].state.waiting.message}')
+[[ $said == 'Pending '*'does not support pod certificates'* ]] || die "$said"
+said=$("$CARAVEL" doctor 2>&1) || true
+[[ $said == *'/apart: spec.volumes[0]'* ]] || die "$said"
+ok 'a pod does not run without a volume source that Caravel lacks'
+k delete pods --all --now > /dev/null

@@ -1,0 +1,43 @@
+#!/usr/bin/env bash
+# What a released program stored opens whole in this one: its data directory and its backup, under its configuration file.
+# So do the disks of its node (tests/upgrade/open-node). Then this program is used as that one was (tests/upgrade/drive).
+# seconds: 45
+# tags: own-lab
+# shellcheck disable=SC2154 # lib.bash sets $work
+set -Eeuo pipefail
+trap 'echo "failed at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
+cd "$(dirname "${BASH_SOURCE[0]}")/../../upgrade"
+source ./lib.bash
+same() { # WHAT: the objects are those that the release had
+  objects "$work/objects.json" > "$work/now.json"
+  diff "$work/objects.json" "$work/now.json" || { echo "FAIL $1: objects changed" >&2; exit 1; }
+  everything > "$work/everything.json"
+  python3 -B whole.py <(xz -dc "${release%.tar.xz}/everything.json.xz") "$work/everything.json"
+}
+# Beside the rest, since a node mostly waits.
+(for machines in */machines.tar.xz; do ./open-node "$machines"; done) &
+nodes=$!
+trap 'wait "$nodes" || true; leave' EXIT
+for release in *.tar.xz; do
+  rm -rf "${work:?}"/{data,etc}
+  tar -C "$work" -xJf "$release"
+  start "$CARAVEL"
+  same "$release opened"
+  inside kubectl --namespace kept patch configmap words --patch '{"data":{"later":"yes"}}' > /dev/null
+  inside kubectl --namespace kept scale deployment web --replicas=3 > /dev/null
+  stop
+  start "$CARAVEL"
+  [[ $(inside kubectl --namespace kept get configmap words -o 'jsonpath={.data.changed} {.data.later}') == 'once yes' ]]
+  inside kubectl --namespace kept rollout status deployment web --watch=false > /dev/null
+  stop
+  rm -rf "$work/data"
+  inside "$CARAVEL" snapshot restore "$work/one.snapshot" --config "$work/config.yaml" --server-data-dir "$work/data" --etc-dir "$work/etc" \
+    --advertise-address 192.0.2.10 --peer-port 12380 --name kept > "$work/restored" 2>&1 || { cat "$work/restored"; exit 1; }
+  start "$CARAVEL"
+  same "the backup of $release restored"
+  stop
+  echo "ok   ${release%.tar.xz}: its data and its backup open whole, and are written on"
+  ./drive "${release%.tar.xz}"
+done
+./rotating-ca open "$CARAVEL"
+wait "$nodes"

@@ -1,0 +1,78 @@
+#!/usr/bin/env bash
+# A dual-stack cluster on two segments: routes and VXLAN, Services, DNS, policies, and what `doctor --network` says of faults.
+# seconds: 110
+# tags: own-lab
+source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+# shellcheck source=tests/e2e/support/network.bash
+source "$(dirname "${BASH_SOURCE[0]}")/../support/network.bash"
+own_lab --nodes 3 --segments 2 --ip-family dual
+web_pods 1 2 3
+ips() { field "pod/$1" '{.status.podIPs[*].ip}'; }
+read -r four six <<< "$(ips on-2)"
+read -r near_four near_six <<< "$(ips on-3)"
+read -r own_four own_six <<< "$(ips on-1)"
+has "$(on node-1 "ip route get $four; ip route get $six" | grep -c caravel-vxlan)" 2
+has "$(on node-1 "ip route get $near_four; ip route get $near_six" | grep -c 'dev eth0')" 2
+eventually 20 gives 1450 kubectl exec on-1 -- cat /sys/class/net/eth0/mtu
+for ip in "$four" "$six" "$near_four" "$near_six"; do
+  eventually 20 from_pod on-1 "$ip" 8080
+  is "$(from_pod on-1 "$ip" 8080 /large | wc -c)" 1000000
+done
+has "$(from_pod on-1 "$four" 8080 /cgi-bin/client)" "$own_four"
+has "$(from_pod on-1 "$six" 8080 /cgi-bin/client)" "$own_six"
+ok "neighbours have direct routes and the others VXLAN, in both families and without NAT"
+
+service far NodePort 80 'ipFamilyPolicy: RequireDualStack, selector: {node: "2"}'
+port=$(field service/far '{.spec.ports[0].nodePort}')
+for ip in $(field service/far '{.spec.clusterIPs[*]}'); do
+  for pod in on-1 on-2; do eventually 20 gives on-2 from_pod $pod "$ip" 80; done
+  shows "$ip" kubectl exec on-1 -- nslookup far.default.svc.cluster.local.
+  is "$(on node-1 "curl -sSg -m 3 --noproxy '*' http://$(bracketed "$ip")/")" on-2
+done
+for ip in $(field node/node-1 '{.status.addresses[?(@.type=="InternalIP")].address}'); do is "$(fetch "$ip" "$port")" on-2; done
+is "$(kubectl get endpointslices --selector=kubernetes.io/service-name=far --sort-by=.addressType -o 'jsonpath={..addressType}')" 'IPv4 IPv6'
+kubectl patch service far -p '{"spec": {"ipFamilyPolicy": "SingleStack"}}'
+is "$(field service/far '{.spec.ipFamilies[*]}') $(kubectl get ipaddresses -o name | grep -c fd00 || true)" 'IPv4 0'
+ok "a dual-stack Service answers pods, nodes and its node port, and gives a family back"
+
+kubectl create -f - << 'END'
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: only-1}
+spec:
+  podSelector: {matchLabels: {node: "2"}}
+  policyTypes: [Ingress, Egress]
+  ingress: [{from: [{podSelector: {matchLabels: {node: "1"}}}]}]
+END
+eventually 20 on node-2 'nft list table bridge caravel-policy'
+on node-2 'ip neighbour flush dev caravel0'
+for ip in "$four" "$six"; do
+  eventually 20 fails from_pod on-3 "$ip" 8080
+  is "$(from_pod on-1 "$ip" 8080)" on-2
+done
+fails from_pod on-2 "$own_six" 8080
+kubectl delete networkpolicy only-1
+ok "a policy holds across the tunnel, in both families"
+
+received() { on node-2 'ip -s link show caravel-vxlan' | awk '/RX:/ { getline; print $2 }'; }
+# A VXLAN header with the cluster's VNI, and a broadcast frame.
+packet="printf '\\010\\0\\0\\0\\0\\0\\103\\0\\377\\377\\377\\377\\377\\377%060d' 0 > /tmp/packet-\$\$; for _ in \$(seq 50); do cat /tmp/packet-\$\$ > /dev/udp/$(host_ip node-2)/8472; done; rm /tmp/packet-\$\$"
+before=$(received)
+lab exec server-1 -- bash -c "$packet"
+(($(received) - before < 50)) || die "a machine that is no node reached the tunnel"
+lab exec node-1 -- bash -c "$packet"
+(($(received) - before >= 50)) || die "a node did not reach the tunnel"
+on node-2 'nft flush ruleset; ip link delete caravel-vxlan'
+eventually 30 from_pod on-1 "$six" 8080
+eventually 30 on node-2 'nft list table inet caravel-vxlan'
+ok "only nodes can send into the tunnel, and it is restored"
+
+doctor() { "$CARAVEL" doctor --network; }
+router() { on router "nft 'add table inet t; delete table inet t; table inet t { chain c { type filter hook prerouting priority -450; $1 }; }'"; }
+shows 'pods on 3 node(s) reach each other, DNS, a Service and its node port' doctor
+router 'udp dport 8472 drop;'
+shows 'UDP port 8472 (VXLAN) is blocked from node-1 to node-2, from node-2 to node-1, from node-2 to node-3, from node-3 to node-2' doctor
+router 'udp dport 8472 udp length > 1380 drop;'
+shows 'pods have the MTU 1450, but only 1350 bytes get through' doctor
+eventually 60 fails shows caravel-doctor kubectl get namespaces
+ok "doctor names the blocked port and the wrong MTU"

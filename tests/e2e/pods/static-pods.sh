@@ -1,0 +1,59 @@
+#!/usr/bin/env bash
+# Static pods from files and from a URL, through changes and restarts of the node; then eviction under memory pressure.
+# seconds: 70
+# tags: own-lab
+source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+work=$(mktemp -d)
+export LAB=$work/lab NS=default
+trap 'kill "$(< "$work/pid")" || true; lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
+lab up --isolated --servers 1 --nodes 1 --images "$IMAGES" --node-config 'manifest-url: http://127.0.0.1:18048/pod.yaml'
+eval "$(lab env)"
+etc=$LAB/hosts/node-1/etc
+manifest() { # NAME WORD
+  echo "{apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: {terminationGracePeriodSeconds: 1,
+    containers: [{name: c, image: 'busybox:1.36', command: [sh, -c, 'echo $2; sleep 3600']}]}}"
+}
+container() { k get pod "$1-node-1" -o jsonpath='{.status.containerStatuses[?(@.ready==true)].containerID}' | grep .; }
+restart() { lab kill node-1 && lab start node-1; }
+
+manifest served hello > "$work/pod.yaml"
+# shellcheck disable=SC2016 # for the shell on that host
+lab exec node-1 -- sh -c 'echo $$ > "$0/pid"; exec /usr/bin/python3 -m http.server -b 127.0.0.1 -d "$0" 18048' "$work" > /dev/null 2>&1 &
+eventually 30 test -d "$etc/static-pods"
+manifest filed first > "$etc/static-pods/filed.yaml"
+eventually 60 shows first k logs filed-node-1
+manifest filed second > "$etc/static-pods/filed.yaml"
+eventually 60 shows second k logs filed-node-1
+eventually 60 container filed
+eventually 90 container served
+ok "a file and a URL are run, and a changed manifest is a new pod"
+
+before="$(container filed) $(container served)"
+echo 'kind: [' > "$etc/static-pods/filed.yaml"
+eventually 30 shows 'filed.yaml: ' kubectl get events --field-selector reason=InvalidStaticPod
+manifest filed second > "$etc/static-pods/filed.yaml"
+k delete pod filed-node-1 --wait=false
+restart
+eventually 60 k exec filed-node-1 -- true
+eventually 60 container filed
+is "$(container filed) $(container served)" "$before"
+ok "a broken manifest, a deleted mirror and a restart of the node leave the containers alone"
+
+lab kill node-1
+rm "$etc/static-pods/filed.yaml"
+: > "$work/pod.yaml"
+lab start node-1
+none() { [[ -z $(k get pods -o name) && -z $(lab exec node-1 -- ls /run/caravel/containers) ]]; }
+eventually 90 none
+ok "pods whose manifests went while the node was down are ended"
+
+k run greedy --image=busybox:1.36 --overrides='{"spec": {"terminationGracePeriodSeconds": 600}}' -- sh -c 'head -c 30000000 /dev/zero > /dev/shm/fill; sleep 3600'
+k run critical --image=pause:3.9 --overrides='{"spec": {"priorityClassName": "system-node-critical"}}'
+k wait pods --all --for=condition=Ready --timeout=60s
+echo 'eviction-hard: memory.available<99.99%' >> "$etc/config.yaml"
+restart
+eventually 90 shows 'Failed Evicted The node was low on resource: memory' k get pod greedy -o jsonpath='{.status.phase} {.status.reason} {.status.message}'
+is "$(k get pod greedy -o jsonpath='{.status.containerStatuses[0].state.terminated.exitCode}')" 137 'an evicted pod that has failed'
+eventually 60 shows memory-pressure kubectl get node node-1 -o jsonpath='{.spec.taints}'
+is "$(k get pod critical -o jsonpath='{.status.phase}')" Running
+ok "under memory pressure a pod is evicted, and a critical one stays"
