@@ -69,6 +69,13 @@ pub struct Entry {
     typed: Mutex<Option<Arc<dyn Any + Send + Sync>>>,
 }
 
+/// Identity: an entry is immutable, and states share those that did not change.
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
 impl std::fmt::Debug for Entry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(

@@ -13,6 +13,7 @@ mod entry;
 mod event;
 mod forwarded;
 mod guard;
+mod index;
 mod io;
 pub mod keys;
 pub mod latency;
@@ -36,12 +37,15 @@ mod store;
 mod tasks;
 mod transfer;
 mod txn;
+mod view;
+mod visits;
 mod watch;
 pub mod wire;
 
 pub use config::{BackendKind, Limits, StoreConfig, Timing, WriteBehind};
 pub use entry::{Entry, Undecodable};
 pub use event::{Event, EventKind, frame};
+pub use index::{Index, label_term, label_terms, required_terms};
 pub use keys::KeyError;
 pub use level::{Level, LevelError, Raise, RaiseError};
 pub use members::{MemberError, Members, Replica};
@@ -60,4 +64,6 @@ pub use transfer::{Assembly, TransferError};
 pub use txn::{
     Change, CommitError, Committed, Conflict, Epoch, Expect, MAX_CHANGES, MAX_OBJECT, Txn,
 };
+pub use view::View;
+pub use visits::visits;
 pub use watch::{Gone, RingLimits, Watch, WatchError, WatchItem};

@@ -2,6 +2,7 @@
 //!
 //! Controllers, scheduler and API read the same copy; there are no caches besides it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -9,14 +10,25 @@ use std::sync::Arc;
 use caravel_api::definition::DEFINITIONS;
 use caravel_api::key::ROOT;
 use caravel_api::{Catalog, Key, KeyRange, Kind, ObjectName, Revision, Uid};
+use parking_lot::Mutex;
 
 use crate::entry::{Entry, Undecodable};
 use crate::state::{State, single_kind};
+use crate::{view, visits};
+
+mod indexed;
 
 /// The state at one revision.
-#[derive(Clone)]
 pub struct Snapshot {
     state: Arc<State>,
+    /// The views that were read from it, which a long reader need not derive again from ever newer ones.
+    views: Mutex<BTreeMap<view::Name, view::Value>>,
+}
+
+impl Clone for Snapshot {
+    fn clone(&self) -> Self {
+        Snapshot::new(self.state.clone())
+    }
 }
 
 impl fmt::Debug for Snapshot {
@@ -41,7 +53,10 @@ impl Snapshot {
     }
 
     pub(crate) fn new(state: Arc<State>) -> Self {
-        Snapshot { state }
+        Snapshot {
+            state,
+            views: Mutex::default(),
+        }
     }
 
     pub(crate) fn shared(&self) -> Arc<State> {
@@ -57,6 +72,7 @@ impl Snapshot {
     }
 
     pub fn entry(&self, key: &Key) -> Option<Arc<Entry>> {
+        visits::count();
         self.state.get(key).cloned()
     }
 
@@ -81,6 +97,7 @@ impl Snapshot {
                     .range::<_, Key>(bounds.clone())
                     .map(|(_, entry)| entry)
             })
+            .inspect(|_| visits::count())
     }
 
     /// How many objects there are of each resource, as `pods` or `deployments.apps`.
@@ -112,6 +129,7 @@ impl Snapshot {
 
     /// One object. What is there and cannot be read is an error, never `None`.
     pub fn get<K: Kind>(&self, name: &ObjectName) -> Result<Option<Arc<K>>, Undecodable> {
+        visits::count();
         self.state
             .get(&K::row().key(&name.namespace, &name.name))
             .map(Entry::decode)
@@ -130,11 +148,13 @@ impl Snapshot {
     pub fn owned_by(&self, owner: &str) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
         self.state
             .owned_by(&Uid::from(owner))
+            .inspect(|_| visits::count())
             .filter_map(|key| self.state.get(key))
     }
 
     /// The object that has this uid, of whatever kind.
     pub fn by_uid(&self, uid: &str) -> Option<Arc<Entry>> {
+        visits::count();
         self.state.get(self.state.key_of(&Uid::from(uid))?).cloned()
     }
 
@@ -142,6 +162,7 @@ impl Snapshot {
     pub fn on_node(&self, node: &str) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
         self.state
             .on_node(node)
+            .inspect(|_| visits::count())
             .filter_map(|key| self.state.get(key))
     }
 }
@@ -154,7 +175,6 @@ mod tests {
     use caravel_api::Encoded;
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
-    use std::collections::BTreeMap;
 
     const KINDS: [&str; 3] = [
         "/registry/apps/deployments/",

@@ -17,6 +17,7 @@ use crate::event::Event;
 use crate::level::Level;
 use crate::splice::Splice;
 use crate::txn::{Change, Committed, Conflict, Expect, Txn};
+use crate::view::Views;
 
 pub(crate) mod redo;
 
@@ -34,6 +35,7 @@ pub struct State {
     /// Of all objects' JSON.
     bytes: u64,
     pub(crate) catalogs: Arc<Catalogs>,
+    pub(crate) views: Arc<Views>,
 }
 
 /// A state machine's snapshot: the state itself, shared.

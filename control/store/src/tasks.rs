@@ -26,6 +26,7 @@ use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, Served};
 use crate::room::Alarm;
 use crate::seal::Sealer;
+use crate::snapshot::Snapshot;
 use crate::txn::Epoch;
 
 const HOUSEKEEPING: Duration = Duration::from_secs(5);
@@ -37,6 +38,10 @@ const EXPIRE: u64 = 60;
 const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
 /// How often it is looked whether a leader is there.
 const CONTACT: Duration = Duration::from_millis(500);
+
+const MAINTAIN_VIEWS: Duration = Duration::from_secs(10);
+/// A view that nobody reads for an hour of changes is dropped.
+const VIEW_IDLE_ROUNDS: u32 = 360;
 
 /// Tasks that are stopped when this is dropped.
 #[derive(Default)]
@@ -265,6 +270,29 @@ pub(crate) fn start_housekeeping(
                 if purged.is_err() {
                     break;
                 }
+            }
+        }
+    });
+}
+
+/// Keeps indexes that are seldom read from holding old objects in memory.
+pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<Served>) {
+    let served = Arc::downgrade(served);
+    owned.spawn(async move {
+        let mut maintained = None;
+        loop {
+            tokio::time::sleep(MAINTAIN_VIEWS).await;
+            let Some(state) = served.upgrade().map(|served| served.state.read().clone()) else {
+                return;
+            };
+            if state.views.is_empty()
+                || maintained.replace(state.revision()) == Some(state.revision())
+            {
+                continue;
+            }
+            let maintain = || Snapshot::new(state).maintain_views(VIEW_IDLE_ROUNDS);
+            if let Err(error) = tokio::task::spawn_blocking(maintain).await {
+                tracing::error!(%error, "updating an index failed; this is a bug");
             }
         }
     });

@@ -1,0 +1,195 @@
+//! Secondary indexes: from a term, such as a label or a claim's name, to the objects of one kind that have it.
+//!
+//! An index is a [view](crate::view). Its user declares it as a `static` beside the code that reads it.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use caravel_api::selector::{Operator, Selector};
+use caravel_api::{Key, KeyRange, Kind, Meta};
+use imbl::OrdSet;
+
+use crate::entry::Entry;
+use crate::visits;
+
+/// Of a selector's requirements, at most this many are looked up. The others only filter.
+const MAX_INDEXED_REQUIREMENTS: usize = 8;
+
+/// An index of the objects of kind `K`. Declare it as a `static`: its address identifies it.
+pub struct Index<K>(Source<K>);
+
+enum Source<K> {
+    Object(fn(&K) -> Vec<String>),
+    Meta(fn(&Meta) -> Vec<String>),
+    Entry(fn(&Arc<Entry>) -> Vec<String>),
+}
+
+impl<K: Kind> Index<K> {
+    /// An object that cannot be decoded has no terms.
+    pub const fn new(terms: fn(&K) -> Vec<String>) -> Self {
+        Index(Source::Object(terms))
+    }
+
+    /// The cheapest kind of index: nothing is decoded.
+    pub const fn of_meta(terms: fn(&Meta) -> Vec<String>) -> Self {
+        Index(Source::Meta(terms))
+    }
+
+    /// For terms that need only some objects decoded, or only a part of each.
+    pub const fn of_entry(terms: fn(&Arc<Entry>) -> Vec<String>) -> Self {
+        Index(Source::Entry(terms))
+    }
+
+    pub fn terms(&self, entry: &Arc<Entry>) -> Vec<String> {
+        match self.0 {
+            Source::Object(terms) => entry
+                .decode::<K>()
+                .map_or_else(|_| Vec::new(), |object| terms(&object)),
+            Source::Meta(terms) => terms(&entry.meta),
+            Source::Entry(terms) => terms(entry),
+        }
+    }
+}
+
+/// The terms of the label index.
+pub fn label_terms(meta: &Meta) -> Vec<String> {
+    let labels = meta.labels.iter();
+    labels.map(|(key, value)| label_term(key, value)).collect()
+}
+
+pub fn label_term(key: &str, value: &str) -> String {
+    format!("{key}={value}")
+}
+
+/// For each requirement that names values, the label terms of which a matching object has one.
+pub fn required_terms(selector: &Selector) -> Vec<Vec<String>> {
+    let requirements = selector.requirements.iter();
+    requirements
+        .filter(|requirement| matches!(requirement.operator, Operator::Equals | Operator::In))
+        .take(MAX_INDEXED_REQUIREMENTS)
+        .map(|requirement| {
+            let values = requirement.values.iter();
+            values
+                .map(|value| label_term(&requirement.key, value))
+                .collect()
+        })
+        .collect()
+}
+
+/// The contents of an index.
+#[derive(Clone, Default)]
+pub(crate) struct Postings(OrdSet<(Arc<str>, Key)>);
+
+impl Postings {
+    pub fn change(
+        &mut self,
+        terms: impl Fn(&Arc<Entry>) -> Vec<String>,
+        old: Option<&Arc<Entry>>,
+        new: Option<&Arc<Entry>>,
+    ) {
+        let before = old.map(&terms).unwrap_or_default();
+        let after = new.map(&terms).unwrap_or_default();
+        let Some(entry) = new.or(old).filter(|_| before != after) else {
+            return;
+        };
+        for term in before {
+            self.0.remove(&(Arc::from(term), entry.key.clone()));
+        }
+        for term in after {
+            let term = self.interned(&term);
+            self.0.insert((term, entry.key.clone()));
+        }
+    }
+
+    /// Objects that share a term share its text.
+    fn interned(&self, term: &str) -> Arc<str> {
+        let first = (Arc::from(term), Key::default());
+        match self.0.get_next(&first) {
+            Some((known, _)) if **known == *term => known.clone(),
+            _ => first.0,
+        }
+    }
+
+    /// The first key with `term` at or after `from`.
+    fn seek(&self, term: &Arc<str>, from: Bound<&Key>) -> Option<Key> {
+        let (found, key) = self.first(from.map(|key| (term.clone(), key.clone())))?;
+        (found == *term).then_some(key)
+    }
+
+    fn first(&self, from: Bound<(Arc<str>, Key)>) -> Option<(Arc<str>, Key)> {
+        visits::count();
+        self.0.range((from, Bound::Unbounded)).next().cloned()
+    }
+
+    /// Keys with a term from `start` to before `end`, ordered by term.
+    pub fn between(self: Arc<Self>, start: &str, end: &str) -> impl Iterator<Item = Key> + use<> {
+        let first = self.first(Bound::Included((Arc::from(start), Key::default())));
+        let end = end.to_owned();
+        std::iter::successors(first, move |last| self.first(Bound::Excluded(last.clone())))
+            .take_while(move |(term, _)| **term < *end)
+            .map(|(_, key)| key)
+    }
+
+    /// Keys of `range` that have a term of every group, in order. The work is bounded by the smallest group (a leapfrog join).
+    pub fn matching(
+        self: Arc<Self>,
+        range: &KeyRange,
+        groups: Vec<Vec<String>>,
+    ) -> impl Iterator<Item = Key> + use<> {
+        let mut unions: Vec<Union> = groups
+            .into_iter()
+            .map(|terms| Union::new(&self, terms, &range.start))
+            .collect();
+        let mut from = Bound::Included(range.start.clone());
+        let end = range.end.clone();
+        std::iter::from_fn(move || {
+            let mut candidate = unions.first_mut()?.seek(&self, from.as_ref())?;
+            while candidate < end {
+                let mut furthest = candidate.clone();
+                for union in &mut unions {
+                    furthest = union.seek(&self, Bound::Included(&furthest))?;
+                }
+                if furthest == candidate {
+                    from = Bound::Excluded(furthest);
+                    return Some(candidate);
+                }
+                candidate = furthest;
+            }
+            None
+        })
+    }
+}
+
+/// The keys of several terms, merged: the next key of each term.
+struct Union(BinaryHeap<Reverse<(Key, Arc<str>)>>);
+
+impl Union {
+    fn new(postings: &Postings, terms: Vec<String>, start: &Key) -> Self {
+        let heads = terms.into_iter().map(Arc::from).filter_map(|term| {
+            let key = postings.seek(&term, Bound::Included(start))?;
+            Some(Reverse((key, term)))
+        });
+        Union(heads.collect())
+    }
+
+    /// Only moves forward.
+    fn seek(&mut self, postings: &Postings, from: Bound<&Key>) -> Option<Key> {
+        loop {
+            let Reverse((key, _)) = self.0.peek()?;
+            let passed = match from {
+                Bound::Included(from) => key < from,
+                Bound::Excluded(from) => key <= from,
+                Bound::Unbounded => false,
+            };
+            if !passed {
+                return Some(key.clone());
+            }
+            let Reverse((_, term)) = self.0.pop()?;
+            if let Some(key) = postings.seek(&term, from) {
+                self.0.push(Reverse((key, term)));
+            }
+        }
+    }
+}

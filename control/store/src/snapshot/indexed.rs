@@ -1,0 +1,139 @@
+//! Reads a snapshot through its indexes and views.
+
+use std::any::TypeId;
+use std::ops::Range;
+use std::sync::Arc;
+
+use caravel_api::selector::Selector;
+use caravel_api::{Key, KeyRange, Kind};
+
+use super::Snapshot;
+use crate::entry::Entry;
+use crate::index::{Index, Postings, label_terms, required_terms};
+use crate::state::single_kind;
+use crate::view::{self, Id, Update, View};
+
+impl Snapshot {
+    /// The objects that have `term` in `index`, of one namespace or all, in key order.
+    pub fn lookup<'a, K: Kind>(
+        &'a self,
+        index: &'static Index<K>,
+        namespace: Option<&str>,
+        term: &str,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, K> {
+        let range = K::row().prefix(namespace);
+        let groups = vec![vec![term.to_owned()]];
+        self.entries(self.postings(index).matching(&range, groups))
+    }
+
+    /// The objects with a term within `terms`, ordered by term. An object comes once for each such term.
+    pub fn lookup_range<'a, K: Kind>(
+        &'a self,
+        index: &'static Index<K>,
+        terms: Range<&str>,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, K> {
+        self.entries(self.postings(index).between(terms.start, terms.end))
+    }
+
+    /// The objects of `range` that `selector` matches, in key order. It reads all of the range if the selector has no `=` or `in`.
+    pub fn select<'a, 's>(
+        &'a self,
+        range: &KeyRange,
+        selector: &'s Selector,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's> {
+        let groups = required_terms(selector);
+        let kind = single_kind(range).filter(|_| !groups.is_empty());
+        let indexed = kind.map(|kind| {
+            let update = || index_update(|entry| label_terms(&entry.meta));
+            let postings = self.derived::<Postings>(kind, Id::Labels, update);
+            self.entries(postings.matching(range, groups))
+        });
+        let scans = indexed.is_none() && *selector != Selector::nothing();
+        let scanned = scans.then(|| self.list(range));
+        let candidates = indexed.into_iter().flatten();
+        candidates
+            .chain(scanned.into_iter().flatten())
+            .filter(move |entry| selector.matches(&entry.meta.labels))
+    }
+
+    /// As [`Snapshot::lookup`], for a kind that is known only at run time. `range` is within one kind, or nothing is found.
+    ///
+    /// `name` identifies the index among those of the kind: the same name must always come with the same `terms`.
+    pub fn search<'a, F>(
+        &'a self,
+        range: &KeyRange,
+        name: &str,
+        terms: &F,
+        term: &str,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, F>
+    where
+        F: Fn(&Arc<Entry>) -> Vec<String> + Clone + Send + Sync + 'static,
+    {
+        let postings = single_kind(range).map_or_else(Arc::default, |kind| {
+            let update = || index_update(terms.clone());
+            self.derived::<Postings>(kind, Id::Named(name.into()), update)
+        });
+        self.entries(postings.matching(range, vec![vec![term.to_owned()]]))
+    }
+
+    /// The view `V` of this snapshot.
+    pub fn view<V: View>(&self) -> Arc<V> {
+        let update = || {
+            view::update(|view: &mut V, old, new| match (old, new) {
+                (Some(old), Some(new)) => view.replace(old, new),
+                (Some(old), None) => view.remove(old),
+                (None, Some(new)) => view.add(new),
+                (None, None) => {}
+            })
+        };
+        let kind = V::Kind::row().prefix(None);
+        self.derived(&kind.start, Id::Type(TypeId::of::<V>()), update)
+    }
+
+    /// Brings all views up to this snapshot, and drops those that were not read during `idle_limit` calls. It may take long.
+    pub(crate) fn maintain_views(&self, idle_limit: u32) {
+        let objects_of = |kind: &str| self.state.kind(kind).cloned();
+        let views = &self.state.views;
+        views.maintain(self.revision(), objects_of, idle_limit);
+    }
+
+    fn postings<K: Kind>(&self, index: &'static Index<K>) -> Arc<Postings> {
+        let id = Id::Static(std::ptr::from_ref(index).addr());
+        let update = || index_update(|entry| index.terms(entry));
+        self.derived(&K::row().prefix(None).start, id, update)
+    }
+
+    fn derived<V: Default + Send + Sync + 'static>(
+        &self,
+        kind: &str,
+        id: Id,
+        update: impl FnOnce() -> Update,
+    ) -> Arc<V> {
+        let Some(objects) = self.state.kind(kind).filter(|objects| !objects.is_empty()) else {
+            return Arc::default();
+        };
+        let name = (Arc::from(kind), id);
+        let known = self.views.lock().get(&name).cloned();
+        let value = known.unwrap_or_else(|| {
+            let slot = self.state.views.slot(&name, update);
+            let value = slot.read(objects, self.revision());
+            self.views.lock().insert(name, value.clone());
+            value
+        });
+        value.downcast().unwrap_or_default()
+    }
+
+    fn entries<I: Iterator<Item = Key>>(
+        &self,
+        keys: I,
+    ) -> impl Iterator<Item = &Arc<Entry>> + use<'_, I> {
+        keys.filter_map(|key| self.state.get(&key))
+    }
+}
+
+fn index_update(terms: impl Fn(&Arc<Entry>) -> Vec<String> + Send + Sync + 'static) -> Update {
+    view::update(move |postings: &mut Postings, old, new| postings.change(&terms, old, new))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,196 @@
+//! Indexes and views against plain scans, and the work that they take.
+
+use std::sync::Arc;
+
+use caravel_api::selector::Selector;
+use caravel_api::{Encoded, Key, Kind};
+use k8s_openapi::api::core::v1::Pod;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use crate::{Change, Entry, Expect, Index, Snapshot, State, Txn, View, visits};
+
+static BY_HOSTNAME: Index<Pod> = Index::new(|pod| {
+    let hostname = pod.spec.as_ref().and_then(|spec| spec.hostname.clone());
+    hostname.into_iter().collect()
+});
+
+#[derive(Clone, Default)]
+struct Bytes(usize);
+
+impl View for Bytes {
+    type Kind = Pod;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        self.0 += entry.json.len();
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.0 -= entry.json.len();
+    }
+}
+
+fn apply(state: &mut State, change: Change) {
+    state
+        .apply(&Txn::new().with(change), &mut Vec::new())
+        .unwrap();
+}
+
+fn put(state: &mut State, key: Key, labels: &str, hostname: &str) {
+    let json =
+        format!(r#"{{"metadata":{{"labels":{{{labels}}}}},"spec":{{"hostname":{hostname}}}}}"#);
+    let object = Encoded::new(json).unwrap();
+    apply(
+        state,
+        Change::Put {
+            key,
+            expect: Expect::Any,
+            object,
+        },
+    );
+}
+
+fn snapshot(state: &State) -> Snapshot {
+    Snapshot::new(Arc::new(state.clone()))
+}
+
+fn keys<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> Vec<Key> {
+    entries.map(|entry| entry.key.clone()).collect()
+}
+
+fn change_something(state: &mut State, random: &mut StdRng) {
+    let namespace = ["a", "ab", "b"][random.random_range(0..3)];
+    let key = Pod::row().key(namespace, &format!("p{}", random.random_range(0..150)));
+    if random.random_bool(0.25) {
+        return apply(
+            state,
+            Change::Delete {
+                key,
+                expect: Expect::Any,
+            },
+        );
+    }
+    let labels: Vec<String> = ["x", "y", "z"]
+        .iter()
+        .map(|label| (label, random.random_range(0..4)))
+        .filter(|(_, value)| *value < 3)
+        .map(|(label, value)| format!(r#""{label}":"{value}""#))
+        .collect();
+    // The last one cannot be decoded.
+    let hostname = [r#""h0""#, r#""h1""#, r#""h10""#, "null", "[]"][random.random_range(0..5)];
+    put(state, key, &labels.join(","), hostname);
+}
+
+fn compare(snapshot: &Snapshot) {
+    let has = |entry: &Arc<Entry>, term: &str| BY_HOSTNAME.terms(entry) == [term];
+    let all = Pod::row().prefix(None);
+    for namespace in [None, Some("a"), Some("c")] {
+        let range = Pod::row().prefix(namespace);
+        for term in ["h0", "h1", "h"] {
+            let scanned = keys(snapshot.list(&range).filter(|entry| has(entry, term)));
+            assert_eq!(
+                keys(snapshot.lookup(&BY_HOSTNAME, namespace, term)),
+                scanned
+            );
+            let terms = |entry: &Arc<Entry>| BY_HOSTNAME.terms(entry);
+            assert_eq!(
+                keys(snapshot.search(&range, "hostname", &terms, term)),
+                scanned
+            );
+        }
+        let range = range.from_start(Pod::row().key("a", "p3"));
+        for text in [
+            "",
+            "x=0",
+            "x=0,y=1,z=2",
+            "x in (0,2,9),y in (1,2),z!=0",
+            "x",
+            "!x,y=0",
+            "x=0,x=1",
+        ] {
+            let selector = Selector::parse(text).unwrap();
+            let scanned = snapshot
+                .list(&range)
+                .filter(|entry| selector.matches(&entry.meta.labels));
+            assert_eq!(
+                keys(snapshot.select(&range, &selector)),
+                keys(scanned),
+                "{text}"
+            );
+        }
+    }
+    let with = |term| snapshot.list(&all).filter(move |entry| has(entry, term));
+    assert_eq!(
+        keys(snapshot.lookup_range(&BY_HOSTNAME, "h0".."h10")),
+        keys(with("h0").chain(with("h1")))
+    );
+    let bytes: usize = snapshot.list(&all).map(|entry| entry.json.len()).sum();
+    assert_eq!(snapshot.view::<Bytes>().0, bytes);
+}
+
+#[test]
+fn an_index_is_exact_for_every_snapshot_in_any_order() {
+    for seed in 0..6 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let mut state = State::default();
+        let mut history = Vec::new();
+        for round in 0..25 {
+            for _ in 0..[1, 3, 120][random.random_range(0..3)] {
+                change_something(&mut state, random);
+            }
+            history.push(state.clone());
+            compare(&snapshot(&history[random.random_range(0..history.len())]));
+            if round % 7 == 0 {
+                snapshot(&state).maintain_views(random.random_range(0..2));
+            }
+            compare(&snapshot(&state));
+        }
+    }
+}
+
+#[test]
+fn a_change_and_a_lookup_read_as_much_beside_many_objects_as_beside_few() {
+    let selector = Selector::parse("all=yes,app=web").unwrap();
+    let work = |unrelated: usize| {
+        let mut state = State::default();
+        for n in 0..unrelated {
+            put(
+                &mut state,
+                Pod::row().key("a", &format!("p{n}")),
+                r#""all":"yes""#,
+                "null",
+            );
+        }
+        let found = |state: &State| {
+            snapshot(state)
+                .select(&Pod::row().prefix(Some("a")), &selector)
+                .count()
+        };
+        assert_eq!(found(&state), 0);
+        put(
+            &mut state,
+            Pod::row().key("a", "p5x"),
+            r#""all":"yes","app":"web""#,
+            "null",
+        );
+        let before = visits();
+        assert_eq!(found(&state), 1);
+        visits() - before
+    };
+    assert_eq!(work(10), work(3000));
+}
+
+#[test]
+fn a_view_that_nobody_reads_keeps_no_old_object_and_is_dropped() {
+    let mut state = State::default();
+    let key = Pod::row().key("a", "p");
+    put(&mut state, key.clone(), "", "null");
+    snapshot(&state).view::<Bytes>();
+    let old = Arc::downgrade(state.get(&key).unwrap());
+    put(&mut state, key, "", r#""new""#);
+    snapshot(&state).maintain_views(1);
+    assert!(old.upgrade().is_none());
+    assert!(!state.views.is_empty());
+    snapshot(&state).maintain_views(1);
+    assert!(state.views.is_empty());
+}

@@ -1,0 +1,179 @@
+//! Views: values derived from all objects of one kind, such as an index or a sum, and updated incrementally.
+//!
+//! A view is brought up to date when it is read, from the structural difference between two persistent maps. So it is exact for
+//! the snapshot that is asked, it costs nothing where nobody reads it, and no object is decoded while Raft applies an entry.
+//! See ADR 38.
+
+use std::any::{Any, TypeId};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use caravel_api::{Kind, Revision};
+use imbl::ordmap::DiffItem;
+use parking_lot::{Mutex, RwLock};
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use crate::entry::{Entry, Objects};
+use crate::visits;
+
+/// An update of up to this many objects runs in place, even on an async worker.
+const SMALL_UPDATE: u64 = 256;
+/// How long an async worker waits for another thread's update before it hands its tasks over.
+const SHORT_WAIT: Duration = Duration::from_millis(1);
+
+/// An aggregate over all objects of a kind. It is cloned for each snapshot, so its collections should be `imbl`'s.
+///
+/// `remove` must undo `add`, and the result must not depend on the order of the calls.
+pub trait View: Clone + Default + Send + Sync + 'static {
+    type Kind: Kind;
+
+    fn add(&mut self, entry: &Arc<Entry>);
+
+    fn remove(&mut self, entry: &Arc<Entry>);
+
+    fn replace(&mut self, old: &Arc<Entry>, new: &Arc<Entry>) {
+        self.remove(old);
+        self.add(new);
+    }
+}
+
+/// Identifies a view among those of its kind.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) enum Id {
+    Type(TypeId),
+    /// The address of a `static`.
+    Static(usize),
+    Named(Arc<str>),
+    Labels,
+}
+
+pub(crate) type Value = Arc<dyn Any + Send + Sync>;
+/// Turns the value for the first objects, if there is one, into that for the second.
+pub(crate) type Update = Box<dyn Fn(Option<Value>, &Objects, &Objects) -> Value + Send + Sync>;
+
+/// The [`Update`] that calls `change` with the old and the new entry of each key that differs.
+pub(crate) fn update<V: Clone + Default + Send + Sync + 'static>(
+    change: impl Fn(&mut V, Option<&Arc<Entry>>, Option<&Arc<Entry>>) + Send + Sync + 'static,
+) -> Update {
+    Box::new(move |value, from, to| {
+        let known = value.and_then(|value| value.downcast::<V>().ok());
+        let mut value = known.unwrap_or_default();
+        for difference in from.diff(to) {
+            visits::count();
+            let (old, new) = match difference {
+                DiffItem::Add(_, new) => (None, Some(new)),
+                DiffItem::Update { old, new } => (Some(old.1), Some(new.1)),
+                DiffItem::Remove(_, old) => (Some(old), None),
+            };
+            change(Arc::make_mut(&mut value), old, new);
+        }
+        value
+    })
+}
+
+#[derive(Clone, Default)]
+struct Version {
+    objects: Objects,
+    revision: Revision,
+    value: Option<Value>,
+}
+
+/// One view, at the newest revision at which it was read.
+pub(crate) struct Slot {
+    update: Update,
+    newest: Mutex<Version>,
+    /// Calls of [`Views::maintain`] since the last read.
+    idle: AtomicU32,
+}
+
+impl Slot {
+    pub fn read(&self, objects: &Objects, revision: Revision) -> Value {
+        self.idle.store(0, Ordering::Relaxed);
+        if let Some(mut newest) = self.newest.try_lock_for(SHORT_WAIT) {
+            let objects_at_most = (objects.len() + newest.objects.len()) as u64;
+            let changes_at_most = objects_at_most.min(revision.0.abs_diff(newest.revision.0));
+            if changes_at_most <= SMALL_UPDATE || newest.objects.ptr_eq(objects) {
+                return self.advance(&mut newest, objects, revision);
+            }
+        }
+        leave_async_worker(|| self.advance(&mut self.newest.lock(), objects, revision))
+    }
+
+    fn advance(&self, newest: &mut Version, objects: &Objects, revision: Revision) -> Value {
+        if revision < newest.revision {
+            return (self.update)(newest.value.clone(), &newest.objects, objects);
+        }
+        // Taken out, so that a panic leaves an empty view and not a half-updated one.
+        let from = std::mem::take(newest);
+        let value = match from.value {
+            Some(value) if from.objects.ptr_eq(objects) => value,
+            value => (self.update)(value, &from.objects, objects),
+        };
+        *newest = Version {
+            objects: objects.clone(),
+            revision,
+            value: Some(value.clone()),
+        };
+        value
+    }
+}
+
+fn leave_async_worker<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
+/// A kind's key prefix, and one of its views.
+pub(crate) type Name = (Arc<str>, Id);
+
+/// Every view that was read lately. Shared by all states of one store.
+#[derive(Default)]
+pub(crate) struct Views(RwLock<HashMap<Name, Arc<Slot>>>);
+
+impl Views {
+    pub fn slot(&self, name: &Name, update: impl FnOnce() -> Update) -> Arc<Slot> {
+        if let Some(slot) = self.0.read().get(name) {
+            return slot.clone();
+        }
+        let new = || {
+            Arc::new(Slot {
+                update: update(),
+                newest: Mutex::default(),
+                idle: AtomicU32::new(0),
+            })
+        };
+        let mut slots = self.0.write();
+        slots.entry(name.clone()).or_insert_with(new).clone()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.read().is_empty()
+    }
+
+    /// Updates every view, since one that lags keeps old objects in memory. Drops those of kinds without objects, and those that
+    /// were not read during `idle_limit` calls.
+    pub fn maintain(
+        &self,
+        revision: Revision,
+        objects_of: impl Fn(&str) -> Option<Objects>,
+        idle_limit: u32,
+    ) {
+        let slots = self.0.read().clone();
+        for (name, slot) in slots {
+            let in_use = slot.idle.fetch_add(1, Ordering::Relaxed) < idle_limit;
+            match objects_of(&name.0).filter(|objects| in_use && !objects.is_empty()) {
+                Some(objects) => {
+                    let mut newest = slot.newest.lock();
+                    if newest.revision < revision {
+                        slot.advance(&mut newest, &objects, revision);
+                    }
+                }
+                None => drop(self.0.write().remove(&name)),
+            }
+        }
+    }
+}
