@@ -44,7 +44,7 @@ pub struct Note {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Errand {
+pub enum Operation {
     /// Deletes what they hold in a namespace; refused while anything remains.
     Empty { namespace: String },
     /// Takes an owner off its dependents there; refused unless all were reached.
@@ -84,7 +84,7 @@ pub enum Action {
     /// An empty patch, which stores the object in its kind's current storage version.
     Rewrite { row: RowRef, name: ObjectName },
     /// Work on the objects of extension servers, which no snapshot shows.
-    Extensions(Errand),
+    Extensions(Operation),
     /// Takes finalizers out of a namespace's spec (`namespaces/<name>/finalize`).
     Finalize { namespace: String, object: Value },
     /// `uid`: only the pod that was looked at.
@@ -263,13 +263,13 @@ impl fmt::Display for Action {
                     None => Ok(()),
                 }
             }
-            Action::Extensions(Errand::Empty { namespace }) => {
+            Action::Extensions(Operation::Empty { namespace }) => {
                 write!(f, "empty extensions of {namespace}")
             }
-            Action::Extensions(Errand::Orphan { owner }) => {
+            Action::Extensions(Operation::Orphan { owner }) => {
                 write!(f, "orphan extensions of {owner}")
             }
-            Action::Extensions(Errand::Collect) => write!(f, "collect extensions"),
+            Action::Extensions(Operation::Collect) => write!(f, "collect extensions"),
             Action::Approve { name, .. } => write!(f, "approve {name}"),
             Action::Rewrite { row, name } => write!(f, "rewrite {} {name}", row.singular),
             Action::Finalize { namespace, .. } => write!(f, "finalize namespace {namespace}"),

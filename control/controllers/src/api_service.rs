@@ -14,9 +14,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec};
 
 use crate::action::{Action, Deletion, Plan, name_of};
-use crate::row::{Changed, Row, Situation, on};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "autoregister",
     identity: "system:apiserver",
     workers: 1,
@@ -39,11 +39,11 @@ fn all(_: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     _: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let (catalog, answered, mut plan) = (
         cluster.catalog(),
-        &situation.settings.answered,
+        &context.settings.answered,
         Plan::nothing(),
     );
     let existing: Vec<_> = cluster.all::<APIService>(None).collect::<Result<_, _>>()?;
@@ -79,14 +79,14 @@ fn reconcile(
         let name = format!("{version}.{group}");
         if !existing.is_empty()
             && answered.contains(&(group, version))
-            && situation
+            && context
                 .last
                 .waited
                 .get(&name)
                 .is_none_or(|waited| *waited < PAUSE)
         {
             plan.waits.insert(name);
-            plan.again(time::after(situation.now, 5));
+            plan.again(time::after(context.now, 5));
             continue;
         }
         plan.push(Action::create(&APIService {

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::action::{Action, Batching, Note, Outcomes};
 use crate::events::EventRecord;
-use crate::hand::{Applied, Hand};
+use crate::executor::{Applied, Executor};
 
 /// Deletes, and updates of pods, that go together.
 const TOGETHER: usize = 32;
@@ -35,7 +35,7 @@ pub struct Done {
 }
 
 pub struct CarryOut<'a> {
-    pub hand: &'a dyn Hand,
+    pub executor: &'a dyn Executor,
     pub epoch: Epoch,
     pub identity: &'static str,
     pub events: &'a mpsc::Sender<EventRecord>,
@@ -103,14 +103,17 @@ impl CarryOut<'_> {
         };
         let create = matches!(action, Action::Create { .. });
         tracing::debug!(controller = self.identity, action = line, "carrying out");
-        let result = timeout(DEADLINE, self.hand.apply(self.epoch, self.identity, action))
-            .await
-            .unwrap_or_else(|_| {
-                Err(ApiError::timeout(
-                    "the write took too long; it may have been committed",
-                    0,
-                ))
-            });
+        let result = timeout(
+            DEADLINE,
+            self.executor.apply(self.epoch, self.identity, action),
+        )
+        .await
+        .unwrap_or_else(|_| {
+            Err(ApiError::timeout(
+                "the write took too long; it may have been committed",
+                0,
+            ))
+        });
         match result {
             Ok(applied) => {
                 if let Some(note) = note {
@@ -224,8 +227,8 @@ mod tests {
                     .collect(),
             ),
         ] {
-            let (store, hand) = cluster(&[] as &[&str]).await;
-            *hand.refuse.lock() = Some((
+            let (store, executor) = cluster(&[] as &[&str]).await;
+            *executor.refuse.lock() = Some((
                 refused.to_owned(),
                 ApiError::forbidden_because("", "", "", "quota"),
             ));
@@ -233,14 +236,14 @@ mod tests {
             let epoch = store.leadership().borrow().unwrap();
             let actions: Vec<Action> = (0..8).map(|at| create(&format!("m{at}"))).collect();
             let done = CarryOut {
-                hand: &*hand,
+                executor: &*executor,
                 epoch,
                 identity: "test",
                 events: &events,
             }
             .plan(actions)
             .await;
-            assert_eq!(hand.log.lock().len(), made, "{refused}");
+            assert_eq!(executor.log.lock().len(), made, "{refused}");
             assert_eq!(done.outcomes.refused.is_empty(), refused == "nothing");
             let mut heard: Vec<String> = std::iter::from_fn(|| records.try_recv().ok())
                 .map(|record| record.to_string().replace("forbidden: ", ""))
@@ -256,9 +259,9 @@ mod tests {
         use std::sync::Arc;
         use std::sync::atomic::{AtomicUsize, Ordering};
 
-        let (store, hand) = cluster(&[] as &[&str]).await;
+        let (store, executor) = cluster(&[] as &[&str]).await;
         let quota = ApiError::forbidden_because("", "", "", "quota");
-        *hand.refuse.lock() = Some(("create configmap a/m4".to_owned(), quota));
+        *executor.refuse.lock() = Some(("create configmap a/m4".to_owned(), quota));
         let built = Arc::new(AtomicUsize::new(0));
         let actions = (0..500).map(|at| {
             let built = built.clone();
@@ -268,7 +271,7 @@ mod tests {
             })
         });
         let carry_out = CarryOut {
-            hand: &*hand,
+            executor: &*executor,
             epoch: store.leadership().borrow().unwrap(),
             identity: "test",
             events: &mpsc::channel(64).0,

@@ -10,9 +10,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, Namespace};
 
 use crate::action::{Action, Deletion, Plan};
-use crate::row::{Row, Situation, on};
+use crate::controller::{Controller, ReconcileContext, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "event-expiry",
     // Exempt from webhooks and policies, which could otherwise keep Events for ever.
     identity: "system:apiserver",
@@ -28,9 +28,9 @@ const PERIOD: i64 = 60;
 fn reconcile(
     cluster: &Snapshot,
     _: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let before = time::after(situation.now, -situation.settings.event_ttl_seconds);
+    let before = time::after(context.now, -context.settings.event_ttl_seconds);
     let expired = |entry: &&Arc<Entry>| {
         entry.meta.created.is_none_or(|created| created <= before)
             && last_seen(entry).is_none_or(|seen| seen <= before)
@@ -51,7 +51,7 @@ fn reconcile(
         });
     let mut plan = Plan::of(expired.collect());
     plan.again(time::after(
-        situation.now,
+        context.now,
         if plan.actions.len() == BATCH {
             1
         } else {

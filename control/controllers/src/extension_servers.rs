@@ -5,10 +5,10 @@ use caravel_registry::aggregation::{group_version, service};
 use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
-use crate::action::{Action, Errand, Plan};
-use crate::row::{Row, Situation, on};
+use crate::action::{Action, Operation, Plan};
+use crate::controller::{Controller, ReconcileContext, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "extension-garbage",
     identity: "generic-garbage-collector",
     workers: 1,
@@ -19,13 +19,13 @@ pub const CONTROLLER: Row = Row {
 const SWEEP_SECONDS: i64 = 15;
 
 /// The errand, if the cluster has an extension server that may hold objects. Those of the metrics APIs hold none.
-pub(crate) fn errand(
+pub(crate) fn operation(
     cluster: &Snapshot,
-    situation: &Situation<'_>,
-    errand: Errand,
+    context: &ReconcileContext<'_>,
+    operation: Operation,
 ) -> Option<Action> {
     let is_metrics = |group: &str| {
-        situation
+        context
             .settings
             .answered
             .iter()
@@ -33,18 +33,18 @@ pub(crate) fn errand(
     };
     let mut all = cluster.all::<APIService>(None).flatten();
     all.any(|api| service(&api).is_some() && !is_metrics(group_version(&api).0))
-        .then_some(Action::Extensions(errand))
+        .then_some(Action::Extensions(operation))
 }
 
 fn reconcile(
     cluster: &Snapshot,
     _: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
-    if let Some(sweep) = errand(cluster, situation, Errand::Collect) {
+    if let Some(sweep) = operation(cluster, context, Operation::Collect) {
         plan.push(sweep);
-        plan.again(time::after(situation.now, SWEEP_SECONDS));
+        plan.again(time::after(context.now, SWEEP_SECONDS));
     }
     Ok(plan)
 }

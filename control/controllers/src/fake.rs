@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 use crate::action::{Action, Deletion, Propagation};
-use crate::hand::{Applied, Hand};
+use crate::executor::{Applied, Executor};
 
-pub struct FakeHand {
+pub struct FakeExecutor {
     store: Store,
     /// Every action's line, in order.
     pub log: Mutex<Vec<String>>,
@@ -21,9 +21,9 @@ pub struct FakeHand {
     pub refuse: Mutex<Option<(String, ApiError)>>,
 }
 
-impl FakeHand {
+impl FakeExecutor {
     pub fn new(store: Store) -> Self {
-        FakeHand {
+        FakeExecutor {
             store,
             log: Mutex::new(Vec::new()),
             refuse: Mutex::new(None),
@@ -208,7 +208,7 @@ fn is_free(object: &Value) -> bool {
 }
 
 #[async_trait]
-impl Hand for FakeHand {
+impl Executor for FakeExecutor {
     async fn apply(
         &self,
         epoch: Epoch,

@@ -12,9 +12,9 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use crate::action::{Action, Plan, name_of};
-use crate::row::{Changed, Row, Situation, on};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "priority-and-fairness-config",
     identity: "system:apiserver",
     workers: 1,
@@ -34,7 +34,7 @@ fn all(_: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     _: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut actions = Vec::new();
     for default in LEVELS.iter() {
@@ -49,7 +49,7 @@ fn reconcile(
     }
     if actions.is_empty() {
         for schema in cluster.all::<FlowSchema>(None) {
-            actions.extend(dangling(cluster, &*schema?, situation.now));
+            actions.extend(dangling(cluster, &*schema?, context.now));
         }
     }
     Ok(Plan::of(actions))

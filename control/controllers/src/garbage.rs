@@ -12,13 +12,13 @@ use caravel_store::{Entry, Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Event, ObjectReference, Pod};
 use serde_json::Value;
 
-use crate::action::{Action, Batching, Deletion, Errand, Plan, Propagation};
+use crate::action::{Action, Batching, Deletion, Operation, Plan, Propagation};
+use crate::controller::{Changed, Controller, ReconcileContext, on_any};
 use crate::events::EventRecord;
 use crate::extension_servers;
 use crate::ownership::OwnerId;
-use crate::row::{Changed, Row, Situation, on_any};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "garbage",
     identity: "generic-garbage-collector",
     workers: 8,
@@ -77,7 +77,7 @@ fn holds(entry: &Entry, finalizer: &str) -> bool {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
     match cluster.by_uid(&key.name) {
@@ -85,11 +85,11 @@ fn reconcile(
             // Its namespace is not known any more; each dependent is judged by itself.
             collect_all(cluster, cluster.owned_by(&key.name), &mut plan);
             if plan.actions.len() >= BATCH {
-                plan.again(time::after(situation.now, 1));
+                plan.again(time::after(context.now, 1));
             }
         }
         Some(entry) if entry.meta.is_terminating() && holds(&entry, ORPHAN) => {
-            let_go(cluster, &entry, situation, &mut plan)
+            let_go(cluster, &entry, context, &mut plan)
         }
         Some(entry) if entry.meta.is_terminating() && holds(&entry, FOREGROUND) => {
             wait_for_dependents(cluster, &entry, &mut plan)
@@ -222,7 +222,7 @@ fn collect(cluster: &Snapshot, entry: &Arc<Entry>, plan: &mut Plan) {
 }
 
 /// Takes the owner off each dependent, then lets the owner go: a refusal before that ends the plan.
-fn let_go(cluster: &Snapshot, owner: &Arc<Entry>, situation: &Situation<'_>, plan: &mut Plan) {
+fn let_go(cluster: &Snapshot, owner: &Arc<Entry>, context: &ReconcileContext<'_>, plan: &mut Plan) {
     let uid = owner.meta.uid.as_str();
     let dependents = OwnerId::of(&owner.meta).dependents(cluster).take(BATCH);
     plan.actions.extend(dependents.filter_map(|dependent| {
@@ -232,16 +232,16 @@ fn let_go(cluster: &Snapshot, owner: &Arc<Entry>, situation: &Situation<'_>, pla
         })
     }));
     if plan.actions.len() < BATCH {
-        let orphan = Errand::Orphan {
+        let orphan = Operation::Orphan {
             owner: owner.meta.uid.clone(),
         };
         plan.actions
-            .extend(extension_servers::errand(cluster, situation, orphan));
+            .extend(extension_servers::operation(cluster, context, orphan));
         plan.actions.extend(edit(cluster, owner, |metadata| {
             without_finalizer(metadata, ORPHAN)
         }));
     } else {
-        plan.again(time::after(situation.now, 1));
+        plan.again(time::after(context.now, 1));
     }
 }
 

@@ -2,7 +2,7 @@
 //! endpoints, service accounts, nodes, events; and asks for more or fewer pods ([`autoscaling`], a loop of its own).
 //!
 //! One loop runs every controller, only on the leader and under its epoch; each controller is a pure
-//! `reconcile(&Snapshot, key, situation) -> Plan` and a row in [`CONTROLLERS`]. Behaviour, messages and reasons are
+//! `reconcile(&Snapshot, key, context) -> Plan` and a row in [`CONTROLLERS`]. Behaviour, messages and reasons are
 //! those of upstream's kube-controller-manager.
 
 pub mod action;
@@ -11,16 +11,17 @@ pub mod autoscaling;
 pub mod batch;
 mod carry_out;
 pub mod certificates;
+pub mod controller;
 pub mod deferred;
 pub mod devices;
 pub mod event_expiry;
 pub mod events;
+pub mod executor;
 pub mod extension;
 pub mod extension_servers;
 pub mod fake;
 pub mod flow_control;
 pub mod garbage;
-pub mod hand;
 pub mod identity;
 pub mod namespace;
 pub mod network;
@@ -31,7 +32,6 @@ pub mod policy;
 mod property_tests;
 mod queue;
 pub mod recorder;
-pub mod row;
 pub mod settings;
 mod sightings;
 pub mod storage;
@@ -43,17 +43,17 @@ mod testing;
 mod wakes;
 pub mod workload;
 
-pub use action::{Action, Deletion, Errand, Note, Outcomes, Plan, Propagation};
+pub use action::{Action, Deletion, Note, Operation, Outcomes, Plan, Propagation};
+pub use controller::{Controller, ReconcileContext};
 pub use events::EventRecord;
-pub use hand::{Applied, Hand};
+pub use executor::{Applied, Executor};
 pub use identity::account_token::Signer;
 pub use network::kubernetes::{ApiService, Server};
-pub use row::{Row, Situation};
 pub use settings::Settings;
 pub use tasks::run;
 
 /// Every controller, in the order in which they start.
-pub static CONTROLLERS: &[Row] = &[
+pub static CONTROLLERS: &[Controller] = &[
     namespace::CONTROLLER,
     extension::names::CONTROLLER,
     extension::cleanup::CONTROLLER,

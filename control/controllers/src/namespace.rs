@@ -11,11 +11,11 @@ use caravel_store::{Entry, Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
-use crate::action::{Action, Deletion, Errand, Plan, Propagation};
+use crate::action::{Action, Deletion, Operation, Plan, Propagation};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
 use crate::extension_servers;
-use crate::row::{Changed, Row, Situation, itself, on, on_any};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "namespace",
     identity: "namespace-controller",
     workers: 2,
@@ -54,7 +54,7 @@ fn content_of_dying(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(namespace) = cluster.get::<Namespace>(key)? else {
         return Ok(Plan::nothing());
@@ -75,16 +75,16 @@ fn reconcile(
             content.push((row, entries));
         }
     }
-    let empty = Errand::Empty {
+    let empty = Operation::Empty {
         namespace: key.name.clone(),
     };
-    let extensions = extension_servers::errand(cluster, situation, empty);
-    let failure = situation
+    let extensions = extension_servers::operation(cluster, context, empty);
+    let failure = context
         .last
         .refusal("empty extensions")
         .filter(|_| extensions.is_some());
     let mut plan = Plan::nothing();
-    let conditions = conditions(&namespace, &content, failure, situation);
+    let conditions = conditions(&namespace, &content, failure, context);
     let known = namespace
         .status
         .as_ref()
@@ -147,7 +147,7 @@ fn conditions(
     namespace: &Namespace,
     content: &Content<'_>,
     failure: Option<&ApiError>,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Vec<NamespaceCondition> {
     let remaining: Vec<String> = content
         .iter()
@@ -250,7 +250,7 @@ fn conditions(
                 status: status.to_owned(),
                 reason: Some(reason.to_owned()),
                 message: Some(message),
-                last_transition_time: Some(since.unwrap_or_else(|| time::time(situation.now))),
+                last_transition_time: Some(since.unwrap_or_else(|| time::time(context.now))),
             }
         })
         .collect()

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::action::Action;
 use crate::events::{Correlator, EventRecord, Told};
-use crate::hand::Hand;
+use crate::executor::Executor;
 
 /// Records that wait to be written, in the channel and for each namespace; more are dropped.
 pub const WAITING: usize = 1024;
@@ -24,7 +24,7 @@ const NAMESPACES: usize = 64;
 /// Writes records until all senders are gone: one at a time in each namespace, so that a slow webhook delays no other.
 pub async fn record(
     store: Store,
-    hand: Arc<dyn Hand>,
+    executor: Arc<dyn Executor>,
     epoch: Epoch,
     mut records: mpsc::Receiver<EventRecord>,
 ) {
@@ -36,10 +36,10 @@ pub async fn record(
             Told::New(event) => Some(Action::create(&*event)),
             Told::Again { name, event } => Some(again(&store, &name, *event)),
         };
-        let hand = hand.clone();
+        let executor = executor.clone();
         async move {
             if let Some(action) = action
-                && let Err(error) = hand.apply(epoch, &record.component, action).await
+                && let Err(error) = executor.apply(epoch, &record.component, action).await
             {
                 tracing::debug!(%record, %error, "an event was not written");
             }
@@ -88,14 +88,14 @@ fn again(store: &Store, name: &ObjectName, event: Event) -> Action {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hand::Applied;
+    use crate::executor::Applied;
     use k8s_openapi::api::core::v1::ObjectReference;
 
     /// Never finishes a write of the component `stuck`, and reports the others.
     struct Stuck(mpsc::UnboundedSender<String>);
 
     #[async_trait::async_trait]
-    impl Hand for Stuck {
+    impl Executor for Stuck {
         async fn apply(
             &self,
             _: Epoch,

@@ -19,11 +19,11 @@ use tokio_util::sync::CancellationToken;
 use crate::CONTROLLERS;
 use crate::action::Outcomes;
 use crate::carry_out::CarryOut;
+use crate::controller::{Controller, ReconcileContext};
 use crate::events::EventRecord;
-use crate::hand::Hand;
+use crate::executor::Executor;
 use crate::queue::Queue;
 use crate::recorder;
-use crate::row::{Row, Situation};
 use crate::settings::Settings;
 use crate::sightings::Sightings;
 use crate::wakes::{Inbox, Wakes};
@@ -35,7 +35,7 @@ const LISTEN: Duration = Duration::from_secs(1);
 
 struct World {
     store: Store,
-    hand: Arc<dyn Hand>,
+    executor: Arc<dyn Executor>,
     settings: Settings,
     epoch: Epoch,
     since: Timestamp,
@@ -44,21 +44,26 @@ struct World {
 }
 
 /// Runs every controller while this replica leads, until `cancel`.
-pub async fn run(store: Store, hand: Arc<dyn Hand>, settings: Settings, cancel: CancellationToken) {
-    run_rows(CONTROLLERS, store, hand, settings, cancel).await;
-}
-
-/// As [`run`], with another list of controllers (the scheduler's, a test's).
-pub async fn run_rows(
-    rows: &'static [Row],
+pub async fn run(
     store: Store,
-    hand: Arc<dyn Hand>,
+    executor: Arc<dyn Executor>,
     settings: Settings,
     cancel: CancellationToken,
 ) {
-    for row in rows {
+    run_controllers(CONTROLLERS, store, executor, settings, cancel).await;
+}
+
+/// As [`run`], with another list of controllers (the scheduler's, a test's).
+pub async fn run_controllers(
+    controllers: &'static [Controller],
+    store: Store,
+    executor: Arc<dyn Executor>,
+    settings: Settings,
+    cancel: CancellationToken,
+) {
+    for controller in controllers {
         // Known on every server, and empty where it does not lead.
-        drop(settings.queues.of(row.name));
+        drop(settings.queues.of(controller.name));
     }
     let mut leadership = store.leadership();
     loop {
@@ -67,13 +72,13 @@ pub async fn run_rows(
         if let Some(epoch) = epoch {
             tracing::info!(
                 ?epoch,
-                controllers = rows.len(),
+                controllers = controllers.len(),
                 "this server leads: starting the controllers"
             );
             let (events, records) = mpsc::channel(recorder::WAITING);
             let world = Arc::new(World {
                 store: store.clone(),
-                hand: hand.clone(),
+                executor: executor.clone(),
                 settings: settings.clone(),
                 epoch,
                 since: time::now(),
@@ -82,14 +87,18 @@ pub async fn run_rows(
             });
             reign.spawn(recorder::record(
                 store.clone(),
-                hand.clone(),
+                executor.clone(),
                 epoch,
                 records,
             ));
             reign.spawn(listen(world.clone()));
             let mut wakes = Wakes::default();
-            for row in rows {
-                reign.spawn(control(row, world.clone(), wakes.subscribe(row)));
+            for controller in controllers {
+                reign.spawn(control(
+                    controller,
+                    world.clone(),
+                    wakes.subscribe(controller),
+                ));
             }
             reign.spawn(wakes.follow(store.clone()));
         }
@@ -150,17 +159,17 @@ struct Worked {
     took: Duration,
 }
 
-async fn control(row: &'static Row, world: Arc<World>, inbox: Arc<Inbox>) {
+async fn control(controller: &'static Controller, world: Arc<World>, inbox: Arc<Inbox>) {
     let mut queue = Queue::default();
-    let metric = world.settings.queues.of(row.name);
+    let metric = world.settings.queues.of(controller.name);
     let mut last: BTreeMap<ObjectName, Last> = BTreeMap::new();
     let mut workers: JoinSet<Worked> = JoinSet::new();
 
     loop {
         queue.wake(Instant::now());
-        while let Some(key) = queue.take(row.workers) {
+        while let Some(key) = queue.take(controller.workers) {
             let last = last.remove(&key).unwrap_or_default();
-            workers.spawn(work(row, world.clone(), key, last));
+            workers.spawn(work(controller, world.clone(), key, last));
         }
         queue.tell(&metric);
         let due = [queue.note_stalls(Instant::now()), queue.next_due()]
@@ -178,17 +187,22 @@ async fn control(row: &'static Row, world: Arc<World>, inbox: Arc<Inbox>) {
                     }
                     queue.done(&worked.key, worked.success, worked.again, Instant::now());
                 }
-                Err(error) => tracing::error!(controller = row.name, %error, "a worker ended badly"),
+                Err(error) => tracing::error!(controller = controller.name, %error, "a worker ended badly"),
             },
             () = sleep_until(due) => {}
         }
     }
 }
 
-async fn work(row: &'static Row, world: Arc<World>, key: ObjectName, mut last: Last) -> Worked {
+async fn work(
+    controller: &'static Controller,
+    world: Arc<World>,
+    key: ObjectName,
+    mut last: Last,
+) -> Worked {
     let began = Instant::now();
     let snapshot = world.store.snapshot();
-    let Some(plan) = decide(row, &world, &snapshot, &key, &last.outcomes(began)) else {
+    let Some(plan) = decide(controller, &world, &snapshot, &key, &last.outcomes(began)) else {
         return Worked {
             key,
             last,
@@ -204,18 +218,18 @@ async fn work(row: &'static Row, world: Arc<World>, key: ObjectName, mut last: L
     }
     let again = plan.again_at.map(instant);
     let carry_out = CarryOut {
-        hand: &*world.hand,
+        executor: &*world.executor,
         epoch: world.epoch,
-        identity: row.identity,
+        identity: controller.identity,
         events: &world.events,
     };
     let mut done = carry_out.plan(plan.actions).await;
     done.outcomes.tried = plan.tried;
     for (action, error) in &done.outcomes.refused {
         if error.is_conflict() {
-            tracing::debug!(controller = row.name, %key, action, %error, "decided on an old state");
+            tracing::debug!(controller = controller.name, %key, action, %error, "decided on an old state");
         } else {
-            tracing::warn!(controller = row.name, %key, action, %error, "refused");
+            tracing::warn!(controller = controller.name, %key, action, %error, "refused");
         }
     }
     if done.unknown {
@@ -238,7 +252,7 @@ async fn work(row: &'static Row, world: Arc<World>, key: ObjectName, mut last: L
 }
 
 fn decide(
-    row: &Row,
+    controller: &Controller,
     world: &World,
     snapshot: &Snapshot,
     key: &ObjectName,
@@ -246,7 +260,7 @@ fn decide(
 ) -> Option<crate::Plan> {
     let (at, now) = (Instant::now(), time::now());
     world.sightings.note(snapshot.revision(), at);
-    let situation = Situation {
+    let context = ReconcileContext {
         last,
         now,
         settings: &world.settings,
@@ -257,15 +271,15 @@ fn decide(
         },
     };
     match catch_unwind(AssertUnwindSafe(|| {
-        (row.reconcile)(snapshot, key, &situation)
+        (controller.reconcile)(snapshot, key, &context)
     })) {
         Ok(Ok(plan)) => Some(plan),
         Ok(Err(error)) => {
-            tracing::error!(controller = row.name, %key, %error, "cannot decide");
+            tracing::error!(controller = controller.name, %key, %error, "cannot decide");
             None
         }
         Err(_) => {
-            tracing::error!(controller = row.name, %key, "the decision panicked; this is a bug");
+            tracing::error!(controller = controller.name, %key, "the decision panicked; this is a bug");
             None
         }
     }
@@ -286,9 +300,9 @@ mod tests {
     use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Event, Namespace, Pod, PodCondition};
     use tokio_util::sync::CancellationToken;
 
-    use crate::fake::FakeHand;
+    use crate::fake::FakeExecutor;
     use crate::testing::{cluster, eventually};
-    use crate::{Action, Hand, Settings};
+    use crate::{Action, Executor, Settings};
 
     const OBJECTS: &str = "
 {apiVersion: v1, kind: Namespace, metadata: {name: a, uid: n}, spec: {finalizers: [kubernetes]}, status: {phase: Active}}
@@ -309,7 +323,7 @@ spec:
 ";
 
     /// Runs every pod at once, and ends those that are deleted.
-    async fn make_believe_node(store: Store, hand: Arc<FakeHand>) {
+    async fn make_believe_node(store: Store, executor: Arc<FakeExecutor>) {
         let mut revisions = store.revisions();
         let epoch = store.leadership().borrow().expect("a memory store leads");
         loop {
@@ -333,7 +347,9 @@ spec:
                     ..PodCondition::default()
                 };
                 status.conditions = Some(vec![ready]);
-                let _ = hand.apply(epoch, "n1", Action::update_status(&pod)).await;
+                let _ = executor
+                    .apply(epoch, "n1", Action::update_status(&pod))
+                    .await;
             }
             if revisions.changed().await.is_err() {
                 return;
@@ -367,7 +383,7 @@ spec:
 
     #[tokio::test]
     async fn a_deployment_lives_rolls_and_goes_with_its_namespace() {
-        let (store, hand) = cluster(&[OBJECTS]).await;
+        let (store, executor) = cluster(&[OBJECTS]).await;
         let cancel = CancellationToken::new();
         let settings = Settings {
             root_ca: "CA".to_owned(),
@@ -375,11 +391,11 @@ spec:
         };
         let controllers = tokio::spawn(super::run(
             store.clone(),
-            hand.clone(),
+            executor.clone(),
             settings,
             cancel.clone(),
         ));
-        let node = tokio::spawn(make_believe_node(store.clone(), hand.clone()));
+        let node = tokio::spawn(make_believe_node(store.clone(), executor.clone()));
         let epoch = store.leadership().borrow().unwrap();
 
         eventually(&store, "three pods run", |snapshot| {
@@ -427,7 +443,8 @@ spec:
         let mut new = (*deployment(&store.snapshot())).clone();
         new.spec.template.spec.as_mut().unwrap().containers[0].image = Some("v2".to_owned());
         new.metadata.resource_version = None;
-        hand.apply(epoch, "test", Action::update(&new))
+        executor
+            .apply(epoch, "test", Action::update(&new))
             .await
             .unwrap();
         eventually(&store, "the new image is rolled out", |snapshot| {
@@ -449,7 +466,8 @@ spec:
             .get::<Namespace>(&ObjectName::cluster("a"))
             .unwrap()
             .unwrap();
-        hand.apply(epoch, "test", Action::delete(&*namespace))
+        executor
+            .apply(epoch, "test", Action::delete(&*namespace))
             .await
             .unwrap();
         eventually(
@@ -467,15 +485,15 @@ spec:
     }
     #[tokio::test]
     async fn a_refused_pod_is_told_of_and_tried_again() {
-        let (store, hand) = cluster(&[OBJECTS]).await;
-        *hand.refuse.lock() = Some((
+        let (store, executor) = cluster(&[OBJECTS]).await;
+        *executor.refuse.lock() = Some((
             "create pod".to_owned(),
             caravel_api::ApiError::forbidden_because("", "pods", "", "exceeded quota"),
         ));
         let cancel = CancellationToken::new();
         let controllers = tokio::spawn(super::run(
             store.clone(),
-            hand.clone(),
+            executor.clone(),
             Settings::default(),
             cancel.clone(),
         ));
@@ -506,7 +524,7 @@ spec:
             messages.contains(&"Error creating: pods is forbidden: exceeded quota".to_owned())
         })
         .await;
-        *hand.refuse.lock() = None;
+        *executor.refuse.lock() = None;
         eventually(
             &store,
             "the pods are made and the condition goes",

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use crate::deferred::BURST;
 use crate::testing::{cluster, decide, decide_deferred};
-use crate::{Action, CONTROLLERS, Hand, Outcomes, Row, Settings};
+use crate::{Action, CONTROLLERS, Controller, Executor, Outcomes, Settings};
 
-fn row(name: &str) -> &'static Row {
+fn row(name: &str) -> &'static Controller {
     CONTROLLERS.iter().find(|row| row.name == name).unwrap()
 }
 
@@ -83,7 +83,7 @@ async fn huge_counts_make_small_plans_of_deferred_creates() {
     ] {
         let mut objects = vec![workload(kind, "a", spec)];
         objects.extend(nodes.iter().filter(|_| kind == "DaemonSet").cloned());
-        let (store, hand) = cluster(&texts(&objects)).await;
+        let (store, executor) = cluster(&texts(&objects)).await;
         let plan = || {
             let (last, settings) = (Outcomes::default(), Settings::default());
             decide_deferred(
@@ -98,7 +98,10 @@ async fn huge_counts_make_small_plans_of_deferred_creates() {
         };
         if let [revision] = plan().as_slice() {
             let epoch = store.leadership().borrow().unwrap();
-            hand.apply(epoch, "test", revision.clone()).await.unwrap();
+            executor
+                .apply(epoch, "test", revision.clone())
+                .await
+                .unwrap();
         }
         let (deferred, built): (Vec<_>, Vec<_>) = plan()
             .into_iter()

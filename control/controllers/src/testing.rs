@@ -10,8 +10,8 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::action::{Action, Outcomes, Plan};
-use crate::fake::FakeHand;
-use crate::row::{Row, Situation};
+use crate::controller::{Controller, ReconcileContext};
+use crate::fake::FakeExecutor;
 use crate::settings::Settings;
 
 /// The time in all plans of tests.
@@ -21,19 +21,20 @@ pub fn now() -> Timestamp {
     NOW.parse().expect("a time")
 }
 
-pub async fn cluster(objects: &[impl AsRef<str>]) -> (Store, Arc<FakeHand>) {
+pub async fn cluster(objects: &[impl AsRef<str>]) -> (Store, Arc<FakeExecutor>) {
     let store = Store::memory().await.expect("memory opens");
-    let hand = Arc::new(FakeHand::new(store.clone()));
+    let executor = Arc::new(FakeExecutor::new(store.clone()));
     for text in objects {
         for json in
             caravel_yaml::documents_to_json(text.as_ref().as_bytes(), &|_| true).expect("YAML")
         {
-            hand.put(&serde_json::from_slice::<Value>(&json).expect("JSON"))
+            executor
+                .put(&serde_json::from_slice::<Value>(&json).expect("JSON"))
                 .await
                 .expect("a good object");
         }
     }
-    (store, hand)
+    (store, executor)
 }
 
 pub fn name(text: &str) -> ObjectName {
@@ -43,20 +44,20 @@ pub fn name(text: &str) -> ObjectName {
     )
 }
 
-pub fn decide(row: &Row, cluster: &Snapshot, key: &str, settings: &Settings) -> Plan {
-    decide_after(0, &Outcomes::default(), row, cluster, key, settings)
+pub fn decide(controller: &Controller, cluster: &Snapshot, key: &str, settings: &Settings) -> Plan {
+    decide_after(0, &Outcomes::default(), controller, cluster, key, settings)
 }
 
 /// As [`decide`], so many seconds after everything in the cluster was first seen.
 fn decide_after(
     seconds: i64,
     last: &Outcomes,
-    row: &Row,
+    controller: &Controller,
     cluster: &Snapshot,
     key: &str,
     settings: &Settings,
 ) -> Plan {
-    let mut plan = decide_deferred(seconds, last, row, cluster, key, settings);
+    let mut plan = decide_deferred(seconds, last, controller, cluster, key, settings);
     plan.actions = plan.actions.into_iter().map(Action::built).collect();
     plan
 }
@@ -65,15 +66,15 @@ fn decide_after(
 pub fn decide_deferred(
     seconds: i64,
     last: &Outcomes,
-    row: &Row,
+    controller: &Controller,
     cluster: &Snapshot,
     key: &str,
     settings: &Settings,
 ) -> Plan {
-    (row.reconcile)(
+    (controller.reconcile)(
         cluster,
         &name(key),
-        &Situation {
+        &ReconcileContext {
             last,
             now: now(),
             settings,
@@ -85,34 +86,47 @@ pub fn decide_deferred(
 }
 
 /// The plan for `key` in a cluster of these objects, as text.
-pub async fn plan(row: &Row, key: &str, objects: &[impl AsRef<str>]) -> String {
-    plan_after(0, row, key, objects).await
+pub async fn plan(controller: &Controller, key: &str, objects: &[impl AsRef<str>]) -> String {
+    plan_after(0, controller, key, objects).await
 }
 
 /// As [`plan`], so many seconds after the objects were first seen.
-pub async fn plan_after(seconds: i64, row: &Row, key: &str, objects: &[impl AsRef<str>]) -> String {
+pub async fn plan_after(
+    seconds: i64,
+    controller: &Controller,
+    key: &str,
+    objects: &[impl AsRef<str>],
+) -> String {
     let (store, _) = cluster(objects).await;
     let settings = Settings::default();
     let last = Outcomes::default();
-    decide_after(seconds, &last, row, &store.snapshot(), key, &settings).to_string()
+    decide_after(
+        seconds,
+        &last,
+        controller,
+        &store.snapshot(),
+        key,
+        &settings,
+    )
+    .to_string()
 }
 
 /// As [`plan`], so many seconds after the same was decided first, in the same cluster.
 pub async fn plan_waited(
     seconds: u64,
-    row: &Row,
+    controller: &Controller,
     key: &str,
     objects: &[impl AsRef<str>],
 ) -> String {
     let (store, _) = cluster(objects).await;
     let (snapshot, settings) = (store.snapshot(), Settings::default());
-    let first = decide(row, &snapshot, key, &settings);
+    let first = decide(controller, &snapshot, key, &settings);
     let waited = Duration::from_secs(seconds);
     let last = Outcomes {
         waited: first.waits.into_iter().map(|what| (what, waited)).collect(),
         ..Outcomes::default()
     };
-    decide_after(0, &last, row, &snapshot, key, &settings).to_string()
+    decide_after(0, &last, controller, &snapshot, key, &settings).to_string()
 }
 
 /// Polls until `holds`, with a deadline.

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
 
-use crate::row::{Changed, Row, Wake};
+use crate::controller::{Changed, Controller, Wake};
 
 /// Before a watch that was refused is asked for again.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
@@ -35,9 +35,9 @@ impl Inbox {
 pub(crate) struct Wakes(HashMap<String, Vec<(&'static Wake, Arc<Inbox>)>>);
 
 impl Wakes {
-    pub fn subscribe(&mut self, row: &'static Row) -> Arc<Inbox> {
+    pub fn subscribe(&mut self, controller: &'static Controller) -> Arc<Inbox> {
         let inbox = Arc::<Inbox>::default();
-        for wake in row.wakes {
+        for wake in controller.wakes {
             let prefix = (wake.kind)().map(|kind| kind.prefix(None).start.as_str().to_owned());
             self.0
                 .entry(prefix.unwrap_or_default())

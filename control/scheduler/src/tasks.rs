@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::Kind;
-use caravel_controllers::{Hand, recorder};
+use caravel_controllers::{Executor, recorder};
 use caravel_store::{EventKind, Gone, Store, Watch, WatchError, WatchItem};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
@@ -31,7 +31,7 @@ const WATCH_AGAIN: Duration = Duration::from_millis(200);
 /// Schedules while this replica leads, until `cancel`.
 pub async fn run(
     store: Store,
-    hand: Arc<dyn Hand>,
+    executor: Arc<dyn Executor>,
     config: Arc<Config>,
     cancel: CancellationToken,
 ) {
@@ -43,13 +43,13 @@ pub async fn run(
             let (events, records) = mpsc::channel(recorder::WAITING);
             reign.spawn(recorder::record(
                 store.clone(),
-                Arc::new(AsScheduler(hand.clone())),
+                Arc::new(AsScheduler(executor.clone())),
                 epoch,
                 records,
             ));
             reign.spawn(schedule(World {
                 store: store.clone(),
-                hand: hand.clone(),
+                executor: executor.clone(),
                 config: config.clone(),
                 epoch,
                 events,

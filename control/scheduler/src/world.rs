@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use caravel_api::{ApiError, Kind, NodeName, Revision, time};
 use caravel_controllers::action::name_of;
-use caravel_controllers::{Action, Applied, Deletion, EventRecord, Hand};
+use caravel_controllers::{Action, Applied, Deletion, EventRecord, Executor};
 use caravel_store::{Epoch, Store};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
@@ -25,10 +25,10 @@ const WRITE_DEADLINE: Duration = Duration::from_secs(65);
 const POLL: Duration = Duration::from_millis(50);
 
 /// Events name their profile, but every profile writes as the scheduler.
-pub struct AsScheduler(pub Arc<dyn Hand>);
+pub struct AsScheduler(pub Arc<dyn Executor>);
 
 #[async_trait]
-impl Hand for AsScheduler {
+impl Executor for AsScheduler {
     async fn apply(&self, epoch: Epoch, _: &str, action: Action) -> Result<Applied, ApiError> {
         self.0.apply(epoch, SCHEDULER, action).await
     }
@@ -37,7 +37,7 @@ impl Hand for AsScheduler {
 #[derive(Clone)]
 pub struct World {
     pub store: Store,
-    pub hand: Arc<dyn Hand>,
+    pub executor: Arc<dyn Executor>,
     pub config: Arc<Config>,
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
@@ -206,7 +206,7 @@ impl World {
     async fn apply(&self, action: Action) -> Result<Applied, ApiError> {
         match timeout(
             WRITE_DEADLINE,
-            self.hand.apply(self.epoch, SCHEDULER, action),
+            self.executor.apply(self.epoch, SCHEDULER, action),
         )
         .await
         {

@@ -10,7 +10,7 @@ use caravel_adapter::{Adapter, PodSeries, Prometheus, Rules, Source};
 use caravel_api::{Kind, Revision};
 use caravel_apiserver::{AnsweredApi, endpoint};
 use caravel_controllers::autoscaling::Timelines;
-use caravel_controllers::{Hand, recorder};
+use caravel_controllers::{Executor, recorder};
 use caravel_exporter::warnings::Warning;
 use caravel_gather::{Gatherer, Node, Progress, Reading};
 use caravel_metrics_api::{CustomMetrics, ExternalMetrics, ResourceMetrics};
@@ -90,7 +90,7 @@ impl Gathering {
     /// Gathers whenever this server leads, until `stop`. `tls` is how nodes are spoken to.
     pub(crate) async fn follow(
         self,
-        hand: Arc<dyn Hand>,
+        executor: Arc<dyn Executor>,
         tls: Arc<rustls::ClientConfig>,
         stop: CancellationToken,
     ) {
@@ -115,7 +115,7 @@ impl Gathering {
                 term.cancel();
             };
             let (events, records) = tokio::sync::mpsc::channel(recorder::WAITING);
-            let recorded = recorder::record(self.store.clone(), hand.clone(), leading, records);
+            let recorded = recorder::record(self.store.clone(), executor.clone(), leading, records);
             let mut monitoring = Monitoring::new(&self.store, &self.adapter, events);
             // Before the first round: a node forgets the values of pages that it is not asked to read.
             term.run_until_cancelled(monitoring.refresh()).await;

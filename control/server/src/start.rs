@@ -8,8 +8,8 @@ use crate::authority;
 use crate::bootstrap;
 use crate::cluster::ClusterService;
 use crate::config::ServerConfig;
+use crate::executor::ApiExecutor;
 use crate::gathering::{self, Gathering};
-use crate::hand::ApiHand;
 use crate::join::JoinService;
 use crate::join::issuer::ClusterIssuer;
 use crate::kubeconfig;
@@ -106,12 +106,12 @@ async fn serve(
     settings.queues.register(&registry)?;
     // Nothing below fails: what runs ends in its own order.
     let mut running = Running::new(shutdown.child_token());
-    let hand = Arc::new(ApiHand { api: api.clone() });
-    running.controllers(store.clone(), hand.clone(), settings, &authority);
-    running.scheduler(store.clone(), hand.clone(), config);
+    let executor = Arc::new(ApiExecutor { api: api.clone() });
+    running.controllers(store.clone(), executor.clone(), settings, &authority);
+    running.scheduler(store.clone(), executor.clone(), config);
     running.autoscaler(
         store.clone(),
-        hand.clone(),
+        executor.clone(),
         config.autoscaler.clone(),
         gathering.timelines(),
     );
@@ -126,7 +126,7 @@ async fn serve(
         config: config.clone(),
     };
     running.ca(follower.run());
-    running.gathering(gathering, hand, nodes);
+    running.gathering(gathering, executor, nodes);
     running.contact(store.clone(), config);
     running.quorum(store, quorum.transport());
     running.rotation(quorum.membership.clone());

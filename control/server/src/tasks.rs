@@ -2,8 +2,8 @@
 
 use crate::backups;
 use crate::config::ServerConfig;
+use crate::executor::ApiExecutor;
 use crate::gathering::Gathering;
-use crate::hand::ApiHand;
 use crate::kubeconfig::{self, Written};
 use crate::level;
 use crate::quorum::Quorum;
@@ -55,7 +55,7 @@ impl Running {
     pub(crate) fn controllers(
         &mut self,
         store: Store,
-        hand: Arc<ApiHand>,
+        executor: Arc<ApiExecutor>,
         mut settings: Settings,
         authority: &Authority,
     ) {
@@ -63,9 +63,9 @@ impl Running {
         self.tasks.spawn(async move {
             loop {
                 settings.root_ca = cas.borrow_and_update().cluster.bundle();
-                let (store, hand) = (store.clone(), hand.clone());
+                let (store, executor) = (store.clone(), executor.clone());
                 tokio::select! {
-                    () = caravel_controllers::run(store, hand, settings.clone(), stop.clone()) => break,
+                    () = caravel_controllers::run(store, executor, settings.clone(), stop.clone()) => break,
                     Ok(()) = cas.changed() => {}
                 }
             }
@@ -77,21 +77,27 @@ impl Running {
     pub(crate) fn autoscaler(
         &mut self,
         store: Store,
-        hand: Arc<ApiHand>,
+        executor: Arc<ApiExecutor>,
         tuning: Tuning,
         timelines: Arc<autoscaling::Timelines>,
     ) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            autoscaling::tasks::run(store, hand.clone(), hand, tuning, timelines, stop).await;
+            autoscaling::tasks::run(store, executor.clone(), executor, tuning, timelines, stop)
+                .await;
             Ok("autoscaler")
         });
     }
 
-    pub(crate) fn scheduler(&mut self, store: Store, hand: Arc<ApiHand>, config: &ServerConfig) {
+    pub(crate) fn scheduler(
+        &mut self,
+        store: Store,
+        executor: Arc<ApiExecutor>,
+        config: &ServerConfig,
+    ) {
         let (stop, config) = (self.stop.clone(), config.scheduler.clone());
         self.tasks.spawn(async move {
-            caravel_scheduler::run(store, hand, config, stop).await;
+            caravel_scheduler::run(store, executor, config, stop).await;
             Ok("scheduler")
         });
     }
@@ -170,12 +176,12 @@ impl Running {
     pub(crate) fn gathering(
         &mut self,
         gathering: Gathering,
-        hand: Arc<ApiHand>,
+        executor: Arc<ApiExecutor>,
         tls: Arc<rustls::ClientConfig>,
     ) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            gathering.follow(hand, tls, stop).await;
+            gathering.follow(executor, tls, stop).await;
             Ok("gathering of metrics")
         });
     }

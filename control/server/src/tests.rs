@@ -2,7 +2,7 @@
 //!
 //! The seed fixes the faults, not the order in which tasks run. `CARAVEL_SEEDS=100` plays more of them.
 mod cluster;
-mod faulty_hand;
+mod faulty_executor;
 mod nodes;
 mod workloads;
 
@@ -50,7 +50,7 @@ async fn play(seed: u64) {
         nodes.step(&cluster).await;
         tokio::time::sleep(STEP).await;
     }
-    cluster.hand.heal();
+    cluster.executor.heal();
     for node in NODES {
         nodes.heal(&cluster, node).await;
     }
@@ -64,7 +64,7 @@ async fn play(seed: u64) {
         nodes.step(&cluster).await;
         tokio::time::sleep(STEP).await;
     }
-    assert_eq!(cluster.hand.violation(), None, "seed {seed}");
+    assert_eq!(cluster.executor.violation(), None, "seed {seed}");
     assert_eq!(nodes.completed, workloads::COMPLETIONS, "seed {seed}");
     cluster.stop().await;
 }

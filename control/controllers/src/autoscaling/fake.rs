@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::api::Api;
-use crate::fake::FakeHand;
+use crate::fake::FakeExecutor;
 
 pub struct FakeApi {
     store: Store,
-    hand: Arc<FakeHand>,
+    executor: Arc<FakeExecutor>,
     /// What is answered where a path begins so; the longest beginning counts.
     pub answers: Mutex<BTreeMap<String, Value>>,
     /// Sizes that targets were told.
@@ -22,10 +22,10 @@ pub struct FakeApi {
 }
 
 impl FakeApi {
-    pub fn new(store: Store, hand: Arc<FakeHand>) -> Arc<Self> {
+    pub fn new(store: Store, executor: Arc<FakeExecutor>) -> Arc<Self> {
         Arc::new(Self {
             store,
-            hand,
+            executor,
             answers: Mutex::default(),
             told: Mutex::default(),
         })
@@ -35,8 +35,8 @@ impl FakeApi {
         self.answers.lock().insert(path.to_owned(), answer);
     }
 
-    pub fn hand(&self) -> &FakeHand {
-        &self.hand
+    pub fn executor(&self) -> &FakeExecutor {
+        &self.executor
     }
 
     /// The object whose scale lies at a path.
@@ -100,6 +100,6 @@ impl Api for FakeApi {
         let mut object = self.object(path)?;
         object["spec"]["replicas"] = scale["spec"]["replicas"].clone();
         self.told.lock().extend(scale["spec"]["replicas"].as_i64());
-        self.hand.put(&object).await.map(|_| ())
+        self.executor.put(&object).await.map(|_| ())
     }
 }

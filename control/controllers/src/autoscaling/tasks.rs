@@ -28,7 +28,7 @@ use super::selection::Selectors;
 use super::{IDENTITY, Timelines, Tuning, status};
 use crate::action::{Action, name_of, reference};
 use crate::events::EventRecord;
-use crate::hand::Hand;
+use crate::executor::Executor;
 use crate::queue::Queue;
 use crate::recorder;
 
@@ -41,7 +41,7 @@ const WATCH_AGAIN: Duration = Duration::from_millis(200);
 
 struct World {
     store: Store,
-    hand: Arc<dyn Hand>,
+    executor: Arc<dyn Executor>,
     api: Arc<dyn Api>,
     tuning: Tuning,
     timelines: Arc<Timelines>,
@@ -54,7 +54,7 @@ struct World {
 /// Scales whatever has an autoscaler while this replica leads, until `cancel`.
 pub async fn run(
     store: Store,
-    hand: Arc<dyn Hand>,
+    executor: Arc<dyn Executor>,
     api: Arc<dyn Api>,
     tuning: Tuning,
     timelines: Arc<Timelines>,
@@ -68,7 +68,7 @@ pub async fn run(
             let (events, records) = mpsc::channel(recorder::WAITING);
             let world = World {
                 store: store.clone(),
-                hand: hand.clone(),
+                executor: executor.clone(),
                 api: api.clone(),
                 tuning: tuning.clone(),
                 timelines: timelines.clone(),
@@ -79,7 +79,7 @@ pub async fn run(
             };
             reign.spawn(recorder::record(
                 store.clone(),
-                hand.clone(),
+                executor.clone(),
                 epoch,
                 records,
             ));
@@ -256,7 +256,7 @@ async fn tell(
     // Whatever else changed meanwhile, this is what was seen.
     new.metadata.resource_version = None;
     let written = world
-        .hand
+        .executor
         .apply(world.epoch, IDENTITY, Action::update_status(&new))
         .await;
     if let Err(error) = written.map(|_| ())

@@ -15,16 +15,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::job::conditions;
 use crate::action::{Action, Deletion, Note, Plan, Propagation, name_of, reference};
+use crate::controller::{Controller, ReconcileContext, its_controller, itself, on};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
 use crate::ownership::OwnerId;
-use crate::row::{Row, Situation, its_controller, itself, on};
 use crate::workload::claim;
 use daylight_saving::Timetable;
 
 mod daylight_saving;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "cronjob",
     identity: IDENTITY,
     workers: 5,
@@ -50,7 +50,7 @@ struct Cron<'a> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(object) = cluster.get::<CronJob>(key)? else {
         return Ok(Plan::nothing());
@@ -59,7 +59,7 @@ fn reconcile(
         jobs: jobs_of(cluster, &object)?,
         status: object.status.clone().unwrap_or_default(),
         object: &object,
-        now: situation.now,
+        now: context.now,
         plan: Plan::nothing(),
     };
     cron.jobs.sort_by_cached_key(|job| {

@@ -12,9 +12,9 @@ use k8s_openapi::api::batch::v1::{Job, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::action::{Action, Note, Plan, name_of, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
-use crate::row::{Changed, Row, Situation, its_controller, itself, on};
 use crate::workload::{claim, pods};
 
 pub mod backoff;
@@ -34,7 +34,7 @@ use staffing::Staffing;
 use tally::Tally;
 use work::Work;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "job",
     identity: IDENTITY,
     workers: 5,
@@ -96,7 +96,7 @@ pub(super) fn tracks(job: &Job, labels: &BTreeMap<String, String>) -> bool {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(job) = cluster.get::<Job>(key)? else {
         return Ok(Plan::nothing());
@@ -128,12 +128,12 @@ fn reconcile(
         return Ok(Plan::of(claimed.actions));
     }
     let leaves = job.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
-    let work = Work::new(&job, claimed.mine, leaves, situation.now);
-    Ok(advance(&work, situation))
+    let work = Work::new(&job, claimed.mine, leaves, context.now);
+    Ok(advance(&work, context))
 }
 
 /// One step: what to start and stop, what to count, and whether the Job has come to its end.
-fn advance(work: &Work<'_>, situation: &Situation<'_>) -> Plan {
+fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
     let mut plan = Plan::nothing();
     let tally = Tally::of(work);
     let mut end = ending::reached(work, &tally, &mut plan);
@@ -147,7 +147,7 @@ fn advance(work: &Work<'_>, situation: &Situation<'_>) -> Plan {
     }
     let mut status = tracking::settled(work);
     let release = tracking::track(&mut status, work, &tally, end.as_ref(), &staffing);
-    let refused = !situation.last.refused.is_empty();
+    let refused = !context.last.refused.is_empty();
     staffing.count(work, refused, &mut status);
     let mut events = Vec::new();
     match &end {

@@ -8,9 +8,9 @@ use k8s_openapi::api::batch::v1::Job;
 
 use super::job::conditions;
 use crate::action::{Action, Deletion, Plan, Propagation};
-use crate::row::{Row, Situation, itself, on};
+use crate::controller::{Controller, ReconcileContext, itself, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "ttl-after-finished",
     identity: "ttl-after-finished-controller",
     workers: 5,
@@ -21,7 +21,7 @@ pub const CONTROLLER: Row = Row {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
     let Some(job) = cluster.get::<Job>(key)? else {
@@ -37,7 +37,7 @@ fn reconcile(
         return Ok(plan);
     };
     let expires = time::after(ended.0, i64::from(seconds));
-    if expires > situation.now {
+    if expires > context.now {
         plan.again(expires);
         return Ok(plan);
     }

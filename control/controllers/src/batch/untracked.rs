@@ -9,11 +9,11 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::job::{self, conditions, member};
 use crate::action::Plan;
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::ownership::OwnerId;
-use crate::row::{Changed, Row, Situation, itself, on};
 use crate::workload::claim::controller_of;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "job-orphan-pod",
     identity: "job-controller",
     workers: 2,
@@ -54,7 +54,11 @@ fn of_ended(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     let Some(pod) = cluster.get::<Pod>(key)? else {
         return Ok(Plan::nothing());
     };

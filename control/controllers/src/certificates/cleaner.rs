@@ -8,28 +8,28 @@ use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, PodCertificateRequest};
 
 use crate::action::{Action, Plan};
-use crate::row::{Row, Situation, itself, on};
+use crate::controller::{Controller, ReconcileContext, itself, on};
 
 const HOUR: i64 = 3600;
 
-pub const SIGNING_REQUESTS: Row = Row {
+pub const SIGNING_REQUESTS: Controller = Controller {
     name: "certificatesigningrequest-cleaner",
     identity: "certificate-controller",
     workers: 1,
     wakes: &[on::<CertificateSigningRequest>(itself)],
-    reconcile: |cluster, key, situation| expire(cluster, key, situation, expiry),
+    reconcile: |cluster, key, context| expire(cluster, key, context, expiry),
 };
 
-pub const POD_REQUESTS: Row = Row {
+pub const POD_REQUESTS: Controller = Controller {
     name: "podcertificaterequest-cleaner",
     identity: "podcertificaterequestcleaner",
     workers: 1,
     wakes: &[on::<PodCertificateRequest>(itself)],
-    reconcile: |cluster, key, situation| {
+    reconcile: |cluster, key, context| {
         expire(
             cluster,
             key,
-            situation,
+            context,
             |_: &PodCertificateRequest, created| time::after(created, HOUR / 2),
         )
     },
@@ -38,7 +38,7 @@ pub const POD_REQUESTS: Row = Row {
 fn expire<K: Kind>(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
     expiry: fn(&K, Timestamp) -> Timestamp,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
@@ -47,7 +47,7 @@ fn expire<K: Kind>(
         && let Some(created) = &object.metadata().creation_timestamp
     {
         match expiry(&object, created.0) {
-            at if at <= situation.now => plan.push(Action::delete(&*object)),
+            at if at <= context.now => plan.push(Action::delete(&*object)),
             at => plan.again(at),
         }
     }

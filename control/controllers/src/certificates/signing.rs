@@ -16,9 +16,9 @@ use k8s_openapi::api::certificates::v1::{
 
 use super::Issuer;
 use crate::action::{Action, Plan};
-use crate::row::{Row, Situation, itself, on};
+use crate::controller::{Controller, ReconcileContext, itself, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "certificatesigningrequest-signing",
     identity: "certificate-controller",
     workers: 1,
@@ -32,12 +32,12 @@ const RETRY: i64 = 30;
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
     let (Some(object), Some(issuer)) = (
         cluster.get::<CertificateSigningRequest>(key)?,
-        situation.settings.issuer.as_deref(),
+        context.settings.issuer.as_deref(),
     ) else {
         return Ok(plan);
     };
@@ -79,7 +79,7 @@ fn reconcile(
                 );
                 plan.push(Action::approve(&next));
             }
-            None => plan.again(time::after(situation.now, RETRY)),
+            None => plan.again(time::after(context.now, RETRY)),
         }
     }
     Ok(plan)

@@ -16,10 +16,10 @@ use k8s_openapi::api::resource::v1::{
 
 use super::{claims, taints};
 use crate::action::{Action, Note, Plan, reference};
-use crate::row::{Changed, Row, Situation, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::workload::pods;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "device-taint-eviction",
     identity: "device-taint-eviction-controller",
     workers: 8,
@@ -83,7 +83,7 @@ fn is_from(result: &DeviceRequestAllocationResult, slice: &ResourceSlice) -> boo
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
     let Some(claim) = cluster.get::<ResourceClaim>(key)? else {
@@ -105,11 +105,11 @@ fn reconcile(
         return Ok(plan);
     };
     let node = first.spec.as_ref().and_then(|it| it.node_name.as_deref());
-    match eviction_time(cluster, allocation, node, situation.now)? {
-        Some(at) if at > situation.now => plan.again(at),
+    match eviction_time(cluster, allocation, node, context.now)? {
+        Some(at) if at > context.now => plan.again(at),
         Some(_) => running
             .iter()
-            .for_each(|pod| evict(pod, situation.now, &mut plan)),
+            .for_each(|pod| evict(pod, context.now, &mut plan)),
         None => {}
     }
     Ok(plan)

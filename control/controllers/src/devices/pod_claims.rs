@@ -12,10 +12,10 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 
 use super::claims::{self, MAX_CONSUMERS};
 use crate::action::{Action, Note, Plan, name_of, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::events::EventRecord;
-use crate::row::{Changed, Row, Situation, its_controller, itself, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "resource-claim",
     identity: "resource-claim-controller",
     workers: 16,
@@ -78,7 +78,11 @@ fn in_namespace(
         .collect()
 }
 
-fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     let pod = cluster.get::<Pod>(key)?;
     let Some(pod) =
         pod.filter(|it| it.metadata.deletion_timestamp.is_none() && !claims::is_done(it))

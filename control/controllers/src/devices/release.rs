@@ -9,10 +9,10 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 
 use super::claims::{self, FINALIZER};
 use crate::action::{Action, Plan};
-use crate::row::{Row, Situation, itself, on};
+use crate::controller::{Controller, ReconcileContext, itself, on};
 use crate::workload::claim::controller_of;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "resource-claim-release",
     identity: "resource-claim-controller",
     workers: 16,
@@ -31,7 +31,7 @@ const ALLOCATION_SECONDS: i64 = 30;
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(entry) = cluster.entry(&ResourceClaim::row().key(&key.namespace, &key.name)) else {
         return Ok(Plan::nothing());
@@ -67,9 +67,8 @@ fn reconcile(
         return Ok(plan);
     }
     if is_ours && !is_allocated {
-        let due = time::after((situation.seen)(entry.revision), ALLOCATION_SECONDS);
-        if is_terminating || situation.last.waited.contains_key(DEALLOCATED) || due <= situation.now
-        {
+        let due = time::after((context.seen)(entry.revision), ALLOCATION_SECONDS);
+        if is_terminating || context.last.waited.contains_key(DEALLOCATED) || due <= context.now {
             claim
                 .metadata
                 .finalizers

@@ -11,9 +11,9 @@ use serde_json::Value;
 
 use super::{Said, with_status};
 use crate::action::{Action, Deletion, Plan, Propagation};
-use crate::row::{Changed, Row, Situation, itself, on, on_any};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "definition-cleanup",
     identity: "system:apiserver",
     workers: 4,
@@ -45,7 +45,7 @@ fn last_ones(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let catalog = cluster.catalog();
     let Some(definition) = catalog.definition(&key.name) else {
@@ -65,7 +65,7 @@ fn reconcile(
             let doing = "CustomResource deletion is in progress";
             let said = Said::new("Terminating", true, "InstanceDeletionInProgress", doing);
             if !said.stands_in(definition) {
-                let say = |status: &mut Value| said.write(status, situation.now);
+                let say = |status: &mut Value| said.write(status, context.now);
                 plan.actions.extend(with_status(cluster, key, say));
             }
             let doomed = cluster
@@ -76,7 +76,7 @@ fn reconcile(
             return Ok(plan);
         }
         if has_orphans(cluster, definition) {
-            plan.again(time::after(situation.now, 1));
+            plan.again(time::after(context.now, 1));
             return Ok(plan);
         }
     }

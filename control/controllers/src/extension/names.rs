@@ -14,9 +14,9 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 
 use super::{Said, with_status};
 use crate::action::Plan;
-use crate::row::{Changed, Row, Situation, on};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "definition-names",
     identity: "system:apiserver",
     workers: 1,
@@ -45,7 +45,7 @@ fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let catalog = cluster.catalog();
     let Some(definition) = catalog.definition(&key.name) else {
@@ -60,7 +60,7 @@ fn reconcile(
     let action = with_status(cluster, key, |status| {
         status["acceptedNames"] = serde_json::to_value(&names).unwrap_or_default();
         for said in &conditions {
-            said.write(status, situation.now);
+            said.write(status, context.now);
         }
     });
     Ok(Plan::of(action.into_iter().collect()))

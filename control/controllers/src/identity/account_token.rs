@@ -15,9 +15,9 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 
 use crate::action::{Action, Plan};
-use crate::row::{Changed, Row, Situation, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "serviceaccount-token",
     identity: "tokens-controller",
     workers: 2,
@@ -64,9 +64,9 @@ fn its_tokens(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let (Some(secret), Some(signer)) = (cluster.get::<Secret>(key)?, &situation.settings.signer)
+    let (Some(secret), Some(signer)) = (cluster.get::<Secret>(key)?, &context.settings.signer)
     else {
         return Ok(Plan::nothing());
     };
@@ -89,7 +89,7 @@ fn reconcile(
     let mut put = |name: &str, value: &str| {
         data.insert(name.to_owned(), ByteString(value.as_bytes().to_vec()));
     };
-    put("ca.crt", &situation.settings.root_ca);
+    put("ca.crt", &context.settings.root_ca);
     put("namespace", &key.namespace);
     if data.get("token").is_none_or(|token| token.0.is_empty()) {
         let spec = TokenSpec {

@@ -8,9 +8,9 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::rbac::v1::ClusterRole;
 
 use crate::action::{Action, Plan, name_of};
-use crate::row::{Changed, Row, Situation, on};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "clusterrole-aggregation",
     identity: "clusterrole-aggregation-controller",
     workers: 1,
@@ -30,7 +30,11 @@ fn aggregating(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     let Some(role) = cluster.get::<ClusterRole>(key)? else {
         return Ok(Plan::nothing());
     };

@@ -10,10 +10,10 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::identity::service_account::is_active;
-use crate::row::{Changed, Row, Situation, itself, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "root-ca",
     identity: "root-ca-cert-publisher",
     workers: 2,
@@ -36,9 +36,9 @@ fn changed_copy(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    if situation.settings.root_ca.is_empty() || !is_active(cluster, &key.name) {
+    if context.settings.root_ca.is_empty() || !is_active(cluster, &key.name) {
         return Ok(Plan::nothing());
     }
     let old = cluster.get::<ConfigMap>(&ObjectName::new(key.name.clone(), NAME))?;
@@ -56,7 +56,7 @@ fn reconcile(
         .insert(ANNOTATION.to_owned(), DESCRIPTION.to_owned());
     new.data = Some(BTreeMap::from([(
         "ca.crt".to_owned(),
-        situation.settings.root_ca.clone(),
+        context.settings.root_ca.clone(),
     )]));
     Ok(match old {
         None => Plan::of(vec![Action::create(&new)]),

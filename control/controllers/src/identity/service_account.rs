@@ -6,9 +6,9 @@ use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
-use crate::row::{Changed, Row, Situation, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "serviceaccount",
     identity: "service-account-controller",
     workers: 2,
@@ -34,7 +34,11 @@ pub fn is_active(cluster: &Snapshot, namespace: &str) -> bool {
         .is_some_and(|entry| !entry.meta.is_terminating())
 }
 
-fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     if !is_active(cluster, &key.name)
         || cluster
             .entry(&ServiceAccount::row().key(&key.name, NAME))

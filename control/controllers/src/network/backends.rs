@@ -12,8 +12,8 @@ use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodSpec, Service, Service
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::action::name_of;
+use crate::controller::Changed;
 use crate::network::cluster_dns::{self, DnsServer};
-use crate::row::Changed;
 use crate::workload::pods;
 
 pub const HEADLESS: &str = "service.kubernetes.io/headless";

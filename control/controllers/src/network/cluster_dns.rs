@@ -10,7 +10,7 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Service};
 
 use crate::action::name_of;
-use crate::row::Changed;
+use crate::controller::Changed;
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "kube-dns";

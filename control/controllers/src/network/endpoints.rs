@@ -13,10 +13,10 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::network::backends::{self, Backend, Port};
-use crate::row::{Changed, Row, Situation, itself, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "endpoints",
     identity: "endpoint-controller",
     workers: 5,
@@ -49,7 +49,11 @@ fn left_over(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
-fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     let old = cluster.get::<Endpoints>(key)?;
     let Some(service) = cluster.get::<Service>(key)? else {
         // With their Service go all but those that older clients elect leaders by.

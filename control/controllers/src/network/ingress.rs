@@ -14,9 +14,9 @@ use k8s_openapi::api::networking::v1::{
 };
 
 use crate::action::{Action, Plan};
-use crate::row::{Changed, Row, Situation, on};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "ingress",
     identity: "ingress-controller",
     workers: 1,
@@ -48,9 +48,9 @@ fn if_any_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     _: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let (mut plan, is_enabled) = (Plan::nothing(), situation.settings.ingress);
+    let (mut plan, is_enabled) = (Plan::nothing(), context.settings.ingress);
     let stored = cluster.get::<IngressClass>(&key())?;
     let Some(class) = stored
         .or_else(|| is_enabled.then(new_class))

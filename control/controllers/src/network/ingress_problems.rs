@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 
 use crate::action::{Action, Plan, name_of, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 use crate::events::EventRecord;
-use crate::row::{Changed, Row, Situation, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "ingress-problems",
     identity: "ingress-controller",
     workers: 1,
@@ -66,10 +66,10 @@ fn taken_port(cluster: &Snapshot) -> Option<String> {
 fn reconcile(
     cluster: &Snapshot,
     _: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
-    if !situation.settings.ingress || cluster.count(&Ingress::row().prefix(None)) == 0 {
+    if !context.settings.ingress || cluster.count(&Ingress::row().prefix(None)) == 0 {
         return Ok(plan);
     }
     let ingresses = cluster
@@ -78,7 +78,7 @@ fn reconcile(
     let table = Table::build(ingresses.iter().map(AsRef::as_ref));
     let mut unusable = BTreeMap::new();
     for name in table.secrets() {
-        let why = certificate_problem(cluster.get::<Secret>(name)?.as_deref(), situation.now);
+        let why = certificate_problem(cluster.get::<Secret>(name)?.as_deref(), context.now);
         unusable.extend(why.map(|why| (name.clone(), why)));
     }
     let mut found = BTreeMap::<ObjectName, Vec<(&str, String)>>::new();
@@ -113,7 +113,7 @@ fn reconcile(
             plan.push(Action::Emit(event));
         }
     }
-    plan.again(time::after(situation.now, REPEAT_SECONDS));
+    plan.again(time::after(context.now, REPEAT_SECONDS));
     Ok(plan)
 }
 

@@ -20,9 +20,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::action::{Action, Plan};
-use crate::row::{Changed, Row, Situation, on};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "kubernetes-service",
     // Exempt from webhooks, whose own pods may need these endpoints to recover.
     identity: "system:apiserver",
@@ -84,10 +84,10 @@ fn ours(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     _: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
-    let Some(api) = &situation.settings.api else {
+    let Some(api) = &context.settings.api else {
         return Ok(plan);
     };
     let old = cluster.get::<Endpoints>(&key())?;
@@ -95,7 +95,7 @@ fn reconcile(
     let servers = living(&all, old.as_deref());
     let complete = servers.len() == all.len();
     let period = if complete { PERIOD } else { SOON };
-    plan.again(time::after(situation.now, period));
+    plan.again(time::after(context.now, period));
     let Some(first) = servers.first() else {
         return Ok(plan);
     };

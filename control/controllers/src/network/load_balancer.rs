@@ -22,10 +22,10 @@ use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
 use crate::action::{Plan, Tried, name_of};
-use crate::row::{Changed, Row, Situation, on};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 use request::{Request, SERVICE_NAME};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "load-balancer",
     identity: status::IDENTITY,
     workers: 1,
@@ -76,9 +76,9 @@ fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     _: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let (settings, now) = (situation.settings, situation.now);
+    let (settings, now) = (context.settings, context.now);
     let metallb = CustomResourceDefinition::row().key("", METALLB);
     let has_metallb = cluster.entry(&metallb).is_some();
     let (mut plan, mut writes, mut requests) = (Plan::nothing(), Vec::new(), Vec::new());
@@ -138,7 +138,7 @@ fn reconcile(
     // A refused write ends the plan, so a Service that a webhook protects must not come before the others.
     writes.retain(|(_, actions)| !actions.is_empty());
     for (name, _) in &writes {
-        let (name, last) = (name.to_string(), situation.last);
+        let (name, last) = (name.to_string(), context.last);
         let line = format!("status service {name}");
         let refused = last.refused.iter().filter(|it| it.0 == line).count();
         let times = last.tried.get(&name).map_or(0, |it| it.times) + u32::from(refused > 0);

@@ -14,11 +14,11 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::deferred::BURST;
-use crate::row::{Changed, Row, Situation, itself, on};
 use crate::workload::claim;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "endpointslice-mirroring",
     identity: "endpointslicemirroring-controller",
     workers: 2,
@@ -48,7 +48,11 @@ fn its_service(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     let endpoints = cluster
         .get::<Endpoints>(key)?
         .filter(|endpoints| mirrored(&endpoints.metadata));

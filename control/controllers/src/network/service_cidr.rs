@@ -11,9 +11,9 @@ use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::action::{Action, Plan};
-use crate::row::{Changed, Row, Situation, on};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "service-cidr",
     identity: "service-cidrs-controller",
     workers: 1,
@@ -53,7 +53,7 @@ fn networks(cidr: &ServiceCIDR) -> impl Iterator<Item = IpNet> + '_ {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(cidr) = cluster.get::<ServiceCIDR>(key)? else {
         return Ok(Plan::nothing());
@@ -91,7 +91,7 @@ fn reconcile(
         status: status.to_owned(),
         reason: reason.to_owned(),
         message: message.to_owned(),
-        last_transition_time: time::time(situation.now),
+        last_transition_time: time::time(context.now),
         observed_generation: None,
     });
     Ok(Plan::of(vec![Action::update_status(&new)]))

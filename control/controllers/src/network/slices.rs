@@ -16,11 +16,11 @@ use k8s_openapi::api::discovery::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::network::backends::{self, Backend, Port};
-use crate::row::{Changed, Row, Situation, itself, on};
 use crate::workload::claim;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "endpointslice",
     identity: "endpointslice-controller",
     workers: 5,
@@ -49,7 +49,11 @@ fn its_service(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     // Slices of a Service that is gone are garbage: it owned them.
     let Some(service) = cluster.get::<Service>(key)? else {
         return Ok(Plan::nothing());
@@ -263,8 +267,8 @@ fn slice(
 
 #[cfg(test)]
 mod tests {
+    use crate::controller::ReconcileContext;
     use crate::network::endpoints;
-    use crate::row::Situation;
     use crate::settings::Settings;
     use crate::testing::{cluster, decide, name, now, plan};
 
@@ -420,7 +424,7 @@ endpoints: {endpoints}
         let (store, _) = cluster(&[SERVICE.replace("selector: {app: web}, ", "")]).await;
         let (last, settings) = (crate::Outcomes::default(), Settings::default());
         for row in [&super::CONTROLLER, &endpoints::CONTROLLER] {
-            let situation = Situation {
+            let context = ReconcileContext {
                 last: &last,
                 now: now(),
                 settings: &settings,
@@ -428,7 +432,7 @@ endpoints: {endpoints}
                 seen: &|_| now(),
             };
             assert_eq!(
-                (row.reconcile)(&store.snapshot(), &name("a/web"), &situation).unwrap(),
+                (row.reconcile)(&store.snapshot(), &name("a/web"), &context).unwrap(),
                 crate::Plan::nothing()
             );
         }

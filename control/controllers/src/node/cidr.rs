@@ -11,10 +11,10 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 
 use crate::action::{Action, Plan, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 use crate::events::EventRecord;
-use crate::row::{Changed, Row, Situation, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "node-cidr",
     identity: IDENTITY,
     workers: 1,
@@ -37,7 +37,7 @@ fn all(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     _: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let nodes = cluster.all::<Node>(None).collect::<Result<Vec<_>, _>>()?;
     let own = |node: &Node| {
@@ -50,7 +50,7 @@ fn reconcile(
         .iter()
         .filter_map(|it| caravel_net::node::pod_ranges(it));
     let used: BTreeSet<IpNet> = assigned.flat_map(caravel_net::Cidrs::iter).collect();
-    let settings = situation.settings;
+    let settings = context.settings;
     let mut free: Vec<Free<'_>> = (settings.cluster_cidr.iter())
         .map(|range| Free {
             next: match range {

@@ -13,12 +13,12 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 
 use crate::action::{Action, Plan, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
 use crate::node::disruption::{self, Pods};
-use crate::row::{Changed, Row, Situation, itself, on};
 use crate::workload::pods;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "node-health",
     identity: IDENTITY,
     workers: 4,
@@ -62,27 +62,27 @@ fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(node) = cluster.get::<Node>(key)? else {
         return Ok(Plan::nothing());
     };
     let dead_at = time::after(
-        heard(cluster, &node, situation),
-        situation.settings.node_grace_seconds,
+        heard(cluster, &node, context),
+        context.settings.node_grace_seconds,
     );
     let mut plan = Plan::nothing();
-    if dead_at < situation.now {
-        if let Some(unknown) = unknown(&node, situation.now) {
+    if dead_at < context.now {
+        if let Some(unknown) = unknown(&node, context.now) {
             plan.push(Action::update_status(&unknown));
         }
     } else {
         // A second after it would be dead.
         plan.again(time::after(dead_at, 1));
     }
-    let executes = plan.actions.is_empty() && given_up(cluster, &node, situation, &mut plan)?;
+    let executes = plan.actions.is_empty() && given_up(cluster, &node, context, &mut plan)?;
     if plan.actions.is_empty()
-        && let Some(tainted) = tainted(&node, executes, situation.now)
+        && let Some(tainted) = tainted(&node, executes, context.now)
     {
         let repels = |node: &Node| {
             has_taint(node, NOT_READY, "NoSchedule") || has_taint(node, UNREACHABLE, "NoSchedule")
@@ -101,8 +101,8 @@ fn reconcile(
     }
     // A node that is heard of again tells of its pods itself, also before it has told of its conditions.
     let ready = condition(&node, "Ready").map(|ready| ready.status.as_str());
-    if ready == Some("False") || ready == Some("Unknown") && dead_at < situation.now {
-        unready_pods(cluster, &key.name, situation.now, &mut plan)?;
+    if ready == Some("False") || ready == Some("Unknown") && dead_at < context.now {
+        unready_pods(cluster, &key.name, context.now, &mut plan)?;
     }
     Ok(plan)
 }
@@ -112,19 +112,19 @@ fn reconcile(
 fn given_up(
     cluster: &Snapshot,
     node: &Node,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) -> Result<bool, Undecodable> {
     if condition(node, "Ready").is_none_or(|ready| ready.status == "True") {
         return Ok(false);
     }
-    let period = situation.settings.node_period_seconds;
-    let (leave, again) = match disruption::pods(cluster, node, situation.now)? {
+    let period = context.settings.node_period_seconds;
+    let (leave, again) = match disruption::pods(cluster, node, context.now)? {
         Pods::Leave => (true, period),
         Pods::Wait(seconds) => (executes(node).is_some(), seconds.min(period)),
         Pods::Stay => (false, period),
     };
-    plan.again(time::after(situation.now, again));
+    plan.again(time::after(context.now, again));
     Ok(leave)
 }
 
@@ -164,9 +164,9 @@ pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
 
 /// When the node was last heard of: when this server saw its Lease change, or its status where it says to be newer. What the
 /// node's clock says makes that no later: it may be wrong.
-fn heard(cluster: &Snapshot, node: &Node, situation: &Situation<'_>) -> Timestamp {
+fn heard(cluster: &Snapshot, node: &Node, context: &ReconcileContext<'_>) -> Timestamp {
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    let seen = |entry: Option<Arc<Entry>>| entry.map(|entry| (situation.seen)(entry.revision));
+    let seen = |entry: Option<Arc<Entry>>| entry.map(|entry| (context.seen)(entry.revision));
     let renewed = seen(cluster.entry(&Lease::row().key(LEASES, name)));
     let changed = seen(cluster.entry(&Node::row().key("", name)));
     let reported = condition(node, "Ready")
@@ -176,7 +176,7 @@ fn heard(cluster: &Snapshot, node: &Node, situation: &Situation<'_>) -> Timestam
         Some(_) => changed.min(reported),
         None => changed,
     };
-    renewed.max(told).unwrap_or(situation.now)
+    renewed.max(told).unwrap_or(context.now)
 }
 
 /// The node with every condition Unknown; nothing where that is known already.

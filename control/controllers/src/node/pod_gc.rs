@@ -7,12 +7,12 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::action::{Action, Deletion, Plan, name_of};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::node::health::condition;
-use crate::row::{Changed, Row, Situation, itself, on};
 use crate::workload::pods;
 use caravel_pod::status::disrupted;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "pod-gc",
     identity: "pod-garbage-collector",
     workers: 2,
@@ -58,7 +58,7 @@ fn of_gone(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(pod) = cluster.get::<Pod>(key)? else {
         return Ok(Plan::nothing());
@@ -73,14 +73,14 @@ fn reconcile(
         None if pod.metadata.deletion_timestamp.is_some() => plan.push(force(&pod)),
         Some(node) if cluster.entry(&Node::row().key("", node)).is_none() => {
             // From when the node was seen to be gone: its daemon may be running the pod, and about to register again.
-            let waited = situation
+            let waited = context
                 .last
                 .waited
                 .get(node)
                 .map_or(0, |waited| waited.as_secs() as i64);
             plan.waits.insert(node.to_owned());
             if waited < QUARANTINE {
-                plan.again(time::after(situation.now, QUARANTINE - waited));
+                plan.again(time::after(context.now, QUARANTINE - waited));
                 return Ok(plan);
             }
             if !pods::is_terminal(&pod) {
@@ -88,7 +88,7 @@ fn reconcile(
                     &pod,
                     "DeletionByPodGC",
                     "PodGC: node no longer exists",
-                    situation.now,
+                    context.now,
                 );
                 failed.status.get_or_insert_default().phase = Some("Failed".to_owned());
                 plan.push(Action::update_status(&failed));

@@ -15,13 +15,13 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Taint, Toleration};
 
 use crate::action::{Action, Note, Plan, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
-use crate::row::{Changed, Row, Situation, itself, on};
 use crate::workload::pods;
 
 mod timers;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "taint-eviction",
     identity: "taint-eviction-controller",
     workers: 8,
@@ -63,10 +63,10 @@ fn of_tainted(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(pod) = cluster.get::<Pod>(key)? else {
-        return Ok(cancelled(key, situation));
+        return Ok(cancelled(key, context));
     };
     let Some(node) = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) else {
         return Ok(Plan::nothing());
@@ -91,18 +91,18 @@ fn reconcile(
         .filter_map(|taint| Some((taint.key.as_str(), patience(taint, &tolerations)?)))
         .collect();
     if tolerated.is_empty() {
-        let mut plan = cancelled(key, situation);
+        let mut plan = cancelled(key, context);
         plan.actions.extend(timers::unmark(&pod));
         return Ok(plan);
     }
     let mut plan = Plan::nothing();
-    let left = timers::left(&pod, &tolerated, situation, &mut plan);
+    let left = timers::left(&pod, &tolerated, context, &mut plan);
     if !left.is_zero() {
-        plan.actions.extend(timers::mark(&pod, situation.now));
+        plan.actions.extend(timers::mark(&pod, context.now));
         // Whole seconds, and never early.
         let seconds = i64::try_from(left.as_secs()).unwrap_or(i64::MAX);
         plan.again(time::after(
-            situation.now,
+            context.now,
             seconds.saturating_add(i64::from(left.subsec_nanos() > 0)),
         ));
         return Ok(plan);
@@ -117,7 +117,7 @@ fn reconcile(
             &pod,
             "DeletionByTaintManager",
             "Taint manager: deleting due to NoExecute taint",
-            situation.now,
+            context.now,
         )));
     }
     plan.push(Action::delete(&*pod).noted(Note {
@@ -132,8 +132,8 @@ fn reconcile(
 }
 
 /// What was to be evicted is not any more.
-fn cancelled(key: &ObjectName, situation: &Situation<'_>) -> Plan {
-    if situation.last.waited.is_empty() || situation.last.waited.contains_key(EVICTING) {
+fn cancelled(key: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
+    if context.last.waited.is_empty() || context.last.waited.contains_key(EVICTING) {
         return Plan::nothing();
     }
     let about = ObjectReference {

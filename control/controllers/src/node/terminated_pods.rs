@@ -13,9 +13,9 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use serde::Deserialize;
 
 use crate::action::{Action, Deletion, Plan};
-use crate::row::{Row, Situation, on};
+use crate::controller::{Controller, ReconcileContext, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "terminated-pod-gc",
     identity: "pod-garbage-collector",
     workers: 1,
@@ -42,9 +42,9 @@ struct Status {
 fn reconcile(
     cluster: &Snapshot,
     _: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let threshold = situation.settings.terminated_pod_threshold;
+    let threshold = context.settings.terminated_pod_threshold;
     let range = Pod::row().prefix(None);
     let mut plan = Plan::nothing();
     if threshold > 0 && cluster.list(&range).nth(threshold).is_some() {
@@ -63,7 +63,7 @@ fn reconcile(
     }
     let more = plan.actions.len() == BATCH;
     plan.again(time::after(
-        situation.now,
+        context.now,
         if more { 1 } else { PERIOD_SECONDS },
     ));
     Ok(plan)

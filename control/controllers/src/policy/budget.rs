@@ -17,12 +17,12 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
 use crate::action::{Action, Plan, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, neighbours, on, on_any};
 use crate::events::EventRecord;
 use crate::ownership;
-use crate::row::{Changed, Row, Situation, itself, neighbours, on, on_any};
 use crate::workload::scaling::resolve;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "disruption",
     identity: "disruption-controller",
     workers: 2,
@@ -51,7 +51,7 @@ fn scaled(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(budget) = cluster.get::<PodDisruptionBudget>(key)? else {
         return Ok(Plan::nothing());
@@ -74,7 +74,7 @@ fn reconcile(
         let (pod, name) = (entry.decode::<Pod>()?, &entry.meta.name);
         if let Some(since) = old.disrupted_pods.as_ref().and_then(|all| all.get(name))
             && let until = time::after(since.0, DELETION_TIMEOUT)
-            && until > situation.now
+            && until > context.now
             && pod.metadata.deletion_timestamp.is_none()
         {
             disrupted.insert(name.clone(), since.clone());
@@ -107,7 +107,7 @@ fn reconcile(
         reason: reason.into(),
         message: counts.clone().err().unwrap_or_default(),
         observed_generation: budget.metadata.generation,
-        last_transition_time: since.unwrap_or_else(|| time::time(situation.now)),
+        last_transition_time: since.unwrap_or_else(|| time::time(context.now)),
     };
     let status = PodDisruptionBudgetStatus {
         conditions: Some(vec![condition]),

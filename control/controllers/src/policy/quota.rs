@@ -15,9 +15,9 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 
 use crate::action::{Action, Plan};
-use crate::row::{Changed, Row, Situation, itself, neighbours, on, on_any};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, neighbours, on, on_any};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "resourcequota",
     identity: "resourcequota-controller",
     workers: 2,
@@ -48,12 +48,12 @@ fn every_quota(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(quota) = cluster.get::<ResourceQuota>(key)? else {
         return Ok(Plan::nothing());
     };
-    let (namespace, now, mut plan) = (Some(key.namespace.as_str()), situation.now, Plan::nothing());
+    let (namespace, now, mut plan) = (Some(key.namespace.as_str()), context.now, Plan::nothing());
     let mut all = sum::<Pod>(cluster, &quota, now)?;
     all.extend(sum::<Service>(cluster, &quota, now)?);
     all.extend(sum::<PersistentVolumeClaim>(cluster, &quota, now)?);

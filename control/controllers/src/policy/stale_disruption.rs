@@ -9,9 +9,9 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
 use crate::action::{Action, Plan};
-use crate::row::{Changed, Row, Situation, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "stale-disruption",
     identity: "disruption-controller",
     workers: 1,
@@ -33,7 +33,7 @@ fn mentions(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
     let Some(pod) = cluster.get::<Pod>(key)?.filter(|pod| is_active(pod)) else {
@@ -46,14 +46,14 @@ fn reconcile(
         return Ok(plan);
     }
     let uid = pod.metadata.uid.clone().unwrap_or_default();
-    let waited = situation
+    let waited = context
         .last
         .waited
         .get(&uid)
         .map_or(0, |waited| waited.as_secs() as i64);
     plan.waits.insert(uid);
     if waited < STALE_SECONDS {
-        plan.again(time::after(situation.now, STALE_SECONDS - waited));
+        plan.again(time::after(context.now, STALE_SECONDS - waited));
         return Ok(plan);
     }
     let mut pod = (*pod).clone();
@@ -65,7 +65,7 @@ fn reconcile(
         *target = PodCondition {
             type_: TARGET.to_owned(),
             status: "False".to_owned(),
-            last_transition_time: Some(time::time(situation.now)),
+            last_transition_time: Some(time::time(context.now)),
             ..PodCondition::default()
         };
     }

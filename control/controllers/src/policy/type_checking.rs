@@ -8,9 +8,9 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::admissionregistration::v1::{TypeChecking, ValidatingAdmissionPolicy};
 
 use crate::action::{Action, Plan};
-use crate::row::{Row, Situation, itself, on};
+use crate::controller::{Controller, ReconcileContext, itself, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "validatingadmissionpolicy-status",
     identity: "validatingadmissionpolicy-status-controller",
     workers: 1,
@@ -18,7 +18,11 @@ pub const CONTROLLER: Row = Row {
     reconcile,
 };
 
-fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     let Some(policy) = cluster.get::<ValidatingAdmissionPolicy>(key)? else {
         return Ok(Plan::nothing());
     };

@@ -21,15 +21,15 @@ use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
 use super::binding;
 use crate::action::{Action, Plan, reference};
+use crate::controller::{Controller, ReconcileContext};
 use crate::events::EventRecord;
-use crate::row::{Row, Situation};
 
 const IDENTITY: &str = "attachdetach-controller";
 /// A volume that no pod needs and a NotReady node still reports in use is detached after this long, as upstream does.
 const FORCE_AFTER: Duration = Duration::from_secs(360);
 const RECHECK_SECONDS: i64 = 30;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "persistentvolume-attach-detach",
     identity: IDENTITY,
     workers: 1,
@@ -46,7 +46,7 @@ struct Wanted {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let (name, mut plan) = (&key.name, Plan::nothing());
     let node = cluster.get::<Node>(key)?;
@@ -83,9 +83,9 @@ fn reconcile(
             && !node.as_deref().is_some_and(is_out_of_service);
         if is_held && !node.as_deref().is_some_and(caravel_net::node::is_ready) {
             plan.waits.insert(id.clone());
-            plan.again(time::after(situation.now, RECHECK_SECONDS));
+            plan.again(time::after(context.now, RECHECK_SECONDS));
         }
-        let waited = situation.last.waited.get(id);
+        let waited = context.last.waited.get(id);
         if !is_held || plan.waits.contains(id) && waited.is_some_and(|it| *it >= FORCE_AFTER) {
             writes.push(Action::delete(&***attachment));
         } else if let Some(unique) = in_use.get(id).filter(|_| is_attached(attachment)) {
@@ -115,7 +115,7 @@ fn reconcile(
                 })
             }
             None if is_taken(it, &all) => {
-                plan.again(time::after(situation.now, RECHECK_SECONDS));
+                plan.again(time::after(context.now, RECHECK_SECONDS));
                 Some(Err(format!(
                     "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to one node and can't be attached to another"
                 )))

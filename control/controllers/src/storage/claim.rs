@@ -15,13 +15,13 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::action::{Action, Plan, name_of, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
-use crate::row::{Changed, Row, Situation, itself, on};
 use crate::storage::binding::{self, annotate};
 use crate::storage::{local_path, matching};
 use crate::workload::pods;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "persistentvolumeclaim-binder",
     identity: "persistent-volume-binder",
     workers: 5,
@@ -96,7 +96,7 @@ fn of_unscheduled(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(claim) = cluster.get::<PersistentVolumeClaim>(key)? else {
         return Ok(Plan::nothing());
@@ -111,7 +111,7 @@ fn reconcile(
         let grows =
             is_bound && plan.actions.is_empty() && matching::requested(&claim) > shown(&claim);
         return match named.filter(|_| grows) {
-            Some(volume) => grow(cluster, &claim, &volume, situation),
+            Some(volume) => grow(cluster, &claim, &volume, context),
             None => Ok(plan),
         };
     }
@@ -119,14 +119,14 @@ fn reconcile(
         return Ok(Plan::nothing());
     }
     match (binding::volume_of(&claim), named) {
-        (None, _) => unbound(cluster, &claim, situation),
+        (None, _) => unbound(cluster, &claim, context),
         // The volume wakes its claim only where it names it: look again.
         (Some(_), None) => {
             let mut plan = told(&claim, "Pending");
-            plan.again(time::after(situation.now, 15));
+            plan.again(time::after(context.now, 15));
             Ok(plan)
         }
-        (Some(_), Some(volume)) => Ok(requested(&claim, &volume, situation)),
+        (Some(_), Some(volume)) => Ok(requested(&claim, &volume, context)),
     }
 }
 
@@ -224,10 +224,10 @@ fn grow(
     cluster: &Snapshot,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     if annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH) {
-        return local_path::expand(cluster, claim, volume, situation);
+        return local_path::expand(cluster, claim, volume, context);
     }
     let message = "waiting for an external controller to expand this PVC".to_owned();
     Ok(Plan::of(vec![event(claim, "ExternalExpanding", message)]))
@@ -237,7 +237,7 @@ fn grow(
 fn requested(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Plan {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let refusal = if matching::is_reserved(volume, claim) {
@@ -264,14 +264,14 @@ fn requested(
     };
     let mut plan = told(claim, "Pending");
     plan.push(warning(claim, reason, message));
-    plan.again(time::after(situation.now, TELL_AGAIN));
+    plan.again(time::after(context.now, TELL_AGAIN));
     plan
 }
 
 fn unbound(
     cluster: &Snapshot,
     claim: &PersistentVolumeClaim,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let name = claim_class(claim);
     let class = cluster.get::<StorageClass>(&ObjectName::cluster(name))?;
@@ -301,9 +301,9 @@ fn unbound(
         let message = "no persistent volumes available for this claim and no storage class is set";
         Plan::of(vec![event(claim, "FailedBinding", message.to_owned())])
     } else {
-        provision(cluster, claim, class.as_deref(), situation)?
+        provision(cluster, claim, class.as_deref(), context)?
     };
-    plan.again(time::after(situation.now, TELL_AGAIN));
+    plan.again(time::after(context.now, TELL_AGAIN));
     Ok(plan)
 }
 
@@ -345,7 +345,7 @@ fn provision(
     cluster: &Snapshot,
     claim: &PersistentVolumeClaim,
     class: Option<&StorageClass>,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let failed = |why: String| Ok(Plan::of(vec![warning(claim, "ProvisioningFailed", why)]));
     let Some(class) = class else {
@@ -366,7 +366,7 @@ fn provision(
     if provisioner == LOCAL_PATH {
         // The claim comes back changed; the volume is made then.
         if plan.actions.is_empty() {
-            plan = local_path::provision(cluster, claim, class, situation)?;
+            plan = local_path::provision(cluster, claim, class, context)?;
         }
         return Ok(plan);
     }

@@ -9,16 +9,16 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Note, Plan, reference};
-use crate::row::{Changed, Row, Situation, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::workload::{claim, pods};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "ephemeral-volume",
     identity: "ephemeral-volume-controller",
     workers: 2,
     wakes: &[
         on::<Pod>(with_ephemeral),
-        on::<PersistentVolumeClaim>(crate::row::its_controller::<Pod>),
+        on::<PersistentVolumeClaim>(crate::controller::its_controller::<Pod>),
     ],
     reconcile,
 };
@@ -38,7 +38,11 @@ fn with_ephemeral(changed: &Changed<'_>) -> Vec<ObjectName> {
     if has { itself(changed) } else { Vec::new() }
 }
 
-fn reconcile(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn reconcile(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     let Some(pod) = cluster.get::<Pod>(key)? else {
         return Ok(Plan::nothing());
     };

@@ -22,7 +22,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan, reference};
-use crate::row::Situation;
+use crate::controller::ReconcileContext;
 use crate::storage::binding::{annotate, unannotate};
 use crate::storage::claim::{event, warning};
 use crate::storage::matching::{self, claim_spec};
@@ -40,7 +40,7 @@ pub fn provision(
     cluster: &Snapshot,
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let name = class.metadata.name.as_deref().unwrap_or_default();
     let told = |why: String| {
@@ -68,11 +68,11 @@ pub fn provision(
         (None, _) => emptiest(cluster, class, |node| ledger.fit(node, &request))?
             .ok_or_else(|| "no node is ready to hold the volume".to_owned()),
     };
-    let refused = situation.last.refusal("provision");
+    let refused = context.last.refusal("provision");
     let node = match (node, refused) {
         (Ok(node), None) => node,
-        (Err(why), _) => return Ok(given_up(claim, told(why), situation)),
-        (_, Some(error)) => return Ok(given_up(claim, told(error.to_string()), situation)),
+        (Err(why), _) => return Ok(given_up(claim, told(why), context)),
+        (_, Some(error)) => return Ok(given_up(claim, told(error.to_string()), context)),
     };
     let on = node.metadata.name.as_deref().unwrap_or_default();
     let mut volume = volume(claim, class, &node);
@@ -90,7 +90,7 @@ pub fn provision(
     match shortage(&ledger, on, &request) {
         Ok(None) => {}
         Ok(Some(why)) => plan.push(warning(claim, "StorageOvercommitted", why)),
-        Err(why) => return Ok(given_up(claim, told(why), situation)),
+        Err(why) => return Ok(given_up(claim, told(why), context)),
     }
     Ok(plan)
 }
@@ -100,7 +100,7 @@ pub fn expand(
     cluster: &Snapshot,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let node = annotation(&volume.metadata, ON_NODE).unwrap_or_default();
     let class = cluster.get::<StorageClass>(&ObjectName::cluster(volume_class(volume)))?;
@@ -111,7 +111,7 @@ pub fn expand(
         bytes: claim_bytes(claim).saturating_sub(volume_bytes(volume)),
         overcommit: (class.and_then(|it| Request::of(claim, &it))).is_none_or(|it| it.overcommit),
     };
-    let shortage = match situation.last.refusal("provision") {
+    let shortage = match context.last.refusal("provision") {
         Some(error) => Err(error.to_string()),
         None if request.bytes == 0 => Ok(None),
         None => shortage(&ledger(cluster, claim)?, node, &request),
@@ -120,7 +120,7 @@ pub fn expand(
         Ok(overcommitted) => overcommitted,
         Err(why) => {
             let mut plan = Plan::of(vec![warning(claim, "VolumeResizeFailed", why)]);
-            plan.again(time::after(situation.now, AGAIN));
+            plan.again(time::after(context.now, AGAIN));
             return Ok(plan);
         }
     };
@@ -185,14 +185,14 @@ fn shortage(ledger: &Ledger, node: &str, request: &Request) -> Result<Option<Str
 }
 
 /// The scheduler chooses anew when its choice is taken back; without it there is another try.
-fn given_up(claim: &PersistentVolumeClaim, told: Action, situation: &Situation<'_>) -> Plan {
+fn given_up(claim: &PersistentVolumeClaim, told: Action, context: &ReconcileContext<'_>) -> Plan {
     let mut plan = Plan::of(vec![told]);
     if annotation(&claim.metadata, SELECTED_NODE).is_some() {
         let mut free = claim.clone();
         unannotate(&mut free.metadata, SELECTED_NODE);
         plan.push(Action::update(&free));
     } else {
-        plan.again(time::after(situation.now, AGAIN));
+        plan.again(time::after(context.now, AGAIN));
     }
     plan
 }

@@ -10,9 +10,9 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::action::{Action, Plan};
-use crate::row::{Row, Situation, itself, on};
+use crate::controller::{Controller, ReconcileContext, itself, on};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "storage-version-migrator",
     identity: "storage-version-migrator-controller",
     workers: 1,
@@ -25,7 +25,7 @@ const BATCH: usize = 1000;
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(migration) = cluster.get::<StorageVersionMigration>(key)? else {
         return Ok(Plan::nothing());
@@ -43,7 +43,7 @@ fn reconcile(
         return Ok(Plan::nothing());
     }
     let report =
-        |kind, message| Plan::of(vec![status(&migration, kind, message, cluster, situation)]);
+        |kind, message| Plan::of(vec![status(&migration, kind, message, cluster, context)]);
     let target = migration.spec.clone().unwrap_or_default().resource;
     let catalog = cluster.catalog();
     let mut rows = catalog.rows().filter(|row| row.is_stored());
@@ -60,7 +60,7 @@ fn reconcile(
     if !is("Running") {
         return Ok(report("Running", String::new()));
     }
-    let refusal = situation.last.refusal("rewrite");
+    let refusal = context.last.refusal("rewrite");
     if let Some(error) = refusal.filter(|error| matches!(error.code, 400 | 403 | 413 | 422)) {
         return Ok(report(
             "Failed",
@@ -70,7 +70,7 @@ fn reconcile(
     let version = made.storage_version();
     let mut plan = Plan::of(rewrites(cluster, row, version));
     if !plan.actions.is_empty() {
-        plan.again(time::after(situation.now, 1));
+        plan.again(time::after(context.now, 1));
         return Ok(plan);
     }
     if let Some(definition) =
@@ -106,7 +106,7 @@ fn status(
     kind: &str,
     message: String,
     cluster: &Snapshot,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Action {
     let mut migration = migration.clone();
     let status = migration.status.get_or_insert_default();
@@ -115,7 +115,7 @@ fn status(
         .get_or_insert_with(|| cluster.revision().to_string());
     let (conditions, now) = (
         status.conditions.get_or_insert_default(),
-        time::time(situation.now),
+        time::time(context.now),
     );
     conditions.retain(|it| it.type_ != kind);
     for running in conditions.iter_mut().filter(|it| it.type_ == "Running") {

@@ -9,9 +9,9 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
 use crate::action::{Action, Plan};
-use crate::row::{Changed, Row, Situation, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 
-pub const CLAIMS: Row = Row {
+pub const CLAIMS: Controller = Controller {
     name: "persistentvolumeclaim-protection",
     identity: "pvc-protection-controller",
     workers: 2,
@@ -19,7 +19,7 @@ pub const CLAIMS: Row = Row {
     reconcile: claim,
 };
 
-pub const VOLUMES: Row = Row {
+pub const VOLUMES: Controller = Controller {
     name: "persistentvolume-protection",
     identity: "pv-protection-controller",
     workers: 2,
@@ -40,7 +40,11 @@ fn of_gone(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-fn claim(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn claim(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     let Some(claim) = cluster.get::<PersistentVolumeClaim>(key)? else {
         return Ok(Plan::nothing());
     };
@@ -52,7 +56,11 @@ fn claim(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan
     ))
 }
 
-fn volume(cluster: &Snapshot, key: &ObjectName, _: &Situation<'_>) -> Result<Plan, Undecodable> {
+fn volume(
+    cluster: &Snapshot,
+    key: &ObjectName,
+    _: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
     let Some(volume) = cluster.get::<PersistentVolume>(key)? else {
         return Ok(Plan::nothing());
     };

@@ -9,8 +9,8 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 
 use crate::action::{Action, Plan, reference};
+use crate::controller::ReconcileContext;
 use crate::events::EventRecord;
-use crate::row::Situation;
 use crate::storage::claim::COMPONENT;
 use crate::storage::local_path::{FINALIZER, ON_NODE};
 use crate::storage::{binding, recycler};
@@ -53,7 +53,7 @@ pub fn with_matching_finalizer(volume: &PersistentVolume) -> Option<PersistentVo
 pub fn released(
     cluster: &Snapshot,
     volume: &PersistentVolume,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let phase = volume
         .status
@@ -71,8 +71,8 @@ pub fn released(
         .and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     match policy {
         Some("Retain") | None => Ok(Plan::nothing()),
-        Some("Delete") => Ok(delete(cluster, volume, situation)),
-        Some("Recycle") => recycler::recycle(cluster, volume, situation),
+        Some("Delete") => Ok(delete(cluster, volume, context)),
+        Some("Recycle") => recycler::recycle(cluster, volume, context),
         Some(_) => Ok(failed(
             volume,
             "VolumeUnknownReclaimPolicy",
@@ -90,7 +90,7 @@ pub(crate) fn failed(volume: &PersistentVolume, reason: &str, message: &str) -> 
     Plan::of(vec![Action::update_status(&told), Action::Emit(event)])
 }
 
-fn delete(cluster: &Snapshot, volume: &PersistentVolume, situation: &Situation<'_>) -> Plan {
+fn delete(cluster: &Snapshot, volume: &PersistentVolume, context: &ReconcileContext<'_>) -> Plan {
     let provisioner = annotation(&volume.metadata, PROVISIONED_BY);
     let spec = volume.spec.clone().unwrap_or_default();
     let path = match (provisioner, &spec.local) {
@@ -105,7 +105,7 @@ fn delete(cluster: &Snapshot, volume: &PersistentVolume, situation: &Situation<'
             return failed(volume, "VolumeFailedDelete", &why);
         }
     };
-    if let Some(error) = situation.last.refusal("discard") {
+    if let Some(error) = context.last.refusal("discard") {
         let told = failed(volume, "VolumeFailedDelete", &error.to_string());
         if !told.actions.is_empty() {
             return told;

@@ -12,8 +12,8 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan, reference};
+use crate::controller::{Changed, ReconcileContext};
 use crate::events::EventRecord;
-use crate::row::{Changed, Situation};
 use crate::storage::claim::COMPONENT;
 use crate::storage::{binding, reclaim};
 use crate::workload::{claim, pods};
@@ -41,7 +41,7 @@ pub fn volume_of(changed: &Changed<'_>) -> Vec<ObjectName> {
 pub fn recycle(
     cluster: &Snapshot,
     volume: &PersistentVolume,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(wanted) = pod(volume) else {
         let why = "No recycler plugin found for the volume!";
@@ -87,8 +87,8 @@ pub fn recycle(
                 &format!("Recycle failed: {why}"),
             );
             let created = pod.metadata.creation_timestamp.as_ref();
-            let again = time::after(created.map_or(situation.now, |time| time.0), AGAIN);
-            if again <= situation.now {
+            let again = time::after(created.map_or(context.now, |time| time.0), AGAIN);
+            if again <= context.now {
                 plan.push(Action::delete(&*pod));
             } else {
                 plan.again(again);

@@ -12,10 +12,10 @@ use rand::{Rng, SeedableRng};
 use serde_json::json;
 
 use super::{binding, claim, matching, protection, volume};
-use crate::fake::FakeHand;
-use crate::row::Row;
+use crate::controller::Controller;
+use crate::fake::FakeExecutor;
 use crate::testing::{cluster, decide, plan};
-use crate::{Action, Hand, Settings};
+use crate::{Action, Executor, Settings};
 
 const NODE: &str = "{apiVersion: v1, kind: Node, metadata: {name: n1, uid: n1, labels: {kubernetes.io/hostname: h1}}, status: {conditions: [{type: Ready, status: 'True'}]}}";
 
@@ -313,19 +313,19 @@ fn the_deletion_finalizer_follows_the_reclaim_policy() {
 /// Some claims and volumes, and controllers that decide on states that may be old.
 struct World {
     store: Store,
-    hand: Arc<FakeHand>,
+    executor: Arc<FakeExecutor>,
     past: Vec<Snapshot>,
     random: StdRng,
 }
 
 impl World {
     async fn new(seed: u64) -> World {
-        let (store, hand) =
+        let (store, executor) =
             cluster(&["{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}"]).await;
         World {
             past: vec![store.snapshot()],
             store,
-            hand,
+            executor,
             random: StdRng::seed_from_u64(seed),
         }
     }
@@ -381,11 +381,11 @@ impl World {
                 note: None,
             }
         };
-        let _ = self.hand.apply(epoch, "user", action).await;
+        let _ = self.executor.apply(epoch, "user", action).await;
     }
 
     /// One decision on one of the latest states, carried out until something is refused.
-    async fn controller(&mut self, row: &'static Row, key: &str, oldest: usize) -> bool {
+    async fn controller(&mut self, row: &'static Controller, key: &str, oldest: usize) -> bool {
         let epoch = self.store.leadership().borrow().unwrap();
         let back = self
             .random
@@ -398,7 +398,12 @@ impl World {
                 continue;
             }
             wrote = true;
-            if self.hand.apply(epoch, "controller", action).await.is_err() {
+            if self
+                .executor
+                .apply(epoch, "controller", action)
+                .await
+                .is_err()
+            {
                 break;
             }
             self.past.push(self.store.snapshot());
@@ -445,13 +450,13 @@ impl World {
 
 #[tokio::test]
 async fn no_volume_is_two_claims() {
-    const ROWS: [&Row; 4] = [
+    const ROWS: [&Controller; 4] = [
         &claim::CONTROLLER,
         &volume::CONTROLLER,
         &protection::CLAIMS,
         &protection::VOLUMES,
     ];
-    let key = |row: &Row, number: usize| {
+    let key = |row: &Controller, number: usize| {
         if row.name.starts_with("persistentvolumeclaim") {
             format!("a/c{number}")
         } else {

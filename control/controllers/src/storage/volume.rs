@@ -14,12 +14,12 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::action::{Action, Plan, name_of, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
-use crate::row::{Changed, Row, Situation, itself, on};
 use crate::storage::claim::{COMPONENT, warning};
 use crate::storage::{binding, matching, reclaim, recycler};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "persistentvolume-binder",
     identity: "persistent-volume-binder",
     workers: 5,
@@ -67,7 +67,7 @@ fn claim_name(volume: &PersistentVolume) -> Option<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(volume) = cluster.get::<PersistentVolume>(key)? else {
         return Ok(Plan::nothing());
@@ -95,7 +95,7 @@ fn reconcile(
         None => None,
     };
     let Some(claim) = claim.filter(|claim| claim.metadata.uid == of.uid) else {
-        return reclaim::released(cluster, &volume, situation);
+        return reclaim::released(cluster, &volume, context);
     };
     match binding::volume_of(&claim) {
         None => Ok(mismatch(&volume, &claim)),
@@ -106,7 +106,7 @@ fn reconcile(
             let made_for_it = annotation(&volume.metadata, PROVISIONED_BY).is_some()
                 && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
             if made_for_it {
-                reclaim::released(cluster, &volume, situation)
+                reclaim::released(cluster, &volume, context)
             } else {
                 Ok(Plan::of(vec![Action::update(&binding::untied(&volume))]))
             }

@@ -12,9 +12,9 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus}
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::action::{Action, Note, Plan, name_of, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
-use crate::row::{Changed, Row, Situation, its_controller, itself, on};
 use crate::workload::revision::{self, Revisions, SetChange, Wanted};
 use crate::workload::{claim, pods};
 
@@ -24,7 +24,7 @@ pub mod rollout;
 
 use nodes::{Fitness, target};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "daemonset",
     identity: IDENTITY,
     workers: 2,
@@ -128,7 +128,7 @@ impl Moves {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(set) = cluster.get::<DaemonSet>(key)? else {
         return Ok(Plan::nothing());
@@ -162,7 +162,7 @@ fn reconcile(
         SetChange::Ready(revisions) => revisions,
     };
     let mut plan = Plan::nothing();
-    plan.tried = situation.last.tried.clone();
+    plan.tried = context.last.tried.clone();
     let (places, strays) = places(cluster, &set, &claimed.mine)?;
     let labels = revisions.current.metadata.labels.as_ref();
     let daemon = Daemon {
@@ -171,7 +171,7 @@ fn reconcile(
             .and_then(|labels| labels.get(revision::HASH).cloned())
             .unwrap_or_default(),
         places,
-        now: situation.now,
+        now: context.now,
     };
     let mut moves = manage::decide(&daemon, &mut plan);
     moves.delete.extend(strays);
@@ -185,7 +185,7 @@ fn reconcile(
     let status = status(&daemon, &mut plan);
     if set.status.as_ref() != Some(&status) {
         // After a refusal the status goes first: another one ends the plan.
-        let at = if situation.last.refused.is_empty() {
+        let at = if context.last.refused.is_empty() {
             plan.actions.len()
         } else {
             0

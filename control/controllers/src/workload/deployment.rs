@@ -11,13 +11,13 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::action::{Action, Note, Plan, name_of, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
 use crate::ownership::OwnerId;
-use crate::row::{Changed, Row, Situation, its_controller, itself, on};
 use crate::workload::{claim, history, pods, progress, scaling};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "deployment",
     identity: IDENTITY,
     workers: 5,
@@ -230,7 +230,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// Asks for a set with the present template. Upstream's `getNewReplicaSet` where there is none.
-    fn create_new(&mut self, cluster: &Snapshot, situation: &Situation<'_>) -> Plan {
+    fn create_new(&mut self, cluster: &Snapshot, context: &ReconcileContext<'_>) -> Plan {
         if !is_active(
             cluster,
             self.deployment
@@ -283,7 +283,7 @@ impl<'a> Rollout<'a> {
             ),
         });
         let mut plan = Plan::nothing();
-        match situation.last.refusal("create replicaset") {
+        match context.last.refusal("create replicaset") {
             Some(error) if deadline => {
                 let message = format!("Failed to create new replica set {name:?}: {error}");
                 progress::set(
@@ -293,7 +293,7 @@ impl<'a> Rollout<'a> {
                         "False",
                         "ReplicaSetCreateError",
                         &message,
-                        situation.now,
+                        context.now,
                     ),
                 );
                 plan.actions.extend(progress::write(self).actions);
@@ -310,7 +310,7 @@ impl<'a> Rollout<'a> {
                             "True",
                             "NewReplicaSetCreated",
                             &message,
-                            situation.now,
+                            context.now,
                         ),
                     );
                     plan.actions.extend(progress::write(self).actions);
@@ -324,7 +324,7 @@ impl<'a> Rollout<'a> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(deployment) = cluster.get::<Deployment>(key)? else {
         return Ok(Plan::nothing());
@@ -342,9 +342,9 @@ fn reconcile(
     }
     let mut rollout = Rollout::new(&deployment, &claimed.mine);
     if deployment.metadata.deletion_timestamp.is_some() {
-        return Ok(progress::plain(&mut rollout, situation));
+        return Ok(progress::plain(&mut rollout, context));
     }
-    if progress::pause(&mut rollout, situation) {
+    if progress::pause(&mut rollout, context) {
         return Ok(progress::write(&rollout));
     }
     let paused = deployment.spec.paused == Some(true);
@@ -359,18 +359,18 @@ fn reconcile(
         }
         let mut rollout = rollout.into_plan(&mut plan);
         plan.actions
-            .extend(progress::plain(&mut rollout, situation).actions);
+            .extend(progress::plain(&mut rollout, context).actions);
         return Ok(plan);
     }
     let mut scaled = false;
     if scaling::is_rolling(&deployment) {
         if rollout.new.is_none() {
-            return Ok(rollout.create_new(cluster, situation));
+            return Ok(rollout.create_new(cluster, context));
         }
         scaled = scaling::roll(&mut rollout);
     } else if !scaling::stop_old(&mut rollout) && !old_pods_run(cluster, &rollout)? {
         if rollout.new.is_none() {
-            return Ok(rollout.create_new(cluster, situation));
+            return Ok(rollout.create_new(cluster, context));
         }
         scaling::scale_new(&mut rollout);
     }
@@ -379,7 +379,7 @@ fn reconcile(
         clean_up(&rollout, &mut plan);
     }
     let mut rollout = rollout.into_plan(&mut plan);
-    progress::conclude(&mut rollout, situation, &mut plan);
+    progress::conclude(&mut rollout, context, &mut plan);
     Ok(plan)
 }
 

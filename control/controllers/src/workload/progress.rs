@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus};
 
 use crate::action::{Action, Plan};
-use crate::row::Situation;
+use crate::controller::ReconcileContext;
 use crate::workload::deployment::Rollout;
 use crate::workload::scaling;
 
@@ -72,7 +72,7 @@ pub fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
 }
 
 /// Notes pause and resumption as a condition. Says whether that changed anything.
-pub fn pause(rollout: &mut Rollout<'_>, situation: &Situation<'_>) -> bool {
+pub fn pause(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) -> bool {
     let reason =
         find(&rollout.status, "Progressing").and_then(|condition| condition.reason.as_deref());
     if !has_deadline(rollout.deployment) || reason == Some(TIMED_OUT) {
@@ -88,7 +88,7 @@ pub fn pause(rollout: &mut Rollout<'_>, situation: &Situation<'_>) -> bool {
     };
     set(
         &mut rollout.status,
-        condition("Progressing", "Unknown", reason, message, situation.now),
+        condition("Progressing", "Unknown", reason, message, context.now),
     );
     true
 }
@@ -98,7 +98,7 @@ fn counted(count: i32) -> Option<i32> {
 }
 
 /// The status by the sets' statuses, with the conditions decided so far.
-fn calculate(rollout: &Rollout<'_>, situation: &Situation<'_>) -> DeploymentStatus {
+fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> DeploymentStatus {
     let sum = |of: &dyn Fn(&k8s_openapi::api::apps::v1::ReplicaSet) -> i32| {
         rollout.sets.iter().map(|set| of(&set.object)).sum::<i32>()
     };
@@ -134,7 +134,7 @@ fn calculate(rollout: &Rollout<'_>, situation: &Situation<'_>) -> DeploymentStat
             "True",
             "MinimumReplicasAvailable",
             "Deployment has minimum availability.",
-            situation.now,
+            context.now,
         )
     } else {
         condition(
@@ -142,7 +142,7 @@ fn calculate(rollout: &Rollout<'_>, situation: &Situation<'_>) -> DeploymentStat
             "False",
             "MinimumReplicasUnavailable",
             "Deployment does not have minimum availability.",
-            situation.now,
+            context.now,
         )
     };
     set(&mut status, enough);
@@ -183,8 +183,8 @@ fn deadline(deployment: &Deployment, status: &DeploymentStatus) -> Option<Timest
 }
 
 /// Writes the status where it differs (upstream's `syncDeploymentStatus`).
-pub fn plain(rollout: &mut Rollout<'_>, situation: &Situation<'_>) -> Plan {
-    rollout.status = calculate(rollout, situation);
+pub fn plain(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) -> Plan {
+    rollout.status = calculate(rollout, context);
     write(rollout)
 }
 
@@ -199,7 +199,7 @@ pub fn write(rollout: &Rollout<'_>) -> Plan {
 }
 
 /// The status at the end of a step of a rollout (upstream's `syncRolloutStatus`).
-pub fn conclude(rollout: &mut Rollout<'_>, situation: &Situation<'_>, plan: &mut Plan) {
+pub fn conclude(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>, plan: &mut Plan) {
     let deployment = rollout.deployment;
     let old = deployment.status.clone().unwrap_or_default();
     let subject = match rollout.new_set() {
@@ -228,11 +228,11 @@ pub fn conclude(rollout: &mut Rollout<'_>, situation: &Situation<'_>, plan: &mut
                 "True",
                 "FoundNewReplicaSet",
                 &message,
-                situation.now,
+                context.now,
             ),
         );
     }
-    let mut status = calculate(rollout, situation);
+    let mut status = calculate(rollout, context);
     let current = find(&rollout.status, "Progressing").cloned();
     if !has_deadline(deployment) {
         remove(&mut status, "Progressing");
@@ -246,7 +246,7 @@ pub fn conclude(rollout: &mut Rollout<'_>, situation: &Situation<'_>, plan: &mut
             let message = format!("{subject} has successfully progressed.");
             set(
                 &mut status,
-                condition("Progressing", "True", AVAILABLE, &message, situation.now),
+                condition("Progressing", "True", AVAILABLE, &message, context.now),
             );
         } else if advanced(&old, &status) {
             let message = format!("{subject} is progressing.");
@@ -255,7 +255,7 @@ pub fn conclude(rollout: &mut Rollout<'_>, situation: &Situation<'_>, plan: &mut
                 "True",
                 "ReplicaSetUpdated",
                 &message,
-                situation.now,
+                context.now,
             );
             if let Some(current) = current {
                 if current.status.as_deref() == Some("True") {
@@ -264,11 +264,11 @@ pub fn conclude(rollout: &mut Rollout<'_>, situation: &Situation<'_>, plan: &mut
                 remove(&mut status, "Progressing");
             }
             set(&mut status, moving);
-        } else if deadline(deployment, &status).is_some_and(|at| at < situation.now) {
+        } else if deadline(deployment, &status).is_some_and(|at| at < context.now) {
             let message = format!("{subject} has timed out progressing.");
             set(
                 &mut status,
-                condition("Progressing", "False", TIMED_OUT, &message, situation.now),
+                condition("Progressing", "False", TIMED_OUT, &message, context.now),
             );
         }
     }
@@ -280,7 +280,7 @@ pub fn conclude(rollout: &mut Rollout<'_>, situation: &Situation<'_>, plan: &mut
         && find(&status, "Progressing")
             .is_some_and(|condition| condition.reason.as_deref() != Some(TIMED_OUT))
     {
-        plan.again(time::after(at, 1).max(time::after(situation.now, 1)));
+        plan.again(time::after(at, 1).max(time::after(context.now, 1)));
     }
     rollout.status = status;
     plan.actions.extend(write(rollout).actions);

@@ -11,13 +11,13 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStat
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::action::{Action, Note, Plan, reference};
+use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::deferred::BURST;
 use crate::identity::service_account::is_active;
 use crate::ownership::OwnerId;
-use crate::row::{Changed, Row, Situation, its_controller, itself, on};
 use crate::workload::{claim, pods, ranking, template};
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "replicaset",
     identity: "replicaset-controller",
     workers: 5,
@@ -55,12 +55,12 @@ fn selector(set: &ReplicaSet) -> Selector {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(set) = cluster.get::<ReplicaSet>(key)? else {
         return Ok(Plan::nothing());
     };
-    keep(cluster, &*set, &set, situation, |status| {
+    keep(cluster, &*set, &set, context, |status| {
         (set.status.as_ref() != Some(&status)).then(|| {
             let mut set = (*set).clone();
             set.status = Some(status);
@@ -75,7 +75,7 @@ pub fn keep<O: Kind>(
     cluster: &Snapshot,
     owner: &O,
     set: &ReplicaSet,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
     write: impl Fn(ReplicaSetStatus) -> Option<Action>,
 ) -> Result<Plan, Undecodable> {
     let selector = selector(set);
@@ -96,12 +96,12 @@ pub fn keep<O: Kind>(
         .cloned()
         .collect();
     let mut plan = Plan::nothing();
-    let status = status(set, &active, &claimed.mine, situation, &mut plan);
+    let status = status(set, &active, &claimed.mine, context, &mut plan);
     plan.actions.extend(write(status));
     if set.metadata.deletion_timestamp.is_none() {
-        scale(cluster, owner, set, &active, situation, &mut plan)?;
+        scale(cluster, owner, set, &active, context, &mut plan)?;
     }
-    if situation.last.refused.is_empty() {
+    if context.last.refused.is_empty() {
         // Pods first. After a refusal the status that tells of it goes first: another refusal ends the plan.
         plan.actions
             .sort_by_key(|action| matches!(action, Action::UpdateStatus { .. }));
@@ -120,7 +120,7 @@ fn scale<O: Kind>(
     owner: &O,
     set: &ReplicaSet,
     active: &[Arc<Pod>],
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) -> Result<(), Undecodable> {
     let wanted = wanted(set);
@@ -146,7 +146,7 @@ fn scale<O: Kind>(
     }
     if active.len() > wanted {
         let mut ranked = active.to_vec();
-        ranking::sort(&mut ranked, &related(cluster, set, active)?, situation.now);
+        ranking::sort(&mut ranked, &related(cluster, set, active)?, context.now);
         let note = Note {
             about: reference(owner),
             done: ("SuccessfulDelete", "Deleted pod: {name}".to_owned()),
@@ -183,7 +183,7 @@ fn status(
     set: &ReplicaSet,
     active: &[Arc<Pod>],
     mine: &[Arc<Pod>],
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) -> ReplicaSetStatus {
     let old = set.status.clone().unwrap_or_default();
@@ -205,7 +205,7 @@ fn status(
         }),
         ready_replicas: count(&pods::is_ready),
         available_replicas: count(&|pod| {
-            pods::available_at(pod, min_ready).is_some_and(|at| at <= situation.now)
+            pods::available_at(pod, min_ready).is_some_and(|at| at <= context.now)
         }),
         terminating_replicas: Some(
             mine.iter()
@@ -213,12 +213,12 @@ fn status(
                 .count() as i32,
         ),
         observed_generation: set.metadata.generation,
-        conditions: failure(&old, active.len() < wanted(set), situation),
+        conditions: failure(&old, active.len() < wanted(set), context),
     };
     for at in active
         .iter()
         .filter_map(|pod| pods::available_at(pod, min_ready))
-        .filter(|at| *at > situation.now)
+        .filter(|at| *at > context.now)
     {
         plan.again(at);
     }
@@ -229,12 +229,12 @@ fn status(
 fn failure(
     old: &ReplicaSetStatus,
     creating: bool,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Option<Vec<ReplicaSetCondition>> {
     let mut conditions = old.conditions.clone().unwrap_or_default();
     let refused = match (
-        situation.last.refusal("create pod"),
-        situation.last.refusal("delete pod"),
+        context.last.refusal("create pod"),
+        context.last.refusal("delete pod"),
     ) {
         (Some(error), _) if creating => Some(("FailedCreate", error)),
         (_, Some(error)) => Some(("FailedDelete", error)),
@@ -256,7 +256,7 @@ fn failure(
             status: Some("True".to_owned()),
             reason: Some(reason.to_owned()),
             message: Some(error.to_string()),
-            last_transition_time: Some(time::time(situation.now)),
+            last_transition_time: Some(time::time(context.now)),
         });
     }
     Some(conditions).filter(|conditions| !conditions.is_empty())

@@ -13,10 +13,10 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::action::{Action, Plan, name_of};
-use crate::row::{Changed, Row, Situation, its_controller, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::workload::replica_set;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "replicationcontroller",
     identity: "replication-controller",
     workers: 5,
@@ -55,13 +55,13 @@ fn orphan_matches(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(controller) = cluster.get::<ReplicationController>(key)? else {
         return Ok(Plan::nothing());
     };
     let set = as_set(&controller);
-    replica_set::keep(cluster, &*controller, &set, situation, |status| {
+    replica_set::keep(cluster, &*controller, &set, context, |status| {
         let status = Some(from_set(status));
         (controller.status != status).then(|| {
             let mut controller = (*controller).clone();

@@ -16,8 +16,8 @@ use k8s_openapi::api::apps::v1::{
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
 use crate::action::{Action, Plan, name_of};
+use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::identity::service_account::is_active;
-use crate::row::{Changed, Row, Situation, its_controller, itself, on};
 use crate::workload::revision::{self, Revisions, SetChange, Wanted};
 use crate::workload::{claim, pods};
 
@@ -30,7 +30,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-pub const CONTROLLER: Row = Row {
+pub const CONTROLLER: Controller = Controller {
     name: "statefulset",
     identity: IDENTITY,
     workers: 5,
@@ -155,7 +155,7 @@ fn is_of(pod: &Pod, revision: &ControllerRevision) -> bool {
 fn reconcile(
     cluster: &Snapshot,
     key: &ObjectName,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(set) = cluster.get::<StatefulSet>(key)? else {
         return Ok(Plan::nothing());
@@ -210,7 +210,7 @@ fn reconcile(
             .into_iter()
             .filter_map(|pod| Some((ordinal(&pod)?, pod)))
             .collect(),
-        now: situation.now,
+        now: context.now,
     };
     let mut plan = Plan::nothing();
     if !ends && manage::decide(&stateful, &mut plan)? {
@@ -220,7 +220,7 @@ fn reconcile(
     if status != before {
         let write = status::write(&set, status);
         // Pods first. After a refusal the status goes first: another refusal ends the plan.
-        let at = if situation.last.refused.is_empty() {
+        let at = if context.last.refused.is_empty() {
             plan.actions.len()
         } else {
             0

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use caravel_api::Kind;
-use caravel_controllers::fake::FakeHand;
+use caravel_controllers::fake::FakeExecutor;
 use caravel_store::Store;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
@@ -44,7 +44,7 @@ impl Rig {
                 continue;
             }
             if verb != "delete" {
-                FakeHand::new(self.store.clone())
+                FakeExecutor::new(self.store.clone())
                     .put(&object(verb, name, amount, more))
                     .await
                     .unwrap();

@@ -1,14 +1,14 @@
 //! The loop over a memory store and a fake hand: pods and nodes in, places and words out.
 
-use caravel_controllers::fake::FakeHand;
-use caravel_controllers::{Row, Settings, storage, tasks::run_rows};
+use caravel_controllers::fake::FakeExecutor;
+use caravel_controllers::{Controller, Settings, storage, tasks::run_controllers};
 use serde_json::{Value, json};
 
 use super::*;
 
 struct Lab {
     store: Store,
-    hand: Arc<FakeHand>,
+    executor: Arc<FakeExecutor>,
     cancel: CancellationToken,
     running: tokio::task::JoinHandle<()>,
 }
@@ -16,17 +16,17 @@ struct Lab {
 impl Lab {
     async fn start() -> Lab {
         let store = Store::memory().await.unwrap();
-        let hand = Arc::new(FakeHand::new(store.clone()));
+        let executor = Arc::new(FakeExecutor::new(store.clone()));
         let cancel = CancellationToken::new();
         let running = tokio::spawn(run(
             store.clone(),
-            hand.clone(),
+            executor.clone(),
             Arc::default(),
             cancel.clone(),
         ));
         Lab {
             store,
-            hand,
+            executor,
             cancel,
             running,
         }
@@ -34,7 +34,7 @@ impl Lab {
 
     async fn node(&self, name: &str, cpu: &str) {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "status": {"allocatable": {"cpu": cpu, "memory": "1Gi", "pods": "10"}}});
-        self.hand.put(&node).await.unwrap();
+        self.executor.put(&node).await.unwrap();
     }
 
     async fn pod(&self, name: &str, cpu: &str, priority: i32) {
@@ -42,7 +42,7 @@ impl Lab {
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "ns", "uid": name},
             "spec": {"priority": priority, "schedulerName": "default-scheduler", "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]},
         });
-        self.hand.put(&pod).await.unwrap();
+        self.executor.put(&pod).await.unwrap();
     }
 
     fn value(&self, name: &str) -> Value {
@@ -58,7 +58,7 @@ impl Lab {
             assert!(
                 Instant::now() < deadline,
                 "{what}: {:?}",
-                self.hand.log.lock()
+                self.executor.log.lock()
             );
             sleep(Duration::from_millis(5)).await;
         }
@@ -158,33 +158,39 @@ async fn one_that_matters_more_makes_another_go() {
 /// Three pods whose claims wait for them: one volume is there already, for node b; the others are made where the pod goes.
 #[tokio::test]
 async fn pods_and_volumes_come_together() {
-    static ROWS: [Row; 2] = [storage::claim::CONTROLLER, storage::volume::CONTROLLER];
+    static CONTROLLERS: [Controller; 2] = [storage::claim::CONTROLLER, storage::volume::CONTROLLER];
     let lab = Lab::start().await;
-    let (hand, settings) = (lab.hand.clone(), Settings::default());
-    let binder = run_rows(&ROWS, lab.store.clone(), hand, settings, lab.cancel.clone());
+    let (executor, settings) = (lab.executor.clone(), Settings::default());
+    let binder = run_controllers(
+        &CONTROLLERS,
+        lab.store.clone(),
+        executor,
+        settings,
+        lab.cancel.clone(),
+    );
     let binder = tokio::spawn(binder);
     for name in ["a", "b"] {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "uid": name, "labels": {"kubernetes.io/hostname": name}},
             "status": {"allocatable": {"cpu": "9", "memory": "1Gi", "pods": "10"}, "conditions": [{"type": "Ready", "status": "True"}]}});
-        lab.hand.put(&node).await.unwrap();
+        lab.executor.put(&node).await.unwrap();
     }
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "s", "uid": "s"},
         "provisioner": "rancher.io/local-path", "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer"});
-    lab.hand.put(&class).await.unwrap();
+    lab.executor.put(&class).await.unwrap();
     let there = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "there", "uid": "there"}, "spec": {
         "storageClassName": "s", "capacity": {"storage": "9Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": "/v"}, "persistentVolumeReclaimPolicy": "Retain",
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["b"]}]}]}}}});
-    lab.hand.put(&there).await.unwrap();
+    lab.executor.put(&there).await.unwrap();
     let names = ["p1", "p2", "p3"];
     for name in names {
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "namespace": "ns", "uid": name},
             "spec": {"storageClassName": "s", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}, "status": {"phase": "Pending"}});
-        lab.hand.put(&claim).await.unwrap();
+        lab.executor.put(&claim).await.unwrap();
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "ns", "uid": name},
             "spec": {"schedulerName": "default-scheduler", "containers": [{"name": "c"}], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]},
         });
-        lab.hand.put(&pod).await.unwrap();
+        lab.executor.put(&pod).await.unwrap();
     }
     let claim = |name: &str| -> Value {
         let row = k8s_openapi::api::core::v1::PersistentVolumeClaim::row();

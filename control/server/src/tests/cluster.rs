@@ -1,8 +1,8 @@
 //! A control plane over a store in memory.
-use super::faulty_hand::FaultyHand;
+use super::faulty_executor::FaultyExecutor;
 use crate::bootstrap::bootstrap;
 use crate::config::ServerConfig;
-use crate::hand::ApiHand;
+use crate::executor::ApiExecutor;
 use caravel_api::{Kind, Scope};
 use caravel_apiserver::{ApiServer, Config, Internal, Leader, Leads};
 use caravel_auth::authority::DEFAULT_ISSUER;
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) struct Cluster {
     pub store: Store,
-    pub hand: Arc<FaultyHand>,
+    pub executor: Arc<FaultyExecutor>,
     pub admin: Internal,
     controllers: JoinSet<()>,
 }
@@ -57,7 +57,7 @@ impl Cluster {
         let mut cluster = Self {
             store,
             admin: api.internal(UserInfo::apiserver(), None),
-            hand: Arc::new(FaultyHand::new(ApiHand { api }, seed)),
+            executor: Arc::new(FaultyExecutor::new(ApiExecutor { api }, seed)),
             controllers: JoinSet::new(),
         };
         cluster.restart_controllers().await;
@@ -75,20 +75,20 @@ impl Cluster {
             node_grace_seconds: 3600,
             ..Settings::default()
         };
-        let (store, hand, never) = (
+        let (store, executor, never) = (
             self.store.clone(),
-            self.hand.clone(),
+            self.executor.clone(),
             CancellationToken::new(),
         );
         self.controllers.spawn(caravel_controllers::run(
             store.clone(),
-            hand.clone(),
+            executor.clone(),
             settings,
             never.clone(),
         ));
         self.controllers.spawn(caravel_scheduler::run(
             store,
-            hand,
+            executor,
             ServerConfig::default().scheduler,
             never,
         ));

@@ -9,8 +9,8 @@ use crate::testing::cluster;
 const AT: &str = "2026-01-01T00:00:00Z";
 
 async fn read_one(path: &str, answer: Value, metric: Value) -> Result<Reading, String> {
-    let (store, hand) = cluster(&[] as &[&str]).await;
-    let api = FakeApi::new(store, hand);
+    let (store, executor) = cluster(&[] as &[&str]).await;
+    let api = FakeApi::new(store, executor);
     api.answer(
         "/apis/custom.metrics.k8s.io",
         json!({"preferredVersion": {"version": "v1beta2"}}),
@@ -129,8 +129,8 @@ async fn metrics_are_read_where_upstream_reads_them() {
 
 #[tokio::test]
 async fn scales_are_found_by_discovery_where_the_kind_is_not_built_in() {
-    let (store, hand) = cluster(&[] as &[&str]).await;
-    let api = FakeApi::new(store, hand);
+    let (store, executor) = cluster(&[] as &[&str]).await;
+    let api = FakeApi::new(store, executor);
     api.answer(
         "/apis/example.com",
         json!({"versions": [{"version": "v2"}]}),

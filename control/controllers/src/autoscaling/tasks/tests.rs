@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::*;
 use crate::autoscaling::fake::FakeApi;
-use crate::fake::FakeHand;
+use crate::fake::FakeExecutor;
 use crate::testing::cluster;
 
 const TARGET: &str = "
@@ -42,12 +42,12 @@ struct Scene {
 }
 
 async fn scene(objects: &[String]) -> Scene {
-    let (store, hand): (Store, Arc<FakeHand>) = cluster(objects).await;
-    let api = FakeApi::new(store.clone(), hand.clone());
+    let (store, executor): (Store, Arc<FakeExecutor>) = cluster(objects).await;
+    let api = FakeApi::new(store.clone(), executor.clone());
     let cancel = CancellationToken::new();
     let all = run(
         store.clone(),
-        hand,
+        executor,
         api.clone(),
         Tuning::default(),
         Arc::default(),
@@ -170,7 +170,7 @@ async fn without_a_target_it_waits_for_one() {
         })
         .await;
     let target: serde_json::Value = caravel_yaml::from_str(TARGET).unwrap();
-    scene.api.hand().put(&target).await.unwrap();
+    scene.api.executor().put(&target).await.unwrap();
     scene
         .until("two for 20", |cluster| replicas(cluster) == 2)
         .await;
@@ -191,10 +191,10 @@ async fn a_policy_holds_across_a_change_of_leader() {
     first.running.await.unwrap();
 
     let (store, api, cancel) = (first.store, first.api, CancellationToken::new());
-    let hand = Arc::new(FakeHand::new(store.clone()));
+    let executor = Arc::new(FakeExecutor::new(store.clone()));
     let all = run(
         store.clone(),
-        hand,
+        executor,
         api.clone(),
         Tuning::default(),
         Arc::default(),

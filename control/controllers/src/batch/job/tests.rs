@@ -10,9 +10,9 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::fake::FakeHand;
+use crate::fake::FakeExecutor;
 use crate::testing::{cluster, plan};
-use crate::{Action, Hand, Outcomes, Settings, Situation};
+use crate::{Action, Executor, Outcomes, ReconcileContext, Settings};
 
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}";
 
@@ -267,9 +267,14 @@ fn all_pods(cluster: &Snapshot) -> Vec<std::sync::Arc<Pod>> {
 
 impl Story {
     /// The controller looks and acts, perhaps not to the end.
-    async fn control(&mut self, cluster: &Snapshot, hand: &FakeHand, epoch: caravel_store::Epoch) {
+    async fn control(
+        &mut self,
+        cluster: &Snapshot,
+        executor: &FakeExecutor,
+        epoch: caravel_store::Epoch,
+    ) {
         let last = Outcomes::default();
-        let situation = Situation {
+        let context = ReconcileContext {
             last: &last,
             now: self.now,
             settings: &Settings::default(),
@@ -277,14 +282,17 @@ impl Story {
             seen: &|_| Timestamp::UNIX_EPOCH,
         };
         let plan =
-            (super::CONTROLLER.reconcile)(cluster, &ObjectName::new("a", "j"), &situation).unwrap();
+            (super::CONTROLLER.reconcile)(cluster, &ObjectName::new("a", "j"), &context).unwrap();
         let writes = plan
             .actions
             .into_iter()
             .filter(|action| !matches!(action, Action::Emit(_)));
         for action in writes {
             if self.random.random_range(0..8) == 0
-                || hand.apply(epoch, "job-controller", action).await.is_err()
+                || executor
+                    .apply(epoch, "job-controller", action)
+                    .await
+                    .is_err()
             {
                 return;
             }
@@ -292,7 +300,12 @@ impl Story {
     }
 
     /// Something becomes of one pod.
-    async fn disturb(&mut self, cluster: &Snapshot, hand: &FakeHand, epoch: caravel_store::Epoch) {
+    async fn disturb(
+        &mut self,
+        cluster: &Snapshot,
+        executor: &FakeExecutor,
+        epoch: caravel_store::Epoch,
+    ) {
         let mut pods = all_pods(cluster);
         pods.retain(|pod| !crate::workload::pods::is_terminal(pod));
         if pods.is_empty() {
@@ -300,7 +313,9 @@ impl Story {
         }
         let mut pod = (*pods[self.random.random_range(0..pods.len())]).clone();
         if self.meddled && self.random.random_range(0..6) == 0 {
-            let _ = hand.apply(epoch, "somebody", Action::delete(&pod)).await;
+            let _ = executor
+                .apply(epoch, "somebody", Action::delete(&pod))
+                .await;
             return;
         }
         let phase = ["Running", "Succeeded", "Succeeded", "Failed"][self.random.random_range(0..4)];
@@ -313,7 +328,7 @@ impl Story {
             ..PodCondition::default()
         }]);
         let uid = pod.metadata.uid.clone().unwrap();
-        if hand
+        if executor
             .apply(epoch, "n", Action::update_status(&pod))
             .await
             .is_ok()
@@ -342,7 +357,7 @@ async fn every_end_counts_once_whatever_happens() {
             "completions: {completions}\n  parallelism: {parallelism}\n  completionMode: {mode}\n  podReplacementPolicy: {replace}"
         );
         let job = job(&spec, "").replace("backoffLimit: 6", &format!("backoffLimit: {limit}"));
-        let (store, hand) = cluster(&[NAMESPACE, &job]).await;
+        let (store, executor) = cluster(&[NAMESPACE, &job]).await;
         let epoch = store.leadership().borrow().unwrap();
         let mut status = JobStatus::default();
         for step in 0..5000 {
@@ -365,9 +380,9 @@ async fn every_end_counts_once_whatever_happens() {
             }
             assert!(step < 4999, "seed {seed}: no end: {status:?}");
             if story.random.random_range(0..2) == 0 {
-                story.control(&snapshot, &hand, epoch).await;
+                story.control(&snapshot, &executor, epoch).await;
             } else {
-                story.disturb(&snapshot, &hand, epoch).await;
+                story.disturb(&snapshot, &executor, epoch).await;
             }
             story.now = time::after(story.now, story.random.random_range(0..200));
         }

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
 use crate::action::{Action, Plan, Tried};
-use crate::row::Situation;
+use crate::controller::ReconcileContext;
 use crate::workload::pods;
 
 const CONDITION: &str = "caravel.io/TaintEvictionScheduled";
@@ -21,12 +21,12 @@ const CONDITION: &str = "caravel.io/TaintEvictionScheduled";
 pub fn left(
     pod: &Pod,
     tolerated: &BTreeMap<&str, Duration>,
-    situation: &Situation<'_>,
+    context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) -> Duration {
     // By UID: a new pod of the same name starts at zero.
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let (last, now) = (situation.last, situation.now);
+    let (last, now) = (context.last, context.now);
     let mut waited = |timer: &str| {
         let name = format!("{uid} {timer}");
         let waited = last.waited.get(&name).copied().unwrap_or_default();

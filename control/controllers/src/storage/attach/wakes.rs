@@ -8,7 +8,7 @@ use caravel_store::{Entry, Snapshot};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
-use crate::row::{Changed, Wake, itself, on};
+use crate::controller::{Changed, Wake, itself, on};
 use crate::storage::binding;
 
 pub(super) const ALL: &[Wake] = &[

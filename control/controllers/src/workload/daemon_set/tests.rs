@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::testing::{cluster, plan};
 use crate::workload::pods;
-use crate::{Action, Hand, Outcomes, Settings, Situation};
+use crate::{Action, Executor, Outcomes, ReconcileContext, Settings};
 
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}";
 
@@ -126,7 +126,7 @@ async fn a_rollout_keeps_its_limits() {
             let name = format!("n{at}");
             objects.extend([node(&name, ""), pod(&name, "now", "Running", true)]);
         }
-        let (store, hand) = cluster(&objects).await;
+        let (store, executor) = cluster(&objects).await;
         let epoch = store.leadership().borrow().unwrap();
         let done = |cluster: &Snapshot| {
             let set = cluster
@@ -166,26 +166,23 @@ async fn a_rollout_keeps_its_limits() {
 
             if random.random_range(0..2) == 0 {
                 let last = Outcomes::default();
-                let situation = Situation {
+                let context = ReconcileContext {
                     last: &last,
                     now: time::now(),
                     settings: &Settings::default(),
                     since: time::now(),
                     seen: &|_| time::now(),
                 };
-                let plan = (super::CONTROLLER.reconcile)(
-                    &snapshot,
-                    &ObjectName::new("a", "d"),
-                    &situation,
-                )
-                .unwrap();
+                let plan =
+                    (super::CONTROLLER.reconcile)(&snapshot, &ObjectName::new("a", "d"), &context)
+                        .unwrap();
                 for action in plan
                     .actions
                     .into_iter()
                     .filter(|action| !matches!(action, Action::Emit(_)))
                 {
                     if random.random_range(0..8) == 0
-                        || hand
+                        || executor
                             .apply(epoch, "daemon-set-controller", action)
                             .await
                             .is_err()
@@ -206,7 +203,9 @@ async fn a_rollout_keeps_its_limits() {
                         last_transition_time: Some(time::time(time::now())),
                         ..PodCondition::default()
                     }]);
-                    let _ = hand.apply(epoch, "n", Action::update_status(&pod)).await;
+                    let _ = executor
+                        .apply(epoch, "n", Action::update_status(&pod))
+                        .await;
                 }
             }
         }

@@ -12,10 +12,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::member;
-use crate::fake::FakeHand;
+use crate::fake::FakeExecutor;
 use crate::testing::{cluster, decide, plan};
 use crate::workload::pods;
-use crate::{Action, Hand, Settings};
+use crate::{Action, Executor, Settings};
 
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}";
 const OWNER: &str = "ownerReferences: [{apiVersion: apps/v1, kind: StatefulSet, name: s, uid: s, controller: true}]";
@@ -323,7 +323,7 @@ async fn claims_come_first_and_go_as_wanted() {
 /// A set, its users, and nodes whose processes take their time to end.
 struct World {
     store: Store,
-    hand: Arc<FakeHand>,
+    executor: Arc<FakeExecutor>,
     past: Vec<Snapshot>,
     /// The uid of the pod whose process runs, by the pod's name.
     processes: BTreeMap<String, String>,
@@ -333,7 +333,7 @@ struct World {
 impl World {
     async fn apply(&mut self, action: Action) -> bool {
         let epoch = self.store.leadership().borrow().unwrap();
-        let done = self.hand.apply(epoch, "test", action).await.is_ok();
+        let done = self.executor.apply(epoch, "test", action).await.is_ok();
         self.past.push(self.store.snapshot());
         done
     }
@@ -454,11 +454,11 @@ async fn no_name_has_two_processes() {
         let set = set(&format!(
             "replicas: 3\n  podManagementPolicy: {policy}\n  updateStrategy: {{type: RollingUpdate, rollingUpdate: {{partition: 0}}}}"
         ));
-        let (store, hand) = cluster(&[NAMESPACE.to_owned(), set]).await;
+        let (store, executor) = cluster(&[NAMESPACE.to_owned(), set]).await;
         let mut world = World {
             past: vec![store.snapshot()],
             store,
-            hand,
+            executor,
             processes: BTreeMap::new(),
             random: StdRng::seed_from_u64(seed),
         };

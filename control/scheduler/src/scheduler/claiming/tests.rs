@@ -1,6 +1,6 @@
 //! One device and two pods, with the writes and the watch under the test's control.
 
-use caravel_controllers::fake::FakeHand;
+use caravel_controllers::fake::FakeExecutor;
 use caravel_store::Store;
 use serde_json::{Value, json};
 
@@ -50,7 +50,7 @@ impl Rig {
     }
 
     async fn put(&self, object: Value) -> Arc<Entry> {
-        let revision = FakeHand::new(self.store.clone())
+        let revision = FakeExecutor::new(self.store.clone())
             .put(&object)
             .await
             .unwrap();

@@ -1,23 +1,23 @@
 //! Loses some writes and some answers, and checks the workloads' bounds after each write.
 use super::workloads;
-use crate::hand::ApiHand;
+use crate::executor::ApiExecutor;
 use async_trait::async_trait;
 use caravel_api::ApiError;
-use caravel_controllers::{Action, Applied, Hand};
+use caravel_controllers::{Action, Applied, Executor};
 use caravel_store::Epoch;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::sync::OnceLock;
 
-pub(super) struct FaultyHand {
-    real: ApiHand,
+pub(super) struct FaultyExecutor {
+    real: ApiExecutor,
     faults: Mutex<Option<StdRng>>,
     violation: OnceLock<String>,
 }
 
-impl FaultyHand {
-    pub(super) fn new(real: ApiHand, seed: u64) -> Self {
+impl FaultyExecutor {
+    pub(super) fn new(real: ApiExecutor, seed: u64) -> Self {
         Self {
             real,
             faults: Mutex::new(Some(StdRng::seed_from_u64(seed))),
@@ -49,7 +49,7 @@ impl FaultyHand {
 }
 
 #[async_trait]
-impl Hand for FaultyHand {
+impl Executor for FaultyExecutor {
     async fn apply(
         &self,
         epoch: Epoch,

@@ -1,7 +1,7 @@
 //! The edge of the world for controllers: carries out one action by the API's own verbs, under a leader's epoch.
 //!
 //! The real hand is assembled by the server over the API server's in-process verbs (strategy, admission,
-//! validation, audit); [`crate::fake::FakeHand`] applies to a memory store.
+//! validation, audit); [`crate::fake::FakeExecutor`] applies to a memory store.
 
 use async_trait::async_trait;
 use caravel_api::{ApiError, Revision};
@@ -19,7 +19,7 @@ pub struct Applied {
 }
 
 #[async_trait]
-pub trait Hand: Send + Sync + 'static {
+pub trait Executor: Send + Sync + 'static {
     /// `identity` is a service account of kube-system: `replicaset-controller`. Never called with [`Action::Emit`].
     async fn apply(
         &self,

@@ -9,7 +9,7 @@ use crate::action::{Outcomes, Plan};
 use crate::settings::Settings;
 
 /// What a decision may know besides the cluster's state.
-pub struct Situation<'a> {
+pub struct ReconcileContext<'a> {
     /// What became of the previous plan for the same key.
     pub last: &'a Outcomes,
     /// Whole seconds.
@@ -100,12 +100,12 @@ pub fn neighbours<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 /// One controller.
-pub struct Row {
+pub struct Controller {
     pub name: &'static str,
     /// The service account of kube-system under which it writes, and the `source` of its events.
     pub identity: &'static str,
     /// Keys worked on at the same time.
     pub workers: usize,
     pub wakes: &'static [Wake],
-    pub reconcile: fn(&Snapshot, &ObjectName, &Situation<'_>) -> Result<Plan, Undecodable>,
+    pub reconcile: fn(&Snapshot, &ObjectName, &ReconcileContext<'_>) -> Result<Plan, Undecodable>,
 }

@@ -6,17 +6,17 @@ use caravel_api::{ApiError, Revision};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal, Propagation};
 use caravel_auth::UserInfo;
 use caravel_controllers::autoscaling::{self, Api};
-use caravel_controllers::{Action, Applied, Deletion, Errand, Hand};
+use caravel_controllers::{Action, Applied, Deletion, Executor, Operation};
 use caravel_store::Epoch;
 use serde_json::Value;
 use std::sync::Arc;
 
 /// The real hand.
-pub(crate) struct ApiHand {
+pub(crate) struct ApiExecutor {
     pub api: Arc<ApiServer>,
 }
 
-impl ApiHand {
+impl ApiExecutor {
     fn verbs(&self, epoch: Epoch, identity: &str) -> Internal {
         match identity {
             "kube-scheduler" | "scheduler" | "default-scheduler" | "system:kube-scheduler" => self
@@ -67,7 +67,7 @@ fn options(how: &Deletion) -> DeleteOptions {
 }
 
 #[async_trait]
-impl Hand for ApiHand {
+impl Executor for ApiExecutor {
     async fn apply(
         &self,
         epoch: Epoch,
@@ -132,13 +132,15 @@ impl Hand for ApiHand {
                     name: path,
                 });
             }
-            Action::Extensions(errand) => {
-                match errand {
-                    Errand::Empty { namespace } => {
+            Action::Extensions(operation) => {
+                match operation {
+                    Operation::Empty { namespace } => {
                         Box::pin(verbs.empty_extensions(&namespace)).await?
                     }
-                    Errand::Orphan { owner } => Box::pin(verbs.orphan_extensions(&owner)).await?,
-                    Errand::Collect => Box::pin(verbs.collect_extensions()).await?,
+                    Operation::Orphan { owner } => {
+                        Box::pin(verbs.orphan_extensions(&owner)).await?
+                    }
+                    Operation::Collect => Box::pin(verbs.collect_extensions()).await?,
                 }
                 return Ok(Applied {
                     revision: Revision(0),
@@ -160,7 +162,7 @@ impl Hand for ApiHand {
 
 /// By the whole request stack, so that whoever serves a path answers: this server, another one, an adapter.
 #[async_trait]
-impl Api for ApiHand {
+impl Api for ApiExecutor {
     async fn get(&self, path: &str) -> Result<Value, ApiError> {
         let verbs = self
             .api
