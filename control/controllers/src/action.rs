@@ -6,9 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
-use caravel_api::{ApiError, Kind, NodeName, ObjectName, Revision, RowRef, Uid};
+use caravel_api::{Kind, NodeName, ObjectName, Revision, RowRef, Uid};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use serde_json::Value;
@@ -295,7 +294,7 @@ pub struct Plan {
     pub again_at: Option<Timestamp>,
     /// What the next look is to know of attempts, by a name of the controller's choice.
     pub tried: BTreeMap<String, Tried>,
-    /// What it waits for. The next decision on the same key is told for how long already ([`Outcomes::waited`]).
+    /// What it waits for. The next decision on the same key is told for how long already ([`crate::Outcomes::waited`]).
     pub waits: BTreeSet<String>,
 }
 
@@ -337,25 +336,5 @@ impl fmt::Display for Plan {
             Some(at) => writeln!(f, "again at {at}"),
             None => Ok(()),
         }
-    }
-}
-
-/// What became of the previous plan, and what it told to remember. Empty after a restart.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Outcomes {
-    /// The line of each action that was refused, and why.
-    pub refused: Vec<(String, ApiError)>,
-    pub tried: BTreeMap<String, Tried>,
-    /// For how long each thing was waited for, without a break. By no clock that can be set.
-    pub waited: BTreeMap<String, Duration>,
-}
-
-impl Outcomes {
-    /// The first refusal of an action whose line begins so: `create pod`.
-    pub fn refusal(&self, line: &str) -> Option<&ApiError> {
-        self.refused
-            .iter()
-            .find(|(action, _)| action.starts_with(line))
-            .map(|(_, error)| error)
     }
 }

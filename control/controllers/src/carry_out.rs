@@ -12,9 +12,10 @@ use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::action::{Action, Batching, Note, Outcomes};
+use crate::action::{Action, Batching, Note};
 use crate::events::EventRecord;
 use crate::executor::{Applied, Executor};
+use crate::outcomes::{Attempt, Outcomes, Verb};
 
 /// Deletes, and updates of pods, that go together.
 const TOGETHER: usize = 32;
@@ -74,10 +75,10 @@ impl CarryOut<'_> {
                 match result {
                     Ok(Some(applied)) => done.revision = done.revision.max(applied.revision),
                     Ok(None) => {}
-                    Err((line, error)) => {
+                    Err((attempt, error)) => {
                         done.unknown |= error.code == 504;
                         all_done = false;
-                        done.outcomes.refused.push((line, error));
+                        done.outcomes.refused.push((attempt, error));
                     }
                 }
             }
@@ -90,7 +91,7 @@ impl CarryOut<'_> {
         }
     }
 
-    async fn one(&self, action: Action) -> Result<Option<Applied>, (String, ApiError)> {
+    async fn one(&self, action: Action) -> Result<Option<Applied>, (Attempt, ApiError)> {
         let (line, note) = match &action {
             Action::Emit(record) => {
                 self.emit(record.clone());
@@ -101,7 +102,7 @@ impl CarryOut<'_> {
             }
             other => (other.to_string(), None),
         };
-        let create = matches!(action, Action::Create { .. });
+        let attempt = Attempt::of(&action);
         tracing::debug!(controller = self.identity, action = line, "carrying out");
         let result = timeout(
             DEADLINE,
@@ -122,12 +123,17 @@ impl CarryOut<'_> {
                 Ok(Some(applied))
             }
             // Gone already is what was wanted, or makes the rest pointless: the next look sees it.
-            Err(error) if !create && error.is_not_found() => Ok(None),
+            Err(error) if attempt.verb != Verb::Create && error.is_not_found() => Ok(None),
             Err(error) => {
                 if let Some(note) = note {
                     self.emit(tell(&note, self.identity, Err(&error)));
                 }
-                Err((line, error))
+                if error.is_conflict() {
+                    tracing::debug!(controller = self.identity, action = line, %error, "decided on an old state");
+                } else {
+                    tracing::warn!(controller = self.identity, action = line, %error, "refused");
+                }
+                Err((attempt, error))
             }
         }
     }

@@ -1,11 +1,13 @@
 //! A controller is a row: its name, what wakes it and its decision. The list of them is in the crate's root.
 
 use caravel_api::{Kind, Meta, ObjectName, Revision};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
 use std::sync::Arc;
 
-use crate::action::{Outcomes, Plan};
+use crate::action::Plan;
+use crate::cluster::Cluster;
+use crate::outcomes::Outcomes;
 use crate::settings::Settings;
 
 /// What a decision may know besides the cluster's state.
@@ -26,7 +28,7 @@ pub struct Changed<'a> {
     pub entry: &'a Arc<Entry>,
     pub previous: Option<&'a Arc<Entry>>,
     pub deleted: bool,
-    pub cluster: &'a Snapshot,
+    pub cluster: &'a Cluster,
 }
 
 impl Changed<'_> {
@@ -107,5 +109,5 @@ pub struct Controller {
     /// Keys worked on at the same time.
     pub workers: usize,
     pub wakes: &'static [Wake],
-    pub reconcile: fn(&Snapshot, &ObjectName, &ReconcileContext<'_>) -> Result<Plan, Undecodable>,
+    pub reconcile: fn(&Cluster, &ObjectName, &ReconcileContext<'_>) -> Result<Plan, Undecodable>,
 }

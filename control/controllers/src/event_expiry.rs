@@ -5,11 +5,12 @@
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, time};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, Namespace};
 
 use crate::action::{Action, Deletion, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -26,7 +27,7 @@ const BATCH: usize = 256;
 const PERIOD: i64 = 60;
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

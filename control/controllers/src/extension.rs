@@ -4,12 +4,12 @@
 
 use caravel_api::definition::Definition;
 use caravel_api::{Kind, ObjectName, time};
-use caravel_store::Snapshot;
 use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::{Value, json};
 
 use crate::action::Action;
+use crate::cluster::Cluster;
 
 pub mod cleanup;
 pub mod names;
@@ -82,7 +82,7 @@ impl Said {
 
 /// The stored definition with its status changed.
 fn with_status(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     name: &ObjectName,
     change: impl FnOnce(&mut Value),
 ) -> Option<Action> {

@@ -2,10 +2,11 @@
 
 use caravel_api::{ObjectName, time};
 use caravel_registry::aggregation::{group_version, service};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
 use crate::action::{Action, Operation, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -20,7 +21,7 @@ const SWEEP_SECONDS: i64 = 15;
 
 /// The errand, if the cluster has an extension server that may hold objects. Those of the metrics APIs hold none.
 pub(crate) fn operation(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     context: &ReconcileContext<'_>,
     operation: Operation,
 ) -> Option<Action> {
@@ -37,7 +38,7 @@ pub(crate) fn operation(
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

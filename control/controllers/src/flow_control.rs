@@ -4,7 +4,7 @@
 
 use caravel_api::{Kind, ObjectName, time};
 use caravel_registry::flowcontrol::defaults::{AUTO_UPDATE, LEVELS, SCHEMAS};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::flowcontrol::v1::{
@@ -12,6 +12,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use crate::action::{Action, Plan, name_of};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -32,7 +33,7 @@ fn all(_: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -56,7 +57,7 @@ fn reconcile(
 }
 
 fn restore<K: Kind>(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     default: &K,
     reset: impl Fn(&mut K),
 ) -> Result<Option<Action>, Undecodable> {
@@ -75,7 +76,7 @@ fn restore<K: Kind>(
     Ok((wanted != *found).then(|| Action::update(&wanted)))
 }
 
-fn dangling(cluster: &Snapshot, schema: &FlowSchema, now: Timestamp) -> Option<Action> {
+fn dangling(cluster: &Cluster, schema: &FlowSchema, now: Timestamp) -> Option<Action> {
     let level = &schema.spec.priority_level_configuration.name;
     let (status, reason, end) =
         match cluster.entry(&PriorityLevelConfiguration::row().key("", level)) {

@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Owner, time};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::core::v1::{Event, ObjectReference, Pod};
 use serde_json::Value;
 
 use crate::action::{Action, Batching, Deletion, Operation, Plan, Propagation};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on_any};
 use crate::events::EventRecord;
 use crate::extension_servers;
@@ -75,7 +76,7 @@ fn holds(entry: &Entry, finalizer: &str) -> bool {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -111,7 +112,7 @@ enum Standing {
     Waits,
 }
 
-fn standing(cluster: &Snapshot, dependent: &Entry, owner: &Owner) -> Standing {
+fn standing(cluster: &Cluster, dependent: &Entry, owner: &Owner) -> Standing {
     let catalog = cluster.catalog();
     let Some(kind) = catalog.by_api_version(&owner.api_version, &owner.kind) else {
         return Standing::Solid;
@@ -128,7 +129,7 @@ fn standing(cluster: &Snapshot, dependent: &Entry, owner: &Owner) -> Standing {
 }
 
 /// Tells of an owner that cannot be one.
-fn misplaced(cluster: &Snapshot, entry: &Entry, owner: &Owner) -> Option<Action> {
+fn misplaced(cluster: &Cluster, entry: &Entry, owner: &Owner) -> Option<Action> {
     let catalog = cluster.catalog();
     let row = catalog.by_key(&entry.key)?;
     let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
@@ -155,7 +156,7 @@ fn misplaced(cluster: &Snapshot, entry: &Entry, owner: &Owner) -> Option<Action>
 
 /// As [`collect`], for the dependents of an owner: so many as one plan takes.
 fn collect_all<'a>(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     dependents: impl Iterator<Item = &'a Arc<Entry>>,
     plan: &mut Plan,
 ) {
@@ -168,7 +169,7 @@ fn collect_all<'a>(
 }
 
 /// Deletes a dependent that has no solid owner left, or takes the others off it.
-fn collect(cluster: &Snapshot, entry: &Arc<Entry>, plan: &mut Plan) {
+fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
     if entry.meta.owners.is_empty() || entry.meta.is_terminating() {
         return;
     }
@@ -222,7 +223,7 @@ fn collect(cluster: &Snapshot, entry: &Arc<Entry>, plan: &mut Plan) {
 }
 
 /// Takes the owner off each dependent, then lets the owner go: a refusal before that ends the plan.
-fn let_go(cluster: &Snapshot, owner: &Arc<Entry>, context: &ReconcileContext<'_>, plan: &mut Plan) {
+fn let_go(cluster: &Cluster, owner: &Arc<Entry>, context: &ReconcileContext<'_>, plan: &mut Plan) {
     let uid = owner.meta.uid.as_str();
     let dependents = OwnerId::of(&owner.meta).dependents(cluster).take(BATCH);
     plan.actions.extend(dependents.filter_map(|dependent| {
@@ -246,7 +247,7 @@ fn let_go(cluster: &Snapshot, owner: &Arc<Entry>, context: &ReconcileContext<'_>
 }
 
 /// Deletes the dependents; the owner goes when none is left that blocks it.
-fn wait_for_dependents(cluster: &Snapshot, owner: &Arc<Entry>, plan: &mut Plan) {
+fn wait_for_dependents(cluster: &Cluster, owner: &Arc<Entry>, plan: &mut Plan) {
     let uid = owner.meta.uid.as_str();
     let blocks = |dependent: &Arc<Entry>| {
         dependent
@@ -267,7 +268,7 @@ fn wait_for_dependents(cluster: &Snapshot, owner: &Arc<Entry>, plan: &mut Plan) 
 }
 
 /// Whether objects that own each other wait for each other: none would ever go.
-fn waits_for_itself(cluster: &Snapshot, owner: &Entry) -> bool {
+fn waits_for_itself(cluster: &Cluster, owner: &Entry) -> bool {
     let mut known = BTreeSet::new();
     let mut ahead = vec![OwnerId::of(&owner.meta)];
     while let Some(next) = ahead.pop() {
@@ -291,7 +292,7 @@ fn waits_for_itself(cluster: &Snapshot, owner: &Entry) -> bool {
     false
 }
 
-fn delete(cluster: &Snapshot, entry: &Entry, propagation: Propagation) -> Option<Action> {
+fn delete(cluster: &Cluster, entry: &Entry, propagation: Propagation) -> Option<Action> {
     Some(Action::Delete {
         row: cluster.catalog().by_key(&entry.key)?.clone(),
         name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
@@ -307,7 +308,7 @@ fn delete(cluster: &Snapshot, entry: &Entry, propagation: Propagation) -> Option
 
 /// The object with its metadata changed; nothing for what is no object of a known kind.
 fn edit(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     entry: &Arc<Entry>,
     change: impl Fn(&mut Value) + Send + Sync + 'static,
 ) -> Option<Action> {

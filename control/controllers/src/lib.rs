@@ -2,7 +2,7 @@
 //! endpoints, service accounts, nodes, events; and asks for more or fewer pods ([`autoscaling`], a loop of its own).
 //!
 //! One loop runs every controller, only on the leader and under its epoch; each controller is a pure
-//! `reconcile(&Snapshot, key, context) -> Plan` and a row in [`CONTROLLERS`]. Behaviour, messages and reasons are
+//! `reconcile(&Cluster, key, context) -> Plan` and a row in [`CONTROLLERS`]. Behaviour, messages and reasons are
 //! those of upstream's kube-controller-manager.
 
 pub mod action;
@@ -11,6 +11,7 @@ pub mod autoscaling;
 pub mod batch;
 mod carry_out;
 pub mod certificates;
+pub mod cluster;
 pub mod controller;
 pub mod deferred;
 pub mod devices;
@@ -26,12 +27,14 @@ pub mod identity;
 pub mod namespace;
 pub mod network;
 pub mod node;
+pub mod outcomes;
 pub mod ownership;
 pub mod policy;
 #[cfg(test)]
 mod property_tests;
 mod queue;
 pub mod recorder;
+pub mod selectors;
 pub mod settings;
 mod sightings;
 pub mod storage;
@@ -43,12 +46,14 @@ mod testing;
 mod wakes;
 pub mod workload;
 
-pub use action::{Action, Deletion, Note, Operation, Outcomes, Plan, Propagation};
+pub use action::{Action, Deletion, Note, Operation, Plan, Propagation};
+pub use cluster::Cluster;
 pub use controller::{Controller, ReconcileContext};
 pub use events::EventRecord;
 pub use executor::{Applied, Executor};
 pub use identity::account_token::Signer;
 pub use network::kubernetes::{ApiService, Server};
+pub use outcomes::{Attempt, Outcomes, Verb};
 pub use settings::Settings;
 pub use tasks::run;
 

@@ -7,13 +7,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::{ApiError, Kind, ObjectName, RowRef, time};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
 use crate::action::{Action, Deletion, Operation, Plan, Propagation};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
 use crate::extension_servers;
+use crate::outcomes::Verb;
 
 pub const CONTROLLER: Controller = Controller {
     name: "namespace",
@@ -52,7 +54,7 @@ fn content_of_dying(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -70,7 +72,9 @@ fn reconcile(
     let catalog = cluster.catalog();
     let mut content: Vec<(&RowRef, Vec<&Arc<Entry>>)> = Vec::new();
     for row in catalog.stored().filter(|row| row.is_namespaced()) {
-        let entries: Vec<_> = cluster.list(&row.prefix(Some(&key.name))).collect();
+        let entries: Vec<_> = cluster
+            .contents_to_delete(&row.prefix(Some(&key.name)))
+            .collect();
         if !entries.is_empty() {
             content.push((row, entries));
         }
@@ -81,7 +85,7 @@ fn reconcile(
     let extensions = extension_servers::operation(cluster, context, empty);
     let failure = context
         .last
-        .refusal("empty extensions")
+        .refusal(Verb::EmptyExtensions)
         .filter(|_| extensions.is_some());
     let mut plan = Plan::nothing();
     let conditions = conditions(&namespace, &content, failure, context);

@@ -1,11 +1,12 @@
 //! Looks up owners and dependents. An owner reference never crosses a namespace: anybody can write any UID into one.
 //!
-//! Controllers use these functions in place of `Snapshot::owned_by` and `Snapshot::by_uid`, which know only the UID.
+//! Controllers use these functions in place of `Cluster::owned_by` and `Cluster::by_uid`, which know only the UID.
 
+use crate::cluster::Cluster;
 use std::sync::Arc;
 
 use caravel_api::{Kind, Meta};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// An object that may have dependents.
@@ -44,26 +45,26 @@ impl<'a> OwnerId<'a> {
     }
 
     /// Its dependents, of every kind.
-    pub fn dependents(self, cluster: &'a Snapshot) -> impl Iterator<Item = &'a Arc<Entry>> {
+    pub fn dependents(self, cluster: &'a Cluster) -> impl Iterator<Item = &'a Arc<Entry>> {
         let named = cluster.owned_by(self.uid);
         named.filter(move |entry| self.may_own(&entry.meta))
     }
 
     /// Its dependents of one kind, not decoded.
-    pub fn entries<K: Kind>(self, cluster: &'a Snapshot) -> impl Iterator<Item = &'a Arc<Entry>> {
+    pub fn entries<K: Kind>(self, cluster: &'a Cluster) -> impl Iterator<Item = &'a Arc<Entry>> {
         let kind = K::row().prefix(None);
         self.dependents(cluster)
             .filter(move |entry| kind.contains(&entry.key))
     }
 
     /// Its dependents of one kind.
-    pub fn owned<K: Kind>(self, cluster: &'a Snapshot) -> Result<Vec<Arc<K>>, Undecodable> {
+    pub fn owned<K: Kind>(self, cluster: &'a Cluster) -> Result<Vec<Arc<K>>, Undecodable> {
         self.entries::<K>(cluster).map(Entry::decode).collect()
     }
 }
 
 /// The object that controls `dependent`, if it exists and may own it.
-pub fn controller(cluster: &Snapshot, dependent: &Meta) -> Option<Arc<Entry>> {
+pub fn controller(cluster: &Cluster, dependent: &Meta) -> Option<Arc<Entry>> {
     let found = cluster.by_uid(&dependent.controller()?.uid)?;
     OwnerId::of(&found.meta).may_own(dependent).then_some(found)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{ObjectName, clock, time};
-use caravel_store::{Epoch, Snapshot, Store};
+use caravel_store::{Epoch, Store};
 use jiff::Timestamp;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -17,11 +17,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::CONTROLLERS;
-use crate::action::Outcomes;
 use crate::carry_out::CarryOut;
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext};
 use crate::events::EventRecord;
 use crate::executor::Executor;
+use crate::outcomes::Outcomes;
 use crate::queue::Queue;
 use crate::recorder;
 use crate::settings::Settings;
@@ -201,7 +202,7 @@ async fn work(
     mut last: Last,
 ) -> Worked {
     let began = Instant::now();
-    let snapshot = world.store.snapshot();
+    let snapshot = Cluster::from(world.store.snapshot());
     let Some(plan) = decide(controller, &world, &snapshot, &key, &last.outcomes(began)) else {
         return Worked {
             key,
@@ -225,13 +226,6 @@ async fn work(
     };
     let mut done = carry_out.plan(plan.actions).await;
     done.outcomes.tried = plan.tried;
-    for (action, error) in &done.outcomes.refused {
-        if error.is_conflict() {
-            tracing::debug!(controller = controller.name, %key, action, %error, "decided on an old state");
-        } else {
-            tracing::warn!(controller = controller.name, %key, action, %error, "refused");
-        }
-    }
     if done.unknown {
         // What may have happened must be seen before the next decision.
         let _ = world.store.fresh_snapshot().await;
@@ -254,7 +248,7 @@ async fn work(
 fn decide(
     controller: &Controller,
     world: &World,
-    snapshot: &Snapshot,
+    snapshot: &Cluster,
     key: &ObjectName,
     last: &Outcomes,
 ) -> Option<crate::Plan> {

@@ -9,9 +9,10 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::action::{Action, Outcomes, Plan};
+use crate::action::{Action, Plan};
 use crate::controller::{Controller, ReconcileContext};
 use crate::fake::FakeExecutor;
+use crate::outcomes::Outcomes;
 use crate::settings::Settings;
 
 /// The time in all plans of tests.
@@ -72,7 +73,7 @@ pub fn decide_deferred(
     settings: &Settings,
 ) -> Plan {
     (controller.reconcile)(
-        cluster,
+        &cluster.clone().into(),
         &name(key),
         &ReconcileContext {
             last,

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
 
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, Wake};
 
 /// Before a watch that was refused is asked for again.
@@ -50,12 +51,13 @@ impl Wakes {
     /// Never returns. After a watch that fell behind, everything counts as changed.
     pub async fn follow(self, store: Store) {
         loop {
-            let cluster = store.snapshot();
+            let snapshot = store.snapshot();
+            let cluster = Cluster::from(snapshot.clone());
             let Ok(mut watch) = store.watch(KeyRange::all(), cluster.revision()).await else {
                 tokio::time::sleep(WATCH_AGAIN).await;
                 continue;
             };
-            for entry in cluster.list(&KeyRange::all()).collect::<Vec<_>>() {
+            for entry in snapshot.list(&KeyRange::all()).collect::<Vec<_>>() {
                 self.tell(&Changed {
                     entry,
                     previous: None,
@@ -64,14 +66,14 @@ impl Wakes {
                 });
                 consume_budget().await;
             }
-            drop(cluster);
+            drop((snapshot, cluster));
             while let Ok(item) = watch.next().await {
                 if let WatchItem::Event(event) = item {
                     self.tell(&Changed {
                         entry: &event.entry,
                         previous: event.previous.as_ref(),
                         deleted: event.kind == EventKind::Deleted,
-                        cluster: &store.snapshot(),
+                        cluster: &store.snapshot().into(),
                     });
                 }
                 consume_budget().await;

@@ -47,6 +47,7 @@ pub(crate) enum Id {
     Static(usize),
     Named(Arc<str>),
     Labels,
+    Counts,
 }
 
 pub(crate) type Value = Arc<dyn Any + Send + Sync>;

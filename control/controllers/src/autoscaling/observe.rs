@@ -1,9 +1,9 @@
 //! Gathers what a decision needs: the target's scale, its pods, and each metric, a few at a time.
 
+use crate::cluster::Cluster;
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
-use caravel_store::Snapshot;
 use futures::{StreamExt, stream};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ const AT_ONCE: usize = 4;
 /// Where the scale lies, and what was seen. Metrics are read only where the size does not follow from bounds alone.
 pub async fn observe(
     api: &dyn Api,
-    cluster: &Snapshot,
+    cluster: &Cluster,
     own: &ObjectName,
     hpa: Arc<HorizontalPodAutoscaler>,
     selectors: &Mutex<Selectors>,

@@ -3,11 +3,12 @@
 //! Two autoscalers on the same pods would undo each other's work: neither scales. Follows `validateAndParseSelector` of
 //! `pkg/controller/podautoscaler/horizontal.go`.
 
+use crate::cluster::Cluster;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Selector};
-use caravel_store::{Entry, Snapshot};
+use caravel_store::Entry;
 use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalPodAutoscaler};
 use k8s_openapi::api::core::v1::Pod;
 
@@ -51,7 +52,7 @@ pub fn parse(selector: &str) -> Result<Selector, Unselected> {
 
 /// The pods that `selector` finds beside the autoscaler `own`, if no other minds them.
 pub fn pods(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     own: &ObjectName,
     hpa: &HorizontalPodAutoscaler,
     text: &str,

@@ -177,7 +177,7 @@ async fn look(
 }
 
 async fn look_at(world: &World, memory: Option<Memory>, name: &ObjectName) -> Option<Looked> {
-    let snapshot = world.store.snapshot();
+    let snapshot = crate::Cluster::from(world.store.snapshot());
     let hpa = match snapshot.get::<HorizontalPodAutoscaler>(name) {
         Ok(Some(hpa)) => hpa,
         Ok(None) => {

@@ -8,13 +8,14 @@ use std::sync::Arc;
 
 use caravel_api::cron::{self, Schedule};
 use caravel_api::{Kind, ObjectName, Uid, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::job::conditions;
 use crate::action::{Action, Deletion, Note, Plan, Propagation, name_of, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, its_controller, itself, on};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
@@ -48,7 +49,7 @@ struct Cron<'a> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -83,7 +84,7 @@ fn reconcile(
 }
 
 /// Jobs that the CronJob controls, whoever made them.
-fn jobs_of(cluster: &Snapshot, cron: &CronJob) -> Result<Vec<Arc<Job>>, Undecodable> {
+fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Result<Vec<Arc<Job>>, Undecodable> {
     let uid = cron.metadata.uid.as_deref().unwrap_or_default();
     OwnerId::from(&cron.metadata)
         .entries::<Job>(cluster)
@@ -229,7 +230,7 @@ impl Cron<'_> {
     }
 
     /// Starts the Job that is due, if there is one, and has the plan look again when the next one is.
-    fn start(&mut self, cluster: &Snapshot) {
+    fn start(&mut self, cluster: &Cluster) {
         let spec = &self.object.spec;
         let schedule = match Schedule::parse(&spec.schedule) {
             Ok(schedule) => schedule,
@@ -293,7 +294,7 @@ impl Cron<'_> {
         Some(due)
     }
 
-    fn start_due(&mut self, cluster: &Snapshot, due: Timestamp) {
+    fn start_due(&mut self, cluster: &Cluster, due: Timestamp) {
         let job = self.job(due);
         let name = name_of(&job);
         if cluster

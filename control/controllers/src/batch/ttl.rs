@@ -3,11 +3,12 @@
 //! Follows `pkg/controller/ttlafterfinished`: in the foreground, so that the Job is there until its pods are gone.
 
 use caravel_api::{Kind, ObjectName, Uid, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::batch::v1::Job;
 
 use super::job::conditions;
 use crate::action::{Action, Deletion, Plan, Propagation};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, itself, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -19,7 +20,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

@@ -3,12 +3,13 @@
 //! Follows `syncOrphanPod` of `pkg/controller/job/job_controller.go`.
 
 use caravel_api::{Kind, ObjectName};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::job::{self, conditions, member};
 use crate::action::Plan;
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::ownership::OwnerId;
 use crate::workload::claim::controller_of;
@@ -55,7 +56,7 @@ fn of_ended(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     _: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -144,7 +145,7 @@ mod tests {
             entry: &cluster.entry(&super::Pod::row().key("a", "p")).unwrap(),
             previous: None,
             deleted: false,
-            cluster: &cluster,
+            cluster: &cluster.clone().into(),
         };
         assert_eq!(super::without_job(&changed), [changed.name()]);
     }

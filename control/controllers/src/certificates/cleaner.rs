@@ -3,11 +3,12 @@
 use caravel_api::{Kind, ObjectName, time};
 use caravel_registry::certificates::signing_request::{certificate, condition};
 use caravel_registry::certificates::x509;
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, PodCertificateRequest};
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, itself, on};
 
 const HOUR: i64 = 3600;
@@ -36,7 +37,7 @@ pub const POD_REQUESTS: Controller = Controller {
 };
 
 fn expire<K: Kind>(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
     expiry: fn(&K, Timestamp) -> Timestamp,

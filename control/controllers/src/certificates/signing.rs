@@ -8,7 +8,7 @@ use caravel_auth::{Attributes, UserInfo};
 use caravel_registry::certificates::signers;
 use caravel_registry::certificates::signing_request::{certificate, condition};
 use caravel_registry::certificates::x509::Request;
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition, CertificateSigningRequestSpec,
@@ -16,6 +16,7 @@ use k8s_openapi::api::certificates::v1::{
 
 use super::Issuer;
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, itself, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -30,7 +31,7 @@ pub const CONTROLLER: Controller = Controller {
 const RETRY: i64 = 30;
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

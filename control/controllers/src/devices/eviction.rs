@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, time};
 use caravel_pod::status::disrupted;
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
@@ -16,6 +16,7 @@ use k8s_openapi::api::resource::v1::{
 
 use super::{claims, taints};
 use crate::action::{Action, Note, Plan, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::workload::pods;
 
@@ -60,7 +61,7 @@ fn of_rule(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn allocated(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     wanted: impl Fn(&DeviceRequestAllocationResult) -> bool,
 ) -> Vec<ObjectName> {
     let has = |claim: Arc<ResourceClaim>| {
@@ -81,7 +82,7 @@ fn is_from(result: &DeviceRequestAllocationResult, slice: &ResourceSlice) -> boo
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -117,7 +118,7 @@ fn reconcile(
 
 /// `node`: where one of its pods runs. The slices of other nodes cannot have its devices.
 fn eviction_time(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     allocation: &AllocationResult,
     node: Option<&str>,
     now: Timestamp,

@@ -6,12 +6,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 
 use super::claims::{self, MAX_CONSUMERS};
 use crate::action::{Action, Note, Plan, name_of, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::events::EventRecord;
 
@@ -79,7 +80,7 @@ fn in_namespace(
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     _: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -109,7 +110,7 @@ fn reconcile(
 }
 
 /// Creates the missing claims. When none is missing, records their names in the pod's status.
-fn generate(cluster: &Snapshot, pod: &Pod) -> Result<Plan, Undecodable> {
+fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
     let namespace = name_of(pod).namespace;
     let in_namespace = |name: &str| ObjectName::new(namespace.clone(), name);
     let (recorded, owned) = (claims::generated_names(pod), owned(cluster, pod)?);
@@ -176,7 +177,7 @@ fn generate(cluster: &Snapshot, pod: &Pod) -> Result<Plan, Undecodable> {
 }
 
 /// The names of the pod's generated claims, by entry.
-fn owned(cluster: &Snapshot, pod: &Pod) -> Result<HashMap<String, String>, Undecodable> {
+fn owned(cluster: &Cluster, pod: &Pod) -> Result<HashMap<String, String>, Undecodable> {
     let range = ResourceClaim::row().prefix(pod.metadata.namespace.as_deref());
     let dependents = cluster.owned_by(pod.metadata.uid.as_deref().unwrap_or_default());
     let mut all = HashMap::new();

@@ -3,12 +3,13 @@
 //! Follows `pkg/controller/resourceclaim`. An allocation without the finalizer is another controller's, and is left alone.
 
 use caravel_api::{Kind, ObjectName, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
 use super::claims::{self, FINALIZER};
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, itself, on};
 use crate::workload::claim::controller_of;
 
@@ -29,7 +30,7 @@ const DEALLOCATED: &str = "deallocated";
 const ALLOCATION_SECONDS: i64 = 30;
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

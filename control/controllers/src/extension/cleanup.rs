@@ -5,12 +5,13 @@
 
 use caravel_api::definition::Definition;
 use caravel_api::{KeyRange, Kind, ObjectName, RowRef, time};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::Value;
 
 use super::{Said, with_status};
 use crate::action::{Action, Deletion, Plan, Propagation};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
 
 pub const CONTROLLER: Controller = Controller {
@@ -43,7 +44,7 @@ fn last_ones(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -98,7 +99,7 @@ fn delete(row: &RowRef, entry: &Entry) -> Action {
 }
 
 /// Is there anything left that objects of this kind owned, and that is to go with them?
-fn has_orphans(cluster: &Snapshot, definition: &Definition) -> bool {
+fn has_orphans(cluster: &Cluster, definition: &Definition) -> bool {
     let (group, kind) = (
         &definition.spec.group,
         &definition.status.accepted_names.kind,
@@ -119,7 +120,7 @@ fn has_orphans(cluster: &Snapshot, definition: &Definition) -> bool {
     })
 }
 
-fn let_go(cluster: &Snapshot, name: &ObjectName) -> Option<Action> {
+fn let_go(cluster: &Cluster, name: &ObjectName) -> Option<Action> {
     let row = CustomResourceDefinition::row();
     let entry = cluster.entry(&row.key("", &name.name))?;
     let mut object: Value = serde_json::from_slice(&entry.json).ok()?;

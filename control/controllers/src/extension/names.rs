@@ -9,11 +9,12 @@ use std::sync::Arc;
 use caravel_api::approval::{Approval, is_protected};
 use caravel_api::definition::{Definition, Names};
 use caravel_api::{Catalog, ObjectName};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
 use super::{Said, with_status};
 use crate::action::Plan;
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -43,7 +44,7 @@ fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use caravel_api::{Kind, ObjectName};
 use caravel_auth::token::MAX_TTL;
 use caravel_auth::{Bound, TokenSpec};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -62,7 +63,7 @@ fn its_tokens(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

@@ -1,11 +1,12 @@
 //! Keeps a ServiceAccount `default` in each namespace. Follows `pkg/controller/serviceaccount/serviceaccounts_controller.go`.
 
 use caravel_api::{Kind, ObjectName};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -28,14 +29,14 @@ fn lost(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 /// A namespace that may be given things.
-pub fn is_active(cluster: &Snapshot, namespace: &str) -> bool {
+pub fn is_active(cluster: &Cluster, namespace: &str) -> bool {
     cluster
         .entry(&Namespace::row().key("", namespace))
         .is_some_and(|entry| !entry.meta.is_terminating())
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     _: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

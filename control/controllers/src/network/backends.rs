@@ -7,11 +7,12 @@ use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Selector};
 use caravel_net::Family;
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodSpec, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::action::name_of;
+use crate::cluster::Cluster;
 use crate::controller::Changed;
 use crate::network::cluster_dns::{self, DnsServer};
 use crate::workload::pods;
@@ -113,7 +114,7 @@ pub fn labels(service: &Service) -> BTreeMap<String, String> {
 
 /// Every pod with an address of the family that the selector matches and that has not ended, by name.
 pub fn find(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     service: &Service,
     selector: &Selector,
     family: Family,

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use caravel_api::ObjectName;
 use caravel_net::Family;
 use caravel_net::node::{self, DNS_METRICS_PORT, DNS_PORT};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, Service};
 
 use crate::action::name_of;
+use crate::cluster::Cluster;
 use crate::controller::Changed;
 
 const NAMESPACE: &str = "kube-system";
@@ -55,7 +56,7 @@ fn server(node: &Node, family: Family) -> Option<DnsServer> {
     })
 }
 
-pub fn servers(cluster: &Snapshot, family: Family) -> Result<Vec<DnsServer>, Undecodable> {
+pub fn servers(cluster: &Cluster, family: Family) -> Result<Vec<DnsServer>, Undecodable> {
     let mut servers = Vec::new();
     for node in cluster.all::<Node>(None) {
         servers.extend(server(&*node?, family));
@@ -131,7 +132,8 @@ mod tests {
             let snapshot = cluster(&objects).await.0.snapshot();
             let service = snapshot.get::<Service>(&key).unwrap().unwrap();
             let selector = backends::selector(&service).unwrap();
-            let found = backends::find(&snapshot, &service, &selector, Family::V4).unwrap();
+            let found =
+                backends::find(&snapshot.clone().into(), &service, &selector, Family::V4).unwrap();
             let shown = found
                 .iter()
                 .map(|backend| format!("{}:{}", backend.ip, backend.ports[0].port));

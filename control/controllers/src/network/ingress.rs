@@ -7,13 +7,14 @@ use caravel_api::storage::annotation;
 use caravel_api::{Kind, ObjectName};
 use caravel_ingress_rules::{CLASS, is_built_in, is_ours};
 use caravel_net::{Family, Port, node};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use k8s_openapi::api::networking::v1::{
     Ingress, IngressClass, IngressClassSpec, IngressLoadBalancerIngress, IngressLoadBalancerStatus,
 };
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -46,7 +47,7 @@ fn if_any_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -99,7 +100,7 @@ fn new_class() -> Arc<IngressClass> {
 }
 
 /// Of the Ready nodes on which no other program has the ports.
-fn addresses(cluster: &Snapshot) -> Result<Vec<IngressLoadBalancerIngress>, Undecodable> {
+fn addresses(cluster: &Cluster) -> Result<Vec<IngressLoadBalancerIngress>, Undecodable> {
     let (mut ips, mut nodes) = (BTreeSet::new(), 0);
     for one in cluster.all::<Node>(None) {
         let one = one?;

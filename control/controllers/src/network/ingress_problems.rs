@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use caravel_api::{Kind, ObjectName, time};
 use caravel_ingress_rules::{Backend, Port, Table, certificate, is_ours, secret_names};
 use caravel_net::balancer::granted_ports;
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 
 use crate::action::{Action, Plan, name_of, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 use crate::events::EventRecord;
 
@@ -53,7 +54,7 @@ fn if_backend(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 /// A port of the proxy that a LoadBalancer Service had first.
-fn taken_port(cluster: &Snapshot) -> Option<String> {
+fn taken_port(cluster: &Cluster) -> Option<String> {
     let services = cluster.all::<Service>(None).flatten();
     let port = services
         .flat_map(|it| granted_ports(&it))
@@ -64,7 +65,7 @@ fn taken_port(cluster: &Snapshot) -> Option<String> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -117,7 +118,7 @@ fn reconcile(
     Ok(plan)
 }
 
-fn backend_problem(cluster: &Snapshot, backend: &Backend) -> Result<Option<String>, Undecodable> {
+fn backend_problem(cluster: &Cluster, backend: &Backend) -> Result<Option<String>, Undecodable> {
     let name = &backend.service;
     let service =
         cluster.get::<Service>(&ObjectName::new(backend.ingress.namespace.clone(), name))?;

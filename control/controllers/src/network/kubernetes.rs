@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{ObjectName, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Namespace, Service, ServicePort,
     ServiceSpec,
@@ -20,6 +20,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -82,7 +83,7 @@ fn ours(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -197,7 +198,7 @@ fn subset(servers: &[SocketAddr], port: u16) -> EndpointSubset {
 }
 
 fn slice(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     servers: &[SocketAddr],
     port: u16,
     plan: &mut Plan,

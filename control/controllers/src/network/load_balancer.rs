@@ -15,14 +15,16 @@ use std::sync::Arc;
 use caravel_api::{Kind, ObjectName, time};
 use caravel_net::balancer::{self, CLASS};
 use caravel_net::{Family, node};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
 use crate::action::{Plan, Tried, name_of};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
+use crate::outcomes::Verb;
 use request::{Request, SERVICE_NAME};
 
 pub const CONTROLLER: Controller = Controller {
@@ -74,7 +76,7 @@ fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -138,9 +140,12 @@ fn reconcile(
     // A refused write ends the plan, so a Service that a webhook protects must not come before the others.
     writes.retain(|(_, actions)| !actions.is_empty());
     for (name, _) in &writes {
-        let (name, last) = (name.to_string(), context.last);
-        let line = format!("status service {name}");
-        let refused = last.refused.iter().filter(|it| it.0 == line).count();
+        let last = context.last;
+        let refusals = last.refused.iter();
+        let refused = refusals
+            .filter(|(attempt, _)| attempt.target::<Service>(Verb::UpdateStatus) == Some(name))
+            .count();
+        let name = name.to_string();
         let times = last.tried.get(&name).map_or(0, |it| it.times) + u32::from(refused > 0);
         (plan.tried).extend((times > 0).then_some((name, Tried { times, last: now })));
     }

@@ -5,12 +5,13 @@
 use std::net::IpAddr;
 
 use caravel_api::{ObjectName, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -51,7 +52,7 @@ fn networks(cidr: &ServiceCIDR) -> impl Iterator<Item = IpNet> + '_ {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -98,7 +99,7 @@ fn reconcile(
 }
 
 /// Whether a Service has an address that no other ServiceCIDR holds.
-fn is_needed(cluster: &Snapshot, leaving: &ServiceCIDR) -> Result<bool, Undecodable> {
+fn is_needed(cluster: &Cluster, leaving: &ServiceCIDR) -> Result<bool, Undecodable> {
     let mut others = Vec::new();
     for other in cluster.all::<ServiceCIDR>(None) {
         let other = other?;

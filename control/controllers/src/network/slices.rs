@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use caravel_net::{Family, balancer};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
@@ -16,6 +16,7 @@ use k8s_openapi::api::discovery::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::network::backends::{self, Backend, Port};
 use crate::workload::claim;
@@ -50,7 +51,7 @@ fn its_service(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     _: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -112,7 +113,7 @@ fn hints(endpoint: &Endpoint, distribution: &str) -> Option<EndpointHints> {
     (is_ready && hints != EndpointHints::default()).then_some(hints)
 }
 
-fn zone(cluster: &Snapshot, node: Option<&str>) -> Result<Option<String>, Undecodable> {
+fn zone(cluster: &Cluster, node: Option<&str>) -> Result<Option<String>, Undecodable> {
     let Some(node) = node else { return Ok(None) };
     let node = cluster.get::<Node>(&ObjectName::cluster(node))?;
     Ok(node.and_then(|node| {
@@ -432,7 +433,7 @@ endpoints: {endpoints}
                 seen: &|_| now(),
             };
             assert_eq!(
-                (row.reconcile)(&store.snapshot(), &name("a/web"), &context).unwrap(),
+                (row.reconcile)(&store.snapshot().into(), &name("a/web"), &context).unwrap(),
                 crate::Plan::nothing()
             );
         }

@@ -6,11 +6,12 @@
 use std::collections::BTreeSet;
 
 use caravel_api::ObjectName;
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 
 use crate::action::{Action, Plan, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 use crate::events::EventRecord;
 
@@ -35,7 +36,7 @@ fn all(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

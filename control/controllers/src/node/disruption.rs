@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use caravel_api::time;
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 
+use crate::cluster::Cluster;
 use crate::node::health::{condition, executes};
 
 /// `--node-eviction-rate` 0.1 and `--secondary-node-eviction-rate` 0.01, as seconds between two nodes.
@@ -67,7 +68,7 @@ fn zone(node: &Node) -> (&str, &str) {
 }
 
 /// What becomes of the pods of `node`, which is not ready and was not given up yet.
-pub fn pods(cluster: &Snapshot, node: &Node, now: Timestamp) -> Result<Pods, Undecodable> {
+pub fn pods(cluster: &Cluster, node: &Node, now: Timestamp) -> Result<Pods, Undecodable> {
     let nodes = cluster.all::<Node>(None).collect::<Result<Vec<_>, _>>()?;
     Ok(decide(nodes.iter().map(|node| &**node), node, now))
 }

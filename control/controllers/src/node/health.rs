@@ -7,12 +7,13 @@
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, time};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 
 use crate::action::{Action, Plan, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
 use crate::node::disruption::{self, Pods};
@@ -60,7 +61,7 @@ fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -110,7 +111,7 @@ fn reconcile(
 /// Whether the pods of a node that is not ready have to leave it. That may change with what becomes of other nodes, so it is looked at
 /// again and again.
 fn given_up(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     node: &Node,
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
@@ -164,7 +165,7 @@ pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
 
 /// When the node was last heard of: when this server saw its Lease change, or its status where it says to be newer. What the
 /// node's clock says makes that no later: it may be wrong.
-fn heard(cluster: &Snapshot, node: &Node, context: &ReconcileContext<'_>) -> Timestamp {
+fn heard(cluster: &Cluster, node: &Node, context: &ReconcileContext<'_>) -> Timestamp {
     let name = node.metadata.name.as_deref().unwrap_or_default();
     let seen = |entry: Option<Arc<Entry>>| entry.map(|entry| (context.seen)(entry.revision));
     let renewed = seen(cluster.entry(&Lease::row().key(LEASES, name)));
@@ -284,7 +285,7 @@ fn tainted(node: &Node, executes: bool, now: Timestamp) -> Option<Node> {
 
 /// The pods of a node that is silent or NotReady leave their Services.
 fn unready_pods(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     node: &str,
     now: Timestamp,
     plan: &mut Plan,

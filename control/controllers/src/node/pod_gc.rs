@@ -3,10 +3,11 @@
 //! Follows `pkg/controller/podgc`: 40 s of quarantine, in which a node may come back.
 
 use caravel_api::{Kind, ObjectName, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::action::{Action, Deletion, Plan, name_of};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::node::health::condition;
 use crate::workload::pods;
@@ -56,7 +57,7 @@ fn of_gone(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

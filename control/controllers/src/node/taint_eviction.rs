@@ -10,11 +10,12 @@ use std::time::Duration;
 use caravel_api::{Kind, ObjectName, time};
 use caravel_pod::placement::tolerates;
 use caravel_pod::status::disrupted;
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Taint, Toleration};
 
 use crate::action::{Action, Note, Plan, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
 use crate::workload::pods;
@@ -61,7 +62,7 @@ fn of_tainted(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, time};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use serde::Deserialize;
 
 use crate::action::{Action, Deletion, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -40,7 +41,7 @@ struct Status {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

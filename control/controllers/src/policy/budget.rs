@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Selector, time};
 use caravel_pod::status::{is_active, is_ready};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{
     PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus,
@@ -17,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
 use crate::action::{Action, Plan, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, neighbours, on, on_any};
 use crate::events::EventRecord;
 use crate::ownership;
@@ -49,7 +50,7 @@ fn scaled(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -154,7 +155,7 @@ fn reconcile(
 
 /// How many pods there should be, and how many of them must be healthy.
 fn expected(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     spec: &PodDisruptionBudgetSpec,
     pods: &[&Arc<Entry>],
 ) -> Result<(i32, i32), String> {
@@ -169,7 +170,7 @@ fn expected(
 }
 
 /// The replicas that the pods' controllers want. A Deployment speaks for its ReplicaSets.
-fn scale(cluster: &Snapshot, pods: &[&Arc<Entry>]) -> Result<i32, String> {
+fn scale(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Result<i32, String> {
     let mut owners = BTreeMap::new();
     for pod in pods {
         if pod.meta.controller().is_none() {
@@ -195,7 +196,7 @@ fn scale(cluster: &Snapshot, pods: &[&Arc<Entry>]) -> Result<i32, String> {
     })
 }
 
-fn replicas(cluster: &Snapshot, owner: &Entry) -> Option<i32> {
+fn replicas(cluster: &Cluster, owner: &Entry) -> Option<i32> {
     let catalog = cluster.catalog();
     let row = catalog
         .by_key(&owner.key)

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use caravel_api::{Kind, ObjectName, Quantity};
 use caravel_pod::resources::{self, ResourceList};
 use caravel_registry::policy::{extended_usage, usage};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, neighbours, on, on_any};
 
 pub const CONTROLLER: Controller = Controller {
@@ -46,7 +47,7 @@ fn every_quota(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -103,7 +104,7 @@ fn reconcile(
 
 /// Anyone can mark a claim as made for a pod, so a pod pays for one at most.
 fn as_extended(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     namespace: Option<&str>,
     now: Timestamp,
 ) -> Result<ResourceList, Undecodable> {
@@ -128,7 +129,7 @@ fn as_extended(
 }
 
 fn sum<K: Kind>(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     quota: &ResourceQuota,
     now: Timestamp,
 ) -> Result<ResourceList, Undecodable> {

@@ -4,10 +4,11 @@
 
 use caravel_api::ObjectName;
 use caravel_registry::admissionregistration::type_check;
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::admissionregistration::v1::{TypeChecking, ValidatingAdmissionPolicy};
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, itself, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -19,7 +20,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     _: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

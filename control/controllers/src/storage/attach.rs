@@ -13,7 +13,7 @@ use std::time::Duration;
 use caravel_api::csi::{attachment_name, split_unique_name, unique_name};
 use caravel_api::storage::claims_of;
 use caravel_api::{Kind, ObjectName, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{
     AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
 };
@@ -21,6 +21,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
 use super::binding;
 use crate::action::{Action, Plan, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext};
 use crate::events::EventRecord;
 
@@ -44,7 +45,7 @@ struct Wanted {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -150,7 +151,7 @@ fn reconcile(
 }
 
 /// By the name of the VolumeAttachment.
-fn wanted_on(cluster: &Snapshot, node: &str) -> Result<BTreeMap<String, Wanted>, Undecodable> {
+fn wanted_on(cluster: &Cluster, node: &str) -> Result<BTreeMap<String, Wanted>, Undecodable> {
     let (pods, mut wanted) = (Pod::row().prefix(None), BTreeMap::new());
     for entry in cluster.on_node(node).filter(|it| pods.contains(&it.key)) {
         let pod = entry.decode::<Pod>()?;
@@ -179,7 +180,7 @@ fn wanted_on(cluster: &Snapshot, node: &str) -> Result<BTreeMap<String, Wanted>,
 }
 
 fn bound_volume(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     claim: &ObjectName,
 ) -> Result<Option<Arc<PersistentVolume>>, Undecodable> {
     let Some(claim) = cluster.get::<PersistentVolumeClaim>(claim)? else {

@@ -10,11 +10,12 @@ use caravel_api::storage::{
     annotation, claim_class, claims_of, default_class, has_class, waits_for_consumer,
 };
 use caravel_api::{ObjectName, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::action::{Action, Plan, name_of, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
 use crate::storage::binding::{self, annotate};
@@ -94,7 +95,7 @@ fn of_unscheduled(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -221,7 +222,7 @@ fn shown(claim: &PersistentVolumeClaim) -> i128 {
 
 /// More room was asked for, which admission lets only classes have that allow it.
 fn grow(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     context: &ReconcileContext<'_>,
@@ -269,7 +270,7 @@ fn requested(
 }
 
 fn unbound(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -309,7 +310,7 @@ fn unbound(
 
 /// What a claim waits for whose class wants to know its first pod.
 fn waiting(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     claim: &PersistentVolumeClaim,
 ) -> Result<(&'static str, String), Undecodable> {
     let name = claim.metadata.name.as_deref().unwrap_or_default();
@@ -342,7 +343,7 @@ fn waiting(
 }
 
 fn provision(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     class: Option<&StorageClass>,
     context: &ReconcileContext<'_>,

@@ -13,7 +13,7 @@ use caravel_api::storage::{
     local_path_parameters, volume_bytes, volume_class,
 };
 use caravel_api::{Kind, ObjectName, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{
     LocalVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, VolumeNodeAffinity,
@@ -22,7 +22,9 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan, reference};
+use crate::cluster::Cluster;
 use crate::controller::ReconcileContext;
+use crate::outcomes::Verb;
 use crate::storage::binding::{annotate, unannotate};
 use crate::storage::claim::{event, warning};
 use crate::storage::matching::{self, claim_spec};
@@ -37,7 +39,7 @@ const AGAIN: i64 = 15;
 
 /// One step towards the claim's volume.
 pub fn provision(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     context: &ReconcileContext<'_>,
@@ -68,7 +70,7 @@ pub fn provision(
         (None, _) => emptiest(cluster, class, |node| ledger.fit(node, &request))?
             .ok_or_else(|| "no node is ready to hold the volume".to_owned()),
     };
-    let refused = context.last.refusal("provision");
+    let refused = context.last.refusal(Verb::Provision);
     let node = match (node, refused) {
         (Ok(node), None) => node,
         (Err(why), _) => return Ok(given_up(claim, told(why), context)),
@@ -97,7 +99,7 @@ pub fn provision(
 
 /// Raises the volume's size to the claim's request, and its quota if it has one.
 pub fn expand(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     context: &ReconcileContext<'_>,
@@ -111,7 +113,7 @@ pub fn expand(
         bytes: claim_bytes(claim).saturating_sub(volume_bytes(volume)),
         overcommit: (class.and_then(|it| Request::of(claim, &it))).is_none_or(|it| it.overcommit),
     };
-    let shortage = match context.last.refusal("provision") {
+    let shortage = match context.last.refusal(Verb::Provision) {
         Some(error) => Err(error.to_string()),
         None if request.bytes == 0 => Ok(None),
         None => shortage(&ledger(cluster, claim)?, node, &request),
@@ -151,12 +153,12 @@ pub fn expand(
     Ok(plan)
 }
 
-fn list<K: Kind>(cluster: &Snapshot) -> Result<Vec<Arc<K>>, Undecodable> {
+fn list<K: Kind>(cluster: &Cluster) -> Result<Vec<Arc<K>>, Undecodable> {
     cluster.all(None).collect()
 }
 
 /// Of the claims that wait for a volume, those with a lower UID come first, so that two cannot refuse each other.
-fn ledger(cluster: &Snapshot, claim: &PersistentVolumeClaim) -> Result<Ledger, Undecodable> {
+fn ledger(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Result<Ledger, Undecodable> {
     let (volumes, claims) = (list(cluster)?, list::<PersistentVolumeClaim>(cluster)?);
     let mut ledger = Ledger::new(&list(cluster)?, &volumes);
     let earlier = (claims.iter()).filter(|other| other.metadata.uid < claim.metadata.uid);
@@ -236,7 +238,7 @@ fn unsupported(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<St
 
 /// The ready node where the volume fits best, then the one with the fewest such volumes, of those that the class allows.
 fn emptiest(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     class: &StorageClass,
     fit: impl Fn(&str) -> Fit,
 ) -> Result<Option<Arc<Node>>, Undecodable> {

@@ -4,13 +4,15 @@
 //! Follows `pkg/controller/storageversionmigrator`.
 
 use caravel_api::{ObjectName, RowRef, time};
-use caravel_store::{Entry, Snapshot, Undecodable};
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, itself, on};
+use crate::outcomes::Verb;
 
 pub const CONTROLLER: Controller = Controller {
     name: "storage-version-migrator",
@@ -23,7 +25,7 @@ pub const CONTROLLER: Controller = Controller {
 const BATCH: usize = 1000;
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -60,7 +62,7 @@ fn reconcile(
     if !is("Running") {
         return Ok(report("Running", String::new()));
     }
-    let refusal = context.last.refusal("rewrite");
+    let refusal = context.last.refusal(Verb::Rewrite);
     if let Some(error) = refusal.filter(|error| matches!(error.code, 400 | 403 | 413 | 422)) {
         return Ok(report(
             "Failed",
@@ -85,7 +87,7 @@ fn reconcile(
     Ok(plan)
 }
 
-fn rewrites(cluster: &Snapshot, row: &RowRef, version: &str) -> Vec<Action> {
+fn rewrites(cluster: &Cluster, row: &RowRef, version: &str) -> Vec<Action> {
     let current = format!("{}/{version}", row.group);
     let is_old = |entry: &Entry| {
         caravel_registry::stored_api_version(&entry.json).is_some_and(|stored| stored != current)
@@ -105,7 +107,7 @@ fn status(
     migration: &StorageVersionMigration,
     kind: &str,
     message: String,
-    cluster: &Snapshot,
+    cluster: &Cluster,
     context: &ReconcileContext<'_>,
 ) -> Action {
     let mut migration = migration.clone();

@@ -5,10 +5,11 @@
 
 use caravel_api::storage::{CLAIM_PROTECTION, VOLUME_PROTECTION, claim_of, claims_of};
 use caravel_api::{Kind, ObjectName};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
 use crate::action::{Action, Plan};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 
 pub const CLAIMS: Controller = Controller {
@@ -41,7 +42,7 @@ fn of_gone(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn claim(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     _: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -57,7 +58,7 @@ fn claim(
 }
 
 fn volume(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     _: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -94,7 +95,7 @@ fn guard<K: Kind>(object: &K, finalizer: &str, free: bool) -> Plan {
 
 /// Does a pod on some node have the claim? One without a node will get none while the claim is being deleted.
 fn is_used(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     claim: &PersistentVolumeClaim,
 ) -> Result<bool, Undecodable> {

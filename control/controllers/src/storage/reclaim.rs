@@ -5,12 +5,14 @@
 
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation};
 use caravel_api::{Kind, NodeName};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 
 use crate::action::{Action, Plan, reference};
+use crate::cluster::Cluster;
 use crate::controller::ReconcileContext;
 use crate::events::EventRecord;
+use crate::outcomes::Verb;
 use crate::storage::claim::COMPONENT;
 use crate::storage::local_path::{FINALIZER, ON_NODE};
 use crate::storage::{binding, recycler};
@@ -51,7 +53,7 @@ pub fn with_matching_finalizer(volume: &PersistentVolume) -> Option<PersistentVo
 
 /// One step for a volume that no claim has.
 pub fn released(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     volume: &PersistentVolume,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -90,7 +92,7 @@ pub(crate) fn failed(volume: &PersistentVolume, reason: &str, message: &str) -> 
     Plan::of(vec![Action::update_status(&told), Action::Emit(event)])
 }
 
-fn delete(cluster: &Snapshot, volume: &PersistentVolume, context: &ReconcileContext<'_>) -> Plan {
+fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileContext<'_>) -> Plan {
     let provisioner = annotation(&volume.metadata, PROVISIONED_BY);
     let spec = volume.spec.clone().unwrap_or_default();
     let path = match (provisioner, &spec.local) {
@@ -105,7 +107,7 @@ fn delete(cluster: &Snapshot, volume: &PersistentVolume, context: &ReconcileCont
             return failed(volume, "VolumeFailedDelete", &why);
         }
     };
-    if let Some(error) = context.last.refusal("discard") {
+    if let Some(error) = context.last.refusal(Verb::Discard) {
         let told = failed(volume, "VolumeFailedDelete", &error.to_string());
         if !told.actions.is_empty() {
             return told;

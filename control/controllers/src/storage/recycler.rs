@@ -5,13 +5,14 @@
 
 use caravel_api::storage::annotation;
 use caravel_api::{ObjectName, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{
     Affinity, Container, NodeAffinity, PersistentVolume, Pod, PodSpec, Volume, VolumeMount,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, ReconcileContext};
 use crate::events::EventRecord;
 use crate::storage::claim::COMPONENT;
@@ -39,7 +40,7 @@ pub fn volume_of(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// One step towards an empty volume.
 pub fn recycle(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     volume: &PersistentVolume,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

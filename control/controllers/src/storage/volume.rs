@@ -9,11 +9,12 @@ use caravel_api::ObjectName;
 use caravel_api::storage::{
     BIND_COMPLETED, PROVISIONED_BY, annotation, claim_class, waits_for_consumer,
 };
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::action::{Action, Plan, name_of, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
 use crate::storage::claim::{COMPONENT, warning};
@@ -65,7 +66,7 @@ fn claim_name(volume: &PersistentVolume) -> Option<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -150,7 +151,7 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Plan {
 }
 
 /// A free volume goes to the claim that has waited longest for one like it.
-fn find_claim(cluster: &Snapshot, volume: &PersistentVolume) -> Result<Plan, Undecodable> {
+fn find_claim(cluster: &Cluster, volume: &PersistentVolume) -> Result<Plan, Undecodable> {
     let mut oldest: Option<Arc<PersistentVolumeClaim>> = None;
     for claim in cluster.all::<PersistentVolumeClaim>(None) {
         let claim = claim?;

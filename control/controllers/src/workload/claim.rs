@@ -5,10 +5,11 @@
 use std::sync::Arc;
 
 use caravel_api::{Kind, Meta, Selector};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::action::Action;
+use crate::cluster::Cluster;
 use crate::deferred::BURST;
 
 /// What an owner has, and what must first be done about the rest.
@@ -41,7 +42,7 @@ pub fn controller_reference<O: Kind>(owner: &O) -> OwnerReference {
 
 /// Objects of kind `K` that `owner` has or might take: nobody else's, judged without decoding the rest.
 pub fn candidates<K: Kind>(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     namespace: &str,
     owner: &str,
     selector: &Selector,

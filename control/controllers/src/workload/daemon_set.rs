@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use caravel_api::{ObjectName, Selector};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::action::{Action, Note, Plan, name_of, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
@@ -126,7 +127,7 @@ impl Moves {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -208,7 +209,7 @@ fn with_status(set: &DaemonSet, status: DaemonSetStatus) -> Action {
 
 /// Every node with the set's pods there; and pods that wait for a node that is gone, which nobody else would remove.
 fn places(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     set: &DaemonSet,
     mine: &[Arc<Pod>],
 ) -> Result<(Vec<NodePods>, Vec<Arc<Pod>>), Undecodable> {

@@ -6,14 +6,16 @@
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Selector};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::action::{Action, Note, Plan, name_of, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
+use crate::outcomes::Verb;
 use crate::ownership::OwnerId;
 use crate::workload::{claim, history, pods, progress, scaling};
 
@@ -230,7 +232,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// Asks for a set with the present template. Upstream's `getNewReplicaSet` where there is none.
-    fn create_new(&mut self, cluster: &Snapshot, context: &ReconcileContext<'_>) -> Plan {
+    fn create_new(&mut self, cluster: &Cluster, context: &ReconcileContext<'_>) -> Plan {
         if !is_active(
             cluster,
             self.deployment
@@ -283,7 +285,7 @@ impl<'a> Rollout<'a> {
             ),
         });
         let mut plan = Plan::nothing();
-        match context.last.refusal("create replicaset") {
+        match context.last.refusal_of::<ReplicaSet>(Verb::Create) {
             Some(error) if deadline => {
                 let message = format!("Failed to create new replica set {name:?}: {error}");
                 progress::set(
@@ -322,7 +324,7 @@ impl<'a> Rollout<'a> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -395,7 +397,7 @@ fn is_scaling(rollout: &Rollout<'_>) -> bool {
         .any(|desired| desired != scaling::wanted(rollout.deployment))
 }
 
-fn old_pods_run(cluster: &Snapshot, rollout: &Rollout<'_>) -> Result<bool, Undecodable> {
+fn old_pods_run(cluster: &Cluster, rollout: &Rollout<'_>) -> Result<bool, Undecodable> {
     for at in rollout.old_by_age() {
         if OwnerId::from(&rollout.sets[at].object.metadata)
             .owned::<Pod>(cluster)?

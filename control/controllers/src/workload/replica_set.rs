@@ -6,14 +6,16 @@
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Selector, time};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::action::{Action, Note, Plan, reference};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::deferred::BURST;
 use crate::identity::service_account::is_active;
+use crate::outcomes::Verb;
 use crate::ownership::OwnerId;
 use crate::workload::{claim, pods, ranking, template};
 
@@ -53,7 +55,7 @@ fn selector(set: &ReplicaSet) -> Selector {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
@@ -72,7 +74,7 @@ fn reconcile(
 /// Keeps the pods of `owner` as `set` asks; the two are one, or say the same. `write` tells how a status is written, if it
 /// is another one.
 pub fn keep<O: Kind>(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     owner: &O,
     set: &ReplicaSet,
     context: &ReconcileContext<'_>,
@@ -116,7 +118,7 @@ fn wanted(set: &ReplicaSet) -> usize {
 }
 
 fn scale<O: Kind>(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     owner: &O,
     set: &ReplicaSet,
     active: &[Arc<Pod>],
@@ -161,7 +163,7 @@ fn scale<O: Kind>(
 
 /// The pods of all sets that the same Deployment owns.
 fn related(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     set: &ReplicaSet,
     own: &[Arc<Pod>],
 ) -> Result<Vec<Arc<Pod>>, Undecodable> {
@@ -233,8 +235,8 @@ fn failure(
 ) -> Option<Vec<ReplicaSetCondition>> {
     let mut conditions = old.conditions.clone().unwrap_or_default();
     let refused = match (
-        context.last.refusal("create pod"),
-        context.last.refusal("delete pod"),
+        context.last.refusal_of::<Pod>(Verb::Create),
+        context.last.refusal_of::<Pod>(Verb::Delete),
     ) {
         (Some(error), _) if creating => Some(("FailedCreate", error)),
         (_, Some(error)) => Some(("FailedDelete", error)),

@@ -3,7 +3,7 @@
 //! Follows `pkg/controller/replication`, which does so too.
 
 use caravel_api::{ObjectName, Selector};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{
     ReplicaSet, ReplicaSetCondition, ReplicaSetSpec, ReplicaSetStatus,
 };
@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::action::{Action, Plan, name_of};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::workload::replica_set;
 
@@ -53,7 +54,7 @@ fn orphan_matches(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use caravel_api::{Kind, Selector};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use serde_json::{Value, json};
 
 use crate::action::Action;
+use crate::cluster::Cluster;
 use crate::workload::{claim, history};
 
 /// The label by which a pod tells its revision.
@@ -49,7 +50,7 @@ pub struct Wanted<'a> {
 
 /// Finds the revisions of `owner`, and makes, renumbers or adopts them where that is due.
 pub fn sync<O: Kind>(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     owner: &O,
     wanted: &Wanted<'_>,
 ) -> Result<SetChange, Undecodable> {
@@ -189,7 +190,7 @@ mod tests {
             let (store, _) = cluster(&revisions).await;
             let set = set(image);
             let selector = Selector::from_label_selector(Some(&set.spec.selector)).unwrap();
-            let step = sync(&store.snapshot(), &set, &wanted(&set, &selector));
+            let step = sync(&store.snapshot().into(), &set, &wanted(&set, &selector));
             let told = match step.unwrap() {
                 SetChange::First(actions) => {
                     match &actions.into_iter().map(Action::built).collect::<Vec<_>>()[..] {

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use caravel_api::{ObjectName, Selector};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, RollingUpdateStatefulSetStrategy, StatefulSet, StatefulSetSpec,
@@ -16,6 +16,7 @@ use k8s_openapi::api::apps::v1::{
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
 use crate::action::{Action, Plan, name_of};
+use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::identity::service_account::is_active;
 use crate::workload::revision::{self, Revisions, SetChange, Wanted};
@@ -91,7 +92,7 @@ fn selector(spec: &StatefulSetSpec) -> Selector {
 
 /// A StatefulSet and its pods, as one look finds them.
 struct Stateful<'a> {
-    cluster: &'a Snapshot,
+    cluster: &'a Cluster,
     set: &'a StatefulSet,
     /// The same set, for deferred actions.
     shared: Arc<StatefulSet>,
@@ -153,7 +154,7 @@ fn is_of(pod: &Pod, revision: &ControllerRevision) -> bool {
 }
 
 fn reconcile(
-    cluster: &Snapshot,
+    cluster: &Cluster,
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use caravel_api::selector::Selector;
-use caravel_api::{Key, KeyRange, Kind};
+use caravel_api::{Key, KeyRange, Kind, Row};
 
 use super::Snapshot;
 use crate::entry::Entry;
@@ -88,6 +88,28 @@ impl Snapshot {
         };
         let kind = V::Kind::row().prefix(None);
         self.derived(&kind.start, Id::Type(TypeId::of::<V>()), update)
+    }
+
+    /// How many objects of a kind are in `namespace`.
+    pub fn count_in(&self, row: &Row, namespace: &str) -> usize {
+        let update = || {
+            view::update(|counts: &mut imbl::OrdMap<String, usize>, old, new| {
+                let (entry, step) = match (old, new) {
+                    (None, Some(new)) => (new, 1),
+                    (Some(old), None) => (old, -1),
+                    _ => return,
+                };
+                let namespace = entry.key.object().namespace;
+                let before = counts.get(&namespace).copied().unwrap_or(0);
+                match before.saturating_add_signed(step) {
+                    0 => counts.remove(&namespace),
+                    count => counts.insert(namespace, count),
+                };
+            })
+        };
+        let kind = row.prefix(None).start;
+        let counts = self.derived::<imbl::OrdMap<String, usize>>(&kind, Id::Counts, update);
+        counts.get(namespace).copied().unwrap_or(0)
     }
 
     /// Brings all views up to this snapshot, and drops those that were not read during `idle_limit` calls. It may take long.

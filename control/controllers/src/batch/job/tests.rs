@@ -281,8 +281,12 @@ impl Story {
             since: self.now,
             seen: &|_| Timestamp::UNIX_EPOCH,
         };
-        let plan =
-            (super::CONTROLLER.reconcile)(cluster, &ObjectName::new("a", "j"), &context).unwrap();
+        let plan = (super::CONTROLLER.reconcile)(
+            &cluster.clone().into(),
+            &ObjectName::new("a", "j"),
+            &context,
+        )
+        .unwrap();
         let writes = plan
             .actions
             .into_iter()

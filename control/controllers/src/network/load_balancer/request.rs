@@ -1,5 +1,6 @@
 //! What a LoadBalancer Service asks for, and what it gets.
 
+use crate::cluster::Cluster;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use caravel_api::Kind;
 use caravel_api::storage::annotation;
 use caravel_net::balancer::{self, Mode};
 use caravel_net::{Family, Port};
-use caravel_store::{Snapshot, Undecodable};
+use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -54,7 +55,7 @@ impl Outcome {
 }
 
 impl Request {
-    pub fn new(cluster: &Snapshot, service: Arc<Service>) -> Result<Self, Undecodable> {
+    pub fn new(cluster: &Cluster, service: Arc<Service>) -> Result<Self, Undecodable> {
         let families = balancer::families(&service);
         let is_local = balancer::is_local(&service);
         let endpoint_nodes = is_local.then(|| endpoint_nodes(cluster, &service));
@@ -95,7 +96,7 @@ fn requested(service: &Service, families: &[Family]) -> Result<Vec<IpAddr>, Stri
     Ok(addresses)
 }
 
-fn endpoint_nodes(cluster: &Snapshot, service: &Service) -> Result<BTreeSet<String>, Undecodable> {
+fn endpoint_nodes(cluster: &Cluster, service: &Service) -> Result<BTreeSet<String>, Undecodable> {
     let (meta, mut nodes) = (&service.metadata, BTreeSet::new());
     let slices = EndpointSlice::row().prefix(meta.namespace.as_deref());
     for entry in cluster.list(&slices) {

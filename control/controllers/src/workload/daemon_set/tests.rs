@@ -173,9 +173,12 @@ async fn a_rollout_keeps_its_limits() {
                     since: time::now(),
                     seen: &|_| time::now(),
                 };
-                let plan =
-                    (super::CONTROLLER.reconcile)(&snapshot, &ObjectName::new("a", "d"), &context)
-                        .unwrap();
+                let plan = (super::CONTROLLER.reconcile)(
+                    &snapshot.clone().into(),
+                    &ObjectName::new("a", "d"),
+                    &context,
+                )
+                .unwrap();
                 for action in plan
                     .actions
                     .into_iter()

@@ -119,6 +119,10 @@ fn compare(snapshot: &Snapshot) {
             );
         }
     }
+    for namespace in ["a", "ab", "c"] {
+        let scanned = snapshot.count(&Pod::row().prefix(Some(namespace)));
+        assert_eq!(snapshot.count_in(Pod::row(), namespace), scanned);
+    }
     let with = |term| snapshot.list(&all).filter(move |entry| has(entry, term));
     assert_eq!(
         keys(snapshot.lookup_range(&BY_HOSTNAME, "h0".."h10")),

@@ -1,0 +1,163 @@
+//! The cluster's state as controllers may read it: by name, owner, index or view.
+//!
+//! There is no way to list a large kind, so the work of a reconcile follows the objects that it concerns. A controller declares an
+//! [`Index`] or a [`View`] beside the code that reads it.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use caravel_api::{Catalog, Key, KeyRange, Kind, ObjectName, Revision, Row, Selector};
+use caravel_store::{Entry, Index, Snapshot, Undecodable, View};
+use k8s_openapi::api::{apps, core, flowcontrol, networking, resource, storage};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
+
+/// A kind of which a cluster, or a namespace, has a handful however many workloads and nodes there are.
+pub trait Small: Kind {}
+
+impl Small for apiregistration::v1::APIService {}
+impl Small for apps::v1::DaemonSet {}
+impl Small for core::v1::ResourceQuota {}
+impl Small for flowcontrol::v1::FlowSchema {}
+impl Small for networking::v1::IngressClass {}
+impl Small for networking::v1::ServiceCIDR {}
+impl Small for resource::v1::DeviceClass {}
+impl Small for storage::v1::StorageClass {}
+
+/// The state at one revision.
+#[derive(Clone, Debug)]
+pub struct Cluster(Snapshot);
+
+impl From<Snapshot> for Cluster {
+    fn from(snapshot: Snapshot) -> Self {
+        Cluster(snapshot)
+    }
+}
+
+impl std::ops::Deref for Cluster {
+    type Target = Snapshot;
+
+    fn deref(&self) -> &Snapshot {
+        &self.0
+    }
+}
+
+impl Cluster {
+    pub fn revision(&self) -> Revision {
+        self.0.revision()
+    }
+
+    pub fn catalog(&self) -> Catalog {
+        self.0.catalog()
+    }
+
+    pub fn entry(&self, key: &Key) -> Option<Arc<Entry>> {
+        self.0.entry(key)
+    }
+
+    /// An object that exists and cannot be decoded is an error, never `None`.
+    pub fn get<K: Kind>(&self, name: &ObjectName) -> Result<Option<Arc<K>>, Undecodable> {
+        self.0.get(name)
+    }
+
+    /// Of any kind and namespace. For owners, use [`crate::ownership`].
+    pub fn by_uid(&self, uid: &str) -> Option<Arc<Entry>> {
+        self.0.by_uid(uid)
+    }
+
+    /// Of any kind and namespace. For an owner that exists, use [`crate::ownership`].
+    pub fn owned_by(&self, uid: &str) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
+        self.0.owned_by(uid)
+    }
+
+    /// The objects of any kind whose `spec.nodeName` is `node`.
+    pub fn on_node(&self, node: &str) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
+        self.0.on_node(node)
+    }
+
+    /// The objects that have `term` in `index`, of one namespace or all, in key order.
+    pub fn lookup<'a, K: Kind>(
+        &'a self,
+        index: &'static Index<K>,
+        namespace: Option<&str>,
+        term: &str,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, K> {
+        self.0.lookup(index, namespace, term)
+    }
+
+    /// The objects with a term within `terms`, ordered by term.
+    pub fn lookup_range<'a, K: Kind>(
+        &'a self,
+        index: &'static Index<K>,
+        terms: Range<&str>,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, K> {
+        self.0.lookup_range(index, terms)
+    }
+
+    /// The objects of a namespace that `selector` matches, in key order.
+    pub fn select<'a, 's, K: Kind>(
+        &'a self,
+        namespace: &str,
+        selector: &'s Selector,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's, K> {
+        self.0.select(&K::row().prefix(Some(namespace)), selector)
+    }
+
+    /// The objects of all kinds that have an owner reference to this group and kind.
+    pub fn owned_by_kind(&self, group: &str, kind: &str) -> Vec<&Arc<Entry>> {
+        let term = format!("{group}/{kind}");
+        let catalog = self.catalog();
+        let search = |row: &Row| {
+            self.0
+                .search(&row.prefix(None), "owner kind", &owner_kinds, &term)
+        };
+        catalog.stored().flat_map(|row| search(row)).collect()
+    }
+
+    pub fn view<V: View>(&self) -> Arc<V> {
+        self.0.view()
+    }
+
+    /// How many objects of a kind there are, in one namespace or all.
+    pub fn count_of(&self, row: &Row, namespace: Option<&str>) -> usize {
+        match namespace {
+            Some(namespace) => self.0.count_in(row, namespace),
+            None => self.0.count(&row.prefix(None)),
+        }
+    }
+
+    /// All decodable objects of a small kind, in one namespace or all.
+    pub fn small<K: Small>(
+        &self,
+        namespace: Option<&str>,
+    ) -> impl Iterator<Item = Arc<K>> + use<'_, K> {
+        decoded(self.0.list(&K::row().prefix(namespace)))
+    }
+
+    /// The contents of a namespace or CRD that is being deleted, for the controller that deletes them all.
+    pub(crate) fn contents_to_delete(
+        &self,
+        range: &KeyRange,
+    ) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
+        self.0.list(range)
+    }
+}
+
+/// Only custom groups, which have a dot: the index stays small.
+fn owner_kinds(entry: &Arc<Entry>) -> Vec<String> {
+    let owners = entry.meta.owners.iter();
+    owners
+        .filter_map(|owner| Some((owner.api_version.split_once('/')?.0, &owner.kind)))
+        .filter(|(group, _)| group.contains('.'))
+        .map(|(group, kind)| format!("{group}/{kind}"))
+        .collect()
+}
+
+/// Skips what cannot be decoded, so that one bad object does not stop the reconcile of its neighbours.
+pub fn decoded<'a, K: Kind, I: IntoIterator<Item = &'a Arc<Entry>>>(
+    entries: I,
+) -> impl Iterator<Item = Arc<K>> + use<'a, K, I> {
+    entries.into_iter().filter_map(|entry| {
+        let log = |error: &Undecodable| tracing::warn!(%error, "skipping an object");
+        entry.decode::<K>().inspect_err(log).ok()
+    })
+}

@@ -1,0 +1,102 @@
+//! The results of a key's previous plan, as values that the next reconcile can branch on.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use caravel_api::{ApiError, Kind, ObjectName, RowRef};
+
+use crate::action::{Action, Operation, Tried};
+
+/// The type of an [`Action`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verb {
+    Create,
+    Update,
+    UpdateStatus,
+    Delete,
+    Approve,
+    Rewrite,
+    EmptyExtensions,
+    OrphanExtensions,
+    CollectExtensions,
+    Finalize,
+    Bind,
+    Provision,
+    Discard,
+    Emit,
+}
+
+/// An action without its payload.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Attempt {
+    pub verb: Verb,
+    /// For the verbs that apply to any kind. The name is empty where the server was to generate it.
+    pub object: Option<(RowRef, ObjectName)>,
+}
+
+impl Attempt {
+    pub fn of(action: &Action) -> Self {
+        let on = |row: &RowRef, name: &ObjectName| Some((row.clone(), name.clone()));
+        let (verb, object) = match action {
+            Action::Create {
+                row,
+                namespace,
+                object,
+                ..
+            } => {
+                let name = object["metadata"]["name"].as_str().unwrap_or_default();
+                (
+                    Verb::Create,
+                    on(row, &ObjectName::new(namespace.clone(), name)),
+                )
+            }
+            Action::Update { row, name, .. } => (Verb::Update, on(row, name)),
+            Action::UpdateStatus { row, name, .. } => (Verb::UpdateStatus, on(row, name)),
+            Action::Delete { row, name, .. } => (Verb::Delete, on(row, name)),
+            Action::Rewrite { row, name } => (Verb::Rewrite, on(row, name)),
+            Action::Approve { .. } => (Verb::Approve, None),
+            Action::Extensions(Operation::Empty { .. }) => (Verb::EmptyExtensions, None),
+            Action::Extensions(Operation::Orphan { .. }) => (Verb::OrphanExtensions, None),
+            Action::Extensions(Operation::Collect) => (Verb::CollectExtensions, None),
+            Action::Finalize { .. } => (Verb::Finalize, None),
+            Action::Bind { .. } => (Verb::Bind, None),
+            Action::Provision { .. } => (Verb::Provision, None),
+            Action::Discard { .. } => (Verb::Discard, None),
+            Action::Emit(_) => (Verb::Emit, None),
+            Action::Deferred(deferred) => return Attempt::of(&deferred.build()),
+        };
+        Attempt { verb, object }
+    }
+
+    /// The name of its object, if this was `verb` on a `K`.
+    pub fn target<K: Kind>(&self, verb: Verb) -> Option<&ObjectName> {
+        let (row, name) = self.object.as_ref()?;
+        (self.verb == verb && **row == *K::row()).then_some(name)
+    }
+}
+
+/// What became of the previous plan, and what it asked to remember. Empty after a change of leader.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Outcomes {
+    pub refused: Vec<(Attempt, ApiError)>,
+    pub tried: BTreeMap<String, Tried>,
+    /// How long each thing has been waited for without a break, by the monotonic clock.
+    pub waited: BTreeMap<String, Duration>,
+}
+
+impl Outcomes {
+    /// The error of the first refused action with this verb.
+    pub fn refusal(&self, verb: Verb) -> Option<&ApiError> {
+        self.first(|attempt| attempt.verb == verb)
+    }
+
+    /// The error of the first refused action with this verb on a `K`.
+    pub fn refusal_of<K: Kind>(&self, verb: Verb) -> Option<&ApiError> {
+        self.first(|attempt| attempt.target::<K>(verb).is_some())
+    }
+
+    fn first(&self, wanted: impl Fn(&Attempt) -> bool) -> Option<&ApiError> {
+        let found = self.refused.iter().find(|(attempt, _)| wanted(attempt));
+        found.map(|(_, error)| error)
+    }
+}

@@ -1,0 +1,222 @@
+//! The reverse of a label query: which Services, ReplicaSets or PodDisruptionBudgets select an object with these labels?
+//!
+//! Selectors are kept in a trie of the labels that they require, so a search follows only those branches that the object's own
+//! labels allow. A label that all selectors share costs nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use caravel_api::{Kind, Meta, ObjectName, Selector};
+use caravel_store::{Entry, View, label_term, required_terms};
+use imbl::OrdMap;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{ReplicationController, Service};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+
+use crate::cluster::Cluster;
+
+/// A kind that selects objects of its namespace by label.
+pub trait Selects: Kind {
+    fn selector(&self) -> Selector;
+}
+
+/// A workload's selector. It selects nothing if it is invalid or empty: validation admits neither.
+fn of_workload(selector: Option<&LabelSelector>) -> Selector {
+    let parsed = Selector::from_label_selector(selector).ok();
+    parsed
+        .filter(|selector| !selector.is_empty())
+        .unwrap_or_else(Selector::nothing)
+}
+
+fn of_map(labels: Option<&BTreeMap<String, String>>) -> Selector {
+    let labels = labels.filter(|labels| !labels.is_empty());
+    labels.map_or_else(Selector::nothing, Selector::from_map)
+}
+
+macro_rules! selects {
+    ($($kind:ty: |$object:ident| $selector:expr;)*) => {$(
+        impl Selects for $kind {
+            fn selector(&self) -> Selector {
+                let $object = self;
+                $selector
+            }
+        }
+    )*};
+}
+
+selects! {
+    DaemonSet: |set| of_workload(Some(&set.spec.selector));
+    Deployment: |deployment| of_workload(Some(&deployment.spec.selector));
+    ReplicaSet: |set| of_workload(Some(&set.spec.selector));
+    StatefulSet: |set| of_workload(Some(&set.spec.selector));
+    Job: |job| of_workload(job.spec.as_ref().and_then(|spec| spec.selector.as_ref()));
+    ReplicationController: |owner| of_map(owner.spec.as_ref().and_then(|spec| spec.selector.as_ref()));
+    Service: |service| of_map(service.spec.as_ref().and_then(|spec| spec.selector.as_ref()));
+    PodDisruptionBudget: |budget| {
+        let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+        Selector::from_label_selector(selector).unwrap_or_else(|_| Selector::nothing())
+    };
+}
+
+/// The objects of kind `K` whose selector matches `object`, in its namespace, sorted by name.
+pub fn selecting<K: Selects>(cluster: &Cluster, object: &Meta) -> Vec<ObjectName> {
+    let view = cluster.view::<OfKind<K>>();
+    view.0.matching(&object.namespace, &object.labels)
+}
+
+/// Named selectors, searchable by the labels that they match.
+#[derive(Clone, Debug, Default)]
+pub struct SelectorTrie(OrdMap<(Vec<String>, String), Arc<Selector>>);
+
+impl SelectorTrie {
+    pub fn insert(&mut self, name: &ObjectName, selector: &Selector) {
+        let shared = Arc::new(selector.clone());
+        for path in paths(&name.namespace, selector) {
+            self.0.insert((path, name.name.clone()), shared.clone());
+        }
+    }
+
+    /// `selector` is the one that was inserted.
+    pub fn remove(&mut self, name: &ObjectName, selector: &Selector) {
+        for path in paths(&name.namespace, selector) {
+            self.0.remove(&(path, name.name.clone()));
+        }
+    }
+
+    pub fn matching(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<ObjectName> {
+        let terms = labels.iter().map(|(key, value)| label_term(key, value));
+        let terms: BTreeSet<String> = terms.collect();
+        let mut names = BTreeSet::new();
+        let mut branches = vec![vec![namespace.to_owned()]];
+        while let Some(path) = branches.pop() {
+            let start = (path.clone(), String::new());
+            let here = self.0.range(start..).take_while(|((at, _), _)| *at == path);
+            let matches = here.filter(|(_, selector)| selector.matches(labels));
+            names.extend(matches.map(|((_, name), _)| name));
+            branches.extend(self.branches(&path, &terms));
+        }
+        let named = |name: &String| ObjectName::new(namespace, name.clone());
+        names.into_iter().map(named).collect()
+    }
+
+    /// The children of `path` that are among `terms`. Both are sorted, and each skips ahead in the other.
+    fn branches(&self, path: &[String], terms: &BTreeSet<String>) -> Vec<Vec<String>> {
+        let mut branches = Vec::new();
+        let mut next = terms.first();
+        while let Some(term) = next {
+            let branch = [path, std::slice::from_ref(term)].concat();
+            let found = self.0.range((branch.clone(), String::new())..).next();
+            let below = found.and_then(|((at, _), _)| at.strip_prefix(path)?.first());
+            let Some(child) = below else { break };
+            next = terms
+                .range::<String, _>(child..)
+                .find(|later| *later > term);
+            if child == term {
+                branches.push(branch);
+            }
+        }
+        branches
+    }
+}
+
+/// Where a selector is in the trie: its namespace, then the labels that it requires. Without any, under each value of one `in`.
+fn paths(namespace: &str, selector: &Selector) -> Vec<Vec<String>> {
+    if *selector == Selector::nothing() {
+        return Vec::new();
+    }
+    let path = |terms: &[String]| [&[namespace.to_owned()], terms].concat();
+    let (single, several): (Vec<_>, Vec<_>) = required_terms(selector)
+        .into_iter()
+        .partition(|terms| terms.len() == 1);
+    match several.first() {
+        Some(choices) if single.is_empty() => choices.chunks(1).map(path).collect(),
+        _ => {
+            let mut terms = single.concat();
+            terms.sort();
+            terms.dedup();
+            vec![path(&terms)]
+        }
+    }
+}
+
+#[derive(Clone)]
+struct OfKind<K>(SelectorTrie, PhantomData<K>);
+
+impl<K> Default for OfKind<K> {
+    fn default() -> Self {
+        OfKind(SelectorTrie::default(), PhantomData)
+    }
+}
+
+fn selector_of<K: Selects>(entry: &Arc<Entry>) -> Selector {
+    let object = entry.decode::<K>();
+    object.map_or_else(|_| Selector::nothing(), |object| object.selector())
+}
+
+impl<K: Selects> View for OfKind<K> {
+    type Kind = K;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        self.0.insert(&entry.key.object(), &selector_of::<K>(entry));
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.0.remove(&entry.key.object(), &selector_of::<K>(entry));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::seq::IndexedRandom;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    const REQUIREMENTS: [&str; 9] = [
+        "a=0",
+        "a=1",
+        "a.b=0",
+        "b=1",
+        "c=0",
+        "a in (0,1)",
+        "b in (0,2)",
+        "c",
+        "b!=1",
+    ];
+
+    #[test]
+    fn the_trie_finds_what_trying_every_selector_finds() {
+        let random = &mut StdRng::seed_from_u64(1);
+        let mut trie = SelectorTrie::default();
+        let mut all: BTreeMap<ObjectName, Selector> = BTreeMap::new();
+        for _ in 0..2000 {
+            let namespace = ["n", "nn"][random.random_range(0..2)];
+            let name = ObjectName::new(namespace, random.random_range(0..30).to_string());
+            let count = random.random_range(0..4);
+            let text: Vec<&str> = REQUIREMENTS
+                .choose_multiple(random, count)
+                .copied()
+                .collect();
+            let selector = Selector::parse(&text.join(",")).unwrap();
+            if let Some(old) = all.insert(name.clone(), selector.clone()) {
+                trie.remove(&name, &old);
+            }
+            trie.insert(&name, &selector);
+            let labels: BTreeMap<String, String> = ["a", "a.b", "b", "c"]
+                .map(|key| (key.to_owned(), random.random_range(0..3).to_string()))
+                .into_iter()
+                .filter(|(_, value)| value != "2")
+                .collect();
+            let expected: Vec<ObjectName> = all
+                .iter()
+                .filter(|(name, selector)| name.namespace == namespace && selector.matches(&labels))
+                .map(|(name, _)| name.clone())
+                .collect();
+            assert_eq!(trie.matching(namespace, &labels), expected, "{labels:?}");
+        }
+    }
+}
