@@ -65,6 +65,7 @@ pub struct Entry {
     /// The object at its storage version, `metadata.resourceVersion` filled in.
     pub json: Bytes,
     slot: (u32, u32),
+    pub(crate) fields: crate::field::FieldCache,
     used: AtomicBool,
     typed: Mutex<Option<Arc<dyn Any + Send + Sync>>>,
 }
@@ -104,6 +105,7 @@ impl Entry {
             meta: object.meta,
             json: Held::bytes(object.json),
             slot,
+            fields: Default::default(),
             used: AtomicBool::new(false),
             typed: Mutex::new(None),
         }

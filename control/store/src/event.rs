@@ -43,6 +43,7 @@ pub struct Event {
     pub(crate) seen: Instant,
     frame: OnceLock<Bytes>,
     protobuf_frame: OnceLock<Option<Bytes>>,
+    feed_line: OnceLock<Option<Bytes>>,
 }
 
 impl Event {
@@ -60,6 +61,7 @@ impl Event {
             seen,
             frame: OnceLock::new(),
             protobuf_frame: OnceLock::new(),
+            feed_line: OnceLock::new(),
         }
     }
 
@@ -76,6 +78,15 @@ impl Event {
             .protobuf_frame
             .get_or_init(|| encode().map(Held::bytes));
         frame.clone()
+    }
+
+    pub fn has_protobuf_frame(&self) -> bool {
+        self.protobuf_frame.get().is_some()
+    }
+
+    /// What the nodes' feed of this kind sends for the event, if anything. The first caller encodes it.
+    pub fn feed_line(&self, encode: impl FnOnce() -> Option<Bytes>) -> Option<&Bytes> {
+        self.feed_line.get_or_init(encode).as_ref()
     }
 
     /// Memory that keeping this event may cost.

@@ -38,7 +38,7 @@ use crate::snapshot::Snapshot;
 use crate::state::Image;
 use crate::tasks::{self, Owned};
 use crate::txn::{Change, CommitError, Committed, Conflict, Epoch, MAX_CHANGES, MAX_OBJECT, Txn};
-use crate::watch::{Hub, Watch, WatchError};
+use crate::watch::{Hub, Watch, WatchError, WatchFilter};
 
 mod level;
 mod past;
@@ -424,11 +424,21 @@ impl Store {
     /// Every change in `range` after `after`, once, in order, then `Gone` if it cannot go on. Waits a little for a
     /// revision from the future.
     pub async fn watch(&self, range: KeyRange, after: Revision) -> Result<Watch, WatchError> {
+        self.watch_where(range, WatchFilter::default(), after).await
+    }
+
+    /// As [`Store::watch`], but events that do not pass `filter` neither wake the watch nor make it expire.
+    pub async fn watch_where(
+        &self,
+        range: KeyRange,
+        filter: WatchFilter,
+        after: Revision,
+    ) -> Result<Watch, WatchError> {
         let deadline = Instant::now() + self.inner.config.timing.catch_up;
         self.at_least(after, deadline)
             .await
             .map_err(|TooNew { .. }| WatchError::NotYet)?;
-        self.inner.served.hub.watch(range, after)
+        self.inner.served.hub.watch(range, filter, after)
     }
 
     /// The newest revision that this replica serves, as it changes.

@@ -1,23 +1,35 @@
-//! Following changes: one ring of past events per kind, and cursors that read it at their own pace.
+//! The watch cache: one ring of recent events per kind, and cursors that read it at their own pace.
 //!
-//! A watch delivers every change of its range after its revision, once and in order, or ends with `Gone`. It never
-//! drops silently and costs no memory for being slow: what a cursor has not read lies only in the ring, and when the
-//! ring lets it go the cursor is told. An event is seen only once a snapshot of its revision can be had.
+//! A watch delivers every change of its range after its revision, once and in order, or ends with `Gone`. It never drops an event
+//! silently, and a slow one costs no memory: what a cursor has not read is only in the ring. An event is visible only once a snapshot
+//! of its revision is. A watch of one namespace, name, node, label or field is woken only by the events that concern it ([`router`]).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use caravel_api::{KeyRange, Revision};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use crate::event::Event;
 use crate::latency::{Counted, Durations};
 use crate::sabotage::{self, Sabotage};
-use crate::state::single_kind;
+
+mod cursor;
+mod filter;
+mod ring;
+mod router;
+mod tasks;
+
+pub use cursor::Watch;
+pub use filter::WatchFilter;
+use ring::Ring;
+
+/// Watchers spread their delays over this many histograms, so that cores do not contend for one.
+const DELAY_SHARDS: usize = 16;
 
 /// The changes after the given revision are no longer kept: list again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,25 +81,13 @@ pub(crate) struct Hub {
     published: watch::Sender<Revision>,
     rings: RwLock<Rings>,
     watchers: AtomicU64,
-    /// From a change's being seen here until a watcher took it.
-    delays: Durations,
+    /// From when an event was applied here until a watcher took it.
+    delays: [Durations; DELAY_SHARDS],
 }
 
 struct Rings {
     by_kind: BTreeMap<Arc<str>, Arc<Ring>>,
     /// Nothing up to here is in any ring.
-    floor: Revision,
-}
-
-struct Ring {
-    wake: watch::Sender<()>,
-    past: Mutex<Past>,
-}
-
-struct Past {
-    events: VecDeque<Arc<Event>>,
-    bytes: usize,
-    /// Everything up to here may be missing.
     floor: Revision,
 }
 
@@ -101,7 +101,7 @@ impl Hub {
                 floor,
             }),
             watchers: AtomicU64::new(0),
-            delays: Durations::default(),
+            delays: Default::default(),
         }
     }
 
@@ -110,16 +110,24 @@ impl Hub {
         self.watchers.load(Ordering::Relaxed)
     }
 
-    /// How long changes waited for their watchers.
+    /// How long events waited for their watchers.
     pub fn delays(&self) -> Counted {
-        self.delays.read()
+        let mut total = Counted::default();
+        for shard in self.delays.iter().map(Durations::read) {
+            total.count += shard.count;
+            total.sum += shard.sum;
+            for (sum, count) in total.cumulative.iter_mut().zip(shard.cumulative) {
+                *sum += count;
+            }
+        }
+        total
     }
 
     pub fn published(&self) -> watch::Receiver<Revision> {
         self.published.subscribe()
     }
 
-    /// Keeps `events` (in revision order), runs `show` to make the new state readable, then lets everybody know.
+    /// Keeps `events` (in revision order), runs `show` to make the new state readable, then wakes the watchers that they concern.
     pub fn publish(&self, events: Vec<Arc<Event>>, revision: Revision, show: impl FnOnce()) {
         debug_assert!(
             revision >= *self.published.borrow(),
@@ -143,7 +151,7 @@ impl Hub {
         show();
         self.published.send_replace(revision);
         for ring in touched {
-            ring.wake.send_replace(());
+            ring.wake();
         }
     }
 
@@ -152,16 +160,12 @@ impl Hub {
         let mut rings = self.rings.write();
         rings.floor = revision;
         for ring in rings.by_kind.values() {
-            *ring.past.lock() = Past {
-                events: VecDeque::new(),
-                bytes: 0,
-                floor: revision,
-            };
+            ring.reset(revision);
         }
         show();
         self.published.send_replace(revision);
         for ring in rings.by_kind.values() {
-            ring.wake.send_replace(());
+            ring.wake();
         }
     }
 
@@ -173,28 +177,28 @@ impl Hub {
         until: Revision,
     ) -> Result<Vec<Arc<Event>>, Gone> {
         let mut changes = Vec::new();
-        let (ring, all) = (self.ring(prefix), KeyRange::prefix(prefix));
-        let past = ring.past.lock();
-        past.read(&all, after, until, usize::MAX, &mut changes)?;
+        let ring = self.ring(prefix);
+        let all = KeyRange::prefix(prefix);
+        let state = ring.state.read();
+        state
+            .history
+            .read(&all, after, until, usize::MAX, &mut changes)?;
         Ok(changes)
     }
 
-    /// Lets events go that were seen before the age limit.
+    /// Evicts events that are older than the age limit.
     pub fn expire(&self, now: Instant) {
         let rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
         for ring in rings {
-            ring.past.lock().expire(now, self.limits.age);
+            ring.expire(now, self.limits.age);
         }
     }
 
     /// Bytes held by all rings.
     pub fn bytes(&self) -> usize {
-        self.rings
-            .read()
-            .by_kind
-            .values()
-            .map(|ring| ring.past.lock().bytes)
-            .sum()
+        let rings = self.rings.read();
+        let each = rings.by_kind.values();
+        each.map(|ring| ring.state.read().history.bytes).sum()
     }
 
     fn ring(&self, prefix: &str) -> Arc<Ring> {
@@ -203,21 +207,8 @@ impl Hub {
         }
         let mut rings = self.rings.write();
         let floor = rings.floor;
-        let new = || {
-            Arc::new(Ring {
-                wake: watch::Sender::new(()),
-                past: Mutex::new(Past {
-                    events: VecDeque::new(),
-                    bytes: 0,
-                    floor,
-                }),
-            })
-        };
-        rings
-            .by_kind
-            .entry(Arc::from(prefix))
-            .or_insert_with(new)
-            .clone()
+        let ring = rings.by_kind.entry(Arc::from(prefix));
+        ring.or_insert_with(|| Arc::new(Ring::new(floor))).clone()
     }
 
     /// The rings whose keys may lie in `range`, unless all of them were emptied past `position`.
@@ -239,288 +230,15 @@ impl Hub {
     }
 
     /// A cursor over `range` that begins after `after`, which this replica must have reached.
-    pub fn watch(self: &Arc<Self>, range: KeyRange, after: Revision) -> Result<Watch, WatchError> {
-        let ring = single_kind(&range).map(|prefix| self.ring(prefix));
-        let wake = match &ring {
-            Some(ring) => Wake::Kind(ring.wake.subscribe()),
-            None => Wake::Any(self.published()),
-        };
-        let next_progress = Instant::now() + self.limits.progress;
-        self.watchers.fetch_add(1, Ordering::Relaxed);
-        let mut watch = Watch {
-            hub: self.clone(),
-            ring,
-            wake,
-            range,
-            position: after,
-            queue: VecDeque::new(),
-            next_progress,
-        };
-        match watch.fill() {
-            Ok(()) => Ok(watch),
-            Err(Gone) => Err(WatchError::Gone),
-        }
-    }
-}
-
-impl Ring {
-    fn push(&self, event: Arc<Event>, limit: usize) {
-        let mut past = self.past.lock();
-        debug_assert!(
-            event.revision > past.events.back().map_or(past.floor, |last| last.revision),
-            "a ring's revisions rise from its floor"
-        );
-        past.bytes += event.cost();
-        past.events.push_back(event);
-        // The newest always stays, however large.
-        while past.bytes > limit && past.events.len() > 1 {
-            past.pop();
-        }
-    }
-}
-
-impl Past {
-    fn pop(&mut self) {
-        if let Some(event) = self.events.pop_front() {
-            self.bytes -= event.cost();
-            self.floor = event.revision;
-        }
-    }
-
-    fn expire(&mut self, now: Instant, age: Duration) {
-        while self
-            .events
-            .front()
-            .is_some_and(|event| now.saturating_duration_since(event.seen) > age)
-        {
-            self.pop();
-        }
-    }
-
-    /// Events after `after`, not past `until`, and how far the scan came: it stops where they cost `most` bytes.
-    fn read(
-        &self,
-        range: &KeyRange,
+    pub fn watch(
+        self: &Arc<Self>,
+        range: KeyRange,
+        filter: WatchFilter,
         after: Revision,
-        until: Revision,
-        most: usize,
-        into: &mut impl Extend<Arc<Event>>,
-    ) -> Result<Revision, Gone> {
-        if after < self.floor {
-            return Err(Gone);
-        }
-        let first = self.events.partition_point(|event| event.revision <= after);
-        let (mut last, mut cost) = (after, 0usize);
-        for event in self.events.range(first..) {
-            if event.revision > until {
-                break;
-            }
-            if cost >= most {
-                return Ok(last);
-            }
-            last = event.revision;
-            if range.contains(&event.entry.key) {
-                cost = cost.saturating_add(event.cost());
-                into.extend([event.clone()]);
-            } else {
-                cost = cost.saturating_add(PASSED);
-            }
-        }
-        Ok(until.max(after))
-    }
-}
-
-enum Wake {
-    Kind(watch::Receiver<()>),
-    Any(watch::Receiver<Revision>),
-}
-
-impl Wake {
-    fn mark_seen(&mut self) {
-        match self {
-            Wake::Kind(wake) => wake.mark_unchanged(),
-            Wake::Any(wake) => wake.mark_unchanged(),
-        }
-    }
-
-    async fn changed(&mut self) {
-        // The sender lives in the hub that the watch holds, so it cannot be gone.
-        let _ = match self {
-            Wake::Kind(wake) => wake.changed().await,
-            Wake::Any(wake) => wake.changed().await,
-        };
-    }
-}
-
-/// What a cursor takes from its ring at once, in bytes: they stay in memory until it is read, also when the ring has let them go.
-const READ_AHEAD: usize = 128 << 10;
-/// What an event counts for that is passed over.
-const PASSED: usize = 512;
-
-/// One watcher's place in the history of a range.
-pub struct Watch {
-    hub: Arc<Hub>,
-    ring: Option<Arc<Ring>>,
-    wake: Wake,
-    range: KeyRange,
-    /// Everything up to here was delivered or lies in `queue`.
-    position: Revision,
-    queue: VecDeque<Arc<Event>>,
-    next_progress: Instant,
-}
-
-impl Drop for Watch {
-    fn drop(&mut self) {
-        self.hub.watchers.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl Watch {
-    /// The next change, or how far nothing changed. Cancel-safe.
-    pub async fn next(&mut self) -> Result<WatchItem, Gone> {
-        loop {
-            if let Some(item) = self.ready()? {
-                return Ok(item);
-            }
-            if Instant::now() >= self.next_progress {
-                self.next_progress = Instant::now() + self.hub.limits.progress;
-                return Ok(WatchItem::Progress(self.position));
-            }
-            tokio::select! {
-                () = self.wake.changed() => {}
-                () = sleep_until(self.next_progress) => {}
-            }
-        }
-    }
-
-    /// The next change if there is one already.
-    pub fn try_next(&mut self) -> Result<Option<Arc<Event>>, Gone> {
-        if self.queue.is_empty() {
-            self.fill()?;
-        }
-        let next = self.queue.pop_front();
-        if let Some(event) = &next {
-            debug_assert!(
-                self.range.contains(&event.entry.key) && event.revision <= self.progress(),
-                "a watch yields changes of its range, once and in order"
-            );
-            self.hub.delays.add(event.seen.elapsed());
-        }
-        Ok(next)
-    }
-
-    /// Every change of the range up to here has been returned by `next`.
-    pub fn progress(&self) -> Revision {
-        self.queue
-            .front()
-            .map_or(self.position, |event| Revision(event.revision.0 - 1))
-    }
-
-    fn ready(&mut self) -> Result<Option<WatchItem>, Gone> {
-        Ok(self.try_next()?.map(WatchItem::Event))
-    }
-
-    /// Reads on until something matches or nothing is left.
-    fn fill(&mut self) -> Result<(), Gone> {
-        self.wake.mark_seen();
-        // Read before the rings: whatever is published is in them already.
-        let until = *self.hub.published.borrow();
-        while self.queue.is_empty() && self.position < until {
-            self.position = match &self.ring {
-                Some(ring) => ring.past.lock().read(
-                    &self.range,
-                    self.position,
-                    until,
-                    READ_AHEAD,
-                    &mut self.queue,
-                )?,
-                None => {
-                    let rings = self.hub.rings_of(&self.range, self.position)?;
-                    let mut events: Vec<Arc<Event>> = Vec::new();
-                    for ring in rings {
-                        ring.past.lock().read(
-                            &self.range,
-                            self.position,
-                            until,
-                            usize::MAX,
-                            &mut events,
-                        )?;
-                    }
-                    events.sort_by_key(|event| event.revision);
-                    self.queue.extend(events);
-                    until
-                }
-            };
-        }
-        // A ring that was emptied ahead of this cursor ends it even when nothing new came.
-        match &self.ring {
-            Some(ring) if self.queue.is_empty() && self.position < ring.past.lock().floor => {
-                Err(Gone)
-            }
-            _ => Ok(()),
-        }
+    ) -> Result<Watch, WatchError> {
+        Watch::open(self, range, filter, after).map_err(|Gone| WatchError::Gone)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::entry::Entry;
-    use crate::event::EventKind;
-    use caravel_api::{Encoded, Key};
-
-    fn publish(hub: &Hub, revision: u64) {
-        let object = Encoded::new(r#"{"metadata":{"name":"a"}}"#).unwrap();
-        let entry = Arc::new(Entry::new(
-            Key::from("/registry/core/pods/a/a"),
-            Revision(revision),
-            &object,
-        ));
-        hub.publish(
-            vec![Arc::new(Event::new(
-                EventKind::Modified,
-                entry,
-                None,
-                Instant::now(),
-            ))],
-            Revision(revision),
-            || (),
-        );
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn old_events_go_and_those_who_have_not_read_them_are_told() {
-        let hub = Arc::new(Hub::new(
-            RingLimits {
-                age: Duration::from_secs(10),
-                ..RingLimits::default()
-            },
-            Revision(5),
-        ));
-        let pods = KeyRange::prefix("/registry/core/pods/");
-        assert!(matches!(
-            hub.watch(pods.clone(), Revision(4)),
-            Err(WatchError::Gone)
-        ));
-        let mut behind = hub.watch(pods.clone(), Revision(5)).unwrap();
-        publish(&hub, 6);
-        tokio::time::advance(Duration::from_secs(8)).await;
-        publish(&hub, 7);
-        let mut reader = hub.watch(pods.clone(), Revision(6)).unwrap();
-        tokio::time::advance(Duration::from_secs(8)).await;
-        hub.expire(Instant::now());
-        assert_eq!(behind.try_next().unwrap_err(), Gone);
-        assert_eq!(
-            reader.try_next().unwrap().map(|event| event.revision),
-            Some(Revision(7))
-        );
-        tokio::time::advance(Duration::from_secs(8)).await;
-        hub.expire(Instant::now());
-        // It has read everything, so nothing is gone for it.
-        assert!(reader.try_next().unwrap().is_none());
-        assert!(hub.watch(pods.clone(), Revision(7)).is_ok());
-        hub.reset(Revision(100), || ());
-        assert_eq!(reader.try_next().unwrap_err(), Gone);
-        assert!(hub.watch(pods, Revision(100)).is_ok());
-    }
-}
+mod tests;

@@ -1,0 +1,104 @@
+//! The values of selectable fields, computed once for each stored object and shared by all lists and watches.
+//!
+//! A field selector only tests for equality, so a value is kept as a 64-bit hash under a key that is random for each process.
+
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::sync::{Arc, LazyLock};
+
+use parking_lot::Mutex;
+
+use crate::entry::Entry;
+
+/// More than any kind has. Updates of a CRD give its fields new identities, and the oldest are dropped.
+const MAX_CACHED_FIELDS: usize = 16;
+
+/// The hash by which a field's value is compared.
+pub fn digest(value: &str) -> u64 {
+    keyed_hash(value)
+}
+
+pub(crate) fn keyed_hash(value: impl Hash) -> u64 {
+    static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    KEY.hash_one(value)
+}
+
+type Compute = dyn Fn(&Entry) -> Option<u64> + Send + Sync;
+
+/// A field of a kind whose value is found only by decoding the object.
+#[derive(Clone)]
+pub struct Field {
+    id: u64,
+    compute: Arc<Compute>,
+}
+
+impl Field {
+    /// `compute` returns the value's [`digest`], or `None` if the object cannot be decoded. The same `identity` must always come
+    /// with the same function.
+    pub fn new(
+        identity: impl Hash,
+        compute: impl Fn(&Entry) -> Option<u64> + Send + Sync + 'static,
+    ) -> Self {
+        Field {
+            id: keyed_hash(identity),
+            compute: Arc::new(compute),
+        }
+    }
+
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The digest of this field in `entry`.
+    pub fn of(&self, entry: &Entry) -> Option<u64> {
+        let find = |cached: &[Cached]| cached.iter().copied().find(|(id, _)| *id == self.id);
+        if let Some((_, value)) = find(&entry.fields.0.lock()) {
+            return value;
+        }
+        let value = (self.compute)(entry);
+        let mut cached = entry.fields.0.lock();
+        if find(&cached).is_none() {
+            let older = cached.iter().copied().take(MAX_CACHED_FIELDS - 1);
+            *cached = std::iter::once((self.id, value)).chain(older).collect();
+        }
+        value
+    }
+
+    /// Whether [`Field::of`] returns without decoding.
+    pub fn is_cached(&self, entry: &Entry) -> bool {
+        entry.fields.0.lock().iter().any(|(id, _)| *id == self.id)
+    }
+}
+
+type Cached = (u64, Option<u64>);
+
+/// The fields of one entry that were asked for, newest first.
+#[derive(Default)]
+pub(crate) struct FieldCache(Mutex<Box<[Cached]>>);
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use caravel_api::{Encoded, Key, Revision};
+
+    use super::*;
+
+    #[test]
+    fn a_value_is_computed_once_for_all_who_select_by_it() {
+        static COMPUTED: AtomicUsize = AtomicUsize::new(0);
+        let object = Encoded::new(r#"{"metadata":{}}"#).unwrap();
+        let entry = Entry::new(Key::from("/registry/core/pods/a/a"), Revision(1), &object);
+        for path in ["a", "b"].repeat(50) {
+            let field = Field::new(path, move |_| {
+                COMPUTED.fetch_add(1, Ordering::Relaxed);
+                Some(digest(path))
+            });
+            assert_eq!(field.of(&entry), Some(digest(path)));
+        }
+        assert_eq!(COMPUTED.load(Ordering::Relaxed), 2);
+        for version in 0..100 {
+            Field::new(version, |_| None).of(&entry);
+        }
+        assert_eq!(entry.fields.0.lock().len(), MAX_CACHED_FIELDS);
+    }
+}

@@ -1,0 +1,175 @@
+//! One watcher's position in the history of a key range.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use caravel_api::{KeyRange, Revision};
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::ring::{READ_AHEAD, Ring, Subscription};
+use super::{DELAY_SHARDS, Gone, Hub, WatchFilter, WatchItem};
+use crate::event::Event;
+use crate::state::single_kind;
+
+/// Where a cursor reads its events, and what wakes it.
+enum Source {
+    Topics(Subscription),
+    Kind(Arc<Ring>, watch::Receiver<()>),
+    SeveralKinds(watch::Receiver<Revision>),
+}
+
+impl Source {
+    async fn changed(&mut self) {
+        // The senders live in the hub, which the watch holds.
+        match self {
+            Source::Topics(subscription) => subscription.woken.notified().await,
+            Source::Kind(_, changed) => changed.changed().await.unwrap_or_default(),
+            Source::SeveralKinds(published) => published.changed().await.unwrap_or_default(),
+        }
+    }
+}
+
+/// A stream of the changes in a key range.
+pub struct Watch {
+    hub: Arc<Hub>,
+    source: Source,
+    range: KeyRange,
+    /// Everything up to here was delivered or is in `queue`.
+    position: Revision,
+    queue: VecDeque<Arc<Event>>,
+    /// Kept between calls, so that waiting for an event does not lock the runtime's timers.
+    next_progress: Pin<Box<Sleep>>,
+    delay_shard: usize,
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.hub.watchers.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Watch {
+    pub(super) fn open(
+        hub: &Arc<Hub>,
+        range: KeyRange,
+        filter: WatchFilter,
+        after: Revision,
+    ) -> Result<Self, Gone> {
+        let source = match single_kind(&range).map(|prefix| hub.ring(prefix)) {
+            None => Source::SeveralKinds(hub.published()),
+            Some(ring) => match ring.subscribe(hub, filter.within(&range)) {
+                Some(subscription) => Source::Topics(subscription),
+                None => Source::Kind(ring.clone(), ring.changed.subscribe()),
+            },
+        };
+        let number = hub.watchers.fetch_add(1, Ordering::Relaxed);
+        let mut watch = Watch {
+            hub: hub.clone(),
+            source,
+            range,
+            position: after,
+            queue: VecDeque::new(),
+            next_progress: Box::pin(sleep(hub.limits.progress)),
+            delay_shard: number as usize % DELAY_SHARDS,
+        };
+        watch.fill()?;
+        Ok(watch)
+    }
+
+    /// The next change, or how far nothing changed. Cancel-safe.
+    pub async fn next(&mut self) -> Result<WatchItem, Gone> {
+        loop {
+            if let Some(event) = self.try_next()? {
+                return Ok(WatchItem::Event(event));
+            }
+            let now = Instant::now();
+            if now >= self.next_progress.deadline() {
+                self.next_progress
+                    .as_mut()
+                    .reset(now + self.hub.limits.progress);
+                return Ok(WatchItem::Progress(self.position));
+            }
+            tokio::select! {
+                biased;
+                () = self.source.changed() => {}
+                () = &mut self.next_progress => {}
+            }
+        }
+    }
+
+    /// The next change if there is one already.
+    pub fn try_next(&mut self) -> Result<Option<Arc<Event>>, Gone> {
+        if self.queue.is_empty() {
+            self.fill()?;
+        }
+        let next = self.queue.pop_front();
+        if let Some(event) = &next {
+            debug_assert!(
+                self.range.contains(&event.entry.key) && event.revision <= self.progress(),
+                "a watch yields changes of its range, once and in order"
+            );
+            self.hub.delays[self.delay_shard].add(event.seen.elapsed());
+        }
+        Ok(next)
+    }
+
+    /// Every change of the range up to here has been returned by `next`.
+    pub fn progress(&self) -> Revision {
+        self.queue
+            .front()
+            .map_or(self.position, |event| Revision(event.revision.0 - 1))
+    }
+
+    /// Reads on until something matches or nothing is left.
+    fn fill(&mut self) -> Result<(), Gone> {
+        match &mut self.source {
+            Source::Topics(_) => {}
+            Source::Kind(_, changed) => changed.mark_unchanged(),
+            Source::SeveralKinds(published) => published.mark_unchanged(),
+        }
+        // Read before the rings: whatever is published is in them already.
+        let until = *self.hub.published.borrow();
+        // At least once: a ring that was emptied ahead of this cursor ends it even when nothing new came.
+        loop {
+            let from = self.position;
+            self.position = self.read(until)?;
+            if !self.queue.is_empty() || self.position >= until || self.position == from {
+                return Ok(());
+            }
+        }
+    }
+
+    fn read(&mut self, until: Revision) -> Result<Revision, Gone> {
+        let Watch {
+            range,
+            position,
+            queue,
+            ..
+        } = self;
+        match &self.source {
+            Source::Topics(subscription) => subscription.read(range, *position, until, queue),
+            Source::Kind(ring, _) => {
+                let state = ring.state.read();
+                state
+                    .history
+                    .read(range, *position, until, READ_AHEAD, queue)
+            }
+            Source::SeveralKinds(_) if *position >= until => Ok(*position),
+            Source::SeveralKinds(_) => {
+                let mut events: Vec<Arc<Event>> = Vec::new();
+                for ring in self.hub.rings_of(range, *position)? {
+                    let state = ring.state.read();
+                    state
+                        .history
+                        .read(range, *position, until, usize::MAX, &mut events)?;
+                }
+                events.sort_by_key(|event| event.revision);
+                queue.extend(events);
+                Ok(until)
+            }
+        }
+    }
+}

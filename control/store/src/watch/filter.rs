@@ -1,0 +1,180 @@
+//! The equality conditions of a watch, by which events are routed to it.
+
+use caravel_api::{Key, KeyRange};
+
+use crate::entry::Entry;
+use crate::event::Event;
+use crate::field::{Field, digest, keyed_hash};
+
+/// Conditions beyond these limits are not used for routing.
+const MAX_CONDITIONS: usize = 8;
+const MAX_TOPICS: usize = 16;
+
+/// Something of an object that watches select by.
+#[derive(Clone)]
+pub(super) enum Attribute {
+    Namespace,
+    Name,
+    Node,
+    Label(String),
+    Field(Field),
+    /// Has a value only in the events that pass the test.
+    Predicate(&'static str, fn(&Event) -> bool),
+}
+
+impl Attribute {
+    pub fn id(&self) -> u64 {
+        match self {
+            Attribute::Namespace => 0,
+            Attribute::Name => 1,
+            Attribute::Node => 2,
+            Attribute::Label(key) => keyed_hash(("label", key)),
+            Attribute::Field(field) => field.id(),
+            Attribute::Predicate(name, _) => keyed_hash(("predicate", name)),
+        }
+    }
+
+    /// Whether finding its value may decode the object, which must not happen while Raft applies an entry.
+    pub fn decodes(&self) -> bool {
+        matches!(self, Attribute::Field(_) | Attribute::Predicate(..))
+    }
+
+    fn of(&self, event: &Event, entry: &Entry) -> Option<u64> {
+        match self {
+            Attribute::Namespace => Some(digest(namespace_and_name(&entry.key).0)),
+            Attribute::Name => Some(digest(namespace_and_name(&entry.key).1)),
+            Attribute::Node => Some(digest(entry.meta.node.as_deref().unwrap_or_default())),
+            Attribute::Label(key) => Some(digest(entry.meta.labels.get(key)?)),
+            Attribute::Field(field) => field.of(entry),
+            Attribute::Predicate(_, passes) => passes(event).then_some(0),
+        }
+    }
+}
+
+fn namespace_and_name(key: &Key) -> (&str, &str) {
+    let rest = &key[key.kind_prefix().len()..];
+    rest.split_once('/').unwrap_or(("", rest))
+}
+
+/// One combination of values of a router's attributes, hashed.
+pub(super) type TopicId = u64;
+
+fn extended(topic: TopicId, value: u64) -> TopicId {
+    keyed_hash((topic, value))
+}
+
+/// The topics of the object after and before an event, without duplicates.
+pub(super) fn topics_of(attributes: &[Attribute], event: &Event) -> [Option<TopicId>; 2] {
+    let topic = |entry: &Entry| {
+        attributes.iter().try_fold(0, |topic, attribute| {
+            Some(extended(topic, attribute.of(event, entry)?))
+        })
+    };
+    let after = topic(&event.entry);
+    let before = event.previous.as_deref().and_then(topic);
+    [after, before.filter(|_| before != after)]
+}
+
+/// Narrows a watch to the events whose object meets every condition, before or after the change.
+///
+/// It only saves work: the watch may also yield other events of its range, so its reader still tests each one.
+#[derive(Clone, Default)]
+pub struct WatchFilter(Vec<(Attribute, Vec<u64>)>);
+
+impl WatchFilter {
+    #[must_use]
+    pub fn namespace(self, namespace: &str) -> Self {
+        self.with(Attribute::Namespace, vec![digest(namespace)])
+    }
+
+    #[must_use]
+    pub fn name(self, name: &str) -> Self {
+        self.with(Attribute::Name, vec![digest(name)])
+    }
+
+    /// By `spec.nodeName`, which is empty for an unbound object.
+    #[must_use]
+    pub fn node(self, node: &str) -> Self {
+        self.with(Attribute::Node, vec![digest(node)])
+    }
+
+    /// The label has one of `values`.
+    #[must_use]
+    pub fn label<'a>(self, key: &str, values: impl IntoIterator<Item = &'a str>) -> Self {
+        let values = values.into_iter().map(digest).collect();
+        self.with(Attribute::Label(key.to_owned()), values)
+    }
+
+    #[must_use]
+    pub fn field(self, field: &Field, value: &str) -> Self {
+        self.with(Attribute::Field(field.clone()), vec![digest(value)])
+    }
+
+    /// The event passes `test`, which runs once for all watches with this `name`.
+    #[must_use]
+    pub fn when(self, name: &'static str, test: fn(&Event) -> bool) -> Self {
+        self.with(Attribute::Predicate(name, test), vec![0])
+    }
+
+    fn with(mut self, attribute: Attribute, values: Vec<u64>) -> Self {
+        let topics: usize = self.0.iter().map(|(_, values)| values.len()).product();
+        let is_fixed = attribute.id() <= Attribute::Node.id();
+        let fits = (1..=MAX_TOPICS).contains(&(topics * values.len()))
+            && (is_fixed || self.0.len() < MAX_CONDITIONS);
+        let place = self
+            .0
+            .binary_search_by_key(&attribute.id(), |(known, _)| known.id());
+        if let (true, Err(place)) = (fits, place) {
+            self.0.insert(place, (attribute, values));
+        }
+        self
+    }
+
+    /// Adds the namespace and the name that all keys of `range` share.
+    pub(super) fn within(self, range: &KeyRange) -> Self {
+        let (namespace, name) = namespace_and_name(&range.start);
+        if *range == KeyRange::one(&range.start) {
+            self.namespace(namespace).name(name)
+        } else if !namespace.is_empty()
+            && name.is_empty()
+            && *range == KeyRange::prefix(&range.start)
+        {
+            self.namespace(namespace)
+        } else {
+            self
+        }
+    }
+
+    /// Only the conditions on namespace, name and node, of which there are few combinations.
+    pub(super) fn coarse(mut self) -> Self {
+        self.0
+            .retain(|(attribute, _)| attribute.id() <= Attribute::Node.id());
+        self
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Identifies the set of attributes.
+    pub(super) fn router_id(&self) -> u64 {
+        self.0
+            .iter()
+            .fold(0, |id, (attribute, _)| extended(id, attribute.id()))
+    }
+
+    pub(super) fn attributes(&self) -> impl Iterator<Item = Attribute> {
+        self.0.iter().map(|(attribute, _)| attribute.clone())
+    }
+
+    pub(super) fn topics(&self) -> Vec<TopicId> {
+        let mut topics = vec![0];
+        for (_, values) in &self.0 {
+            let each = |topic: TopicId| values.iter().map(move |value| extended(topic, *value));
+            topics = topics.into_iter().flat_map(each).collect();
+        }
+        topics.sort_unstable();
+        topics.dedup();
+        topics
+    }
+}

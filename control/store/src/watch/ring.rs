@@ -1,0 +1,259 @@
+//! The recent events of one kind, bounded in bytes and age, and the routers that index them for watchers.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::{KeyRange, Revision};
+use parking_lot::RwLock;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::filter::{Attribute, TopicId, WatchFilter, topics_of};
+use super::router::Router;
+use super::tasks::Dispatcher;
+use super::{Gone, Hub};
+use crate::event::Event;
+
+/// Each router costs every event a little. Beyond this many, new watches are routed by namespace, name and node only.
+pub(super) const MAX_ROUTERS: usize = 64;
+/// Bytes of events that a cursor takes at once. They stay in memory until it is read, even if the ring evicts them.
+pub(super) const READ_AHEAD: usize = 128 << 10;
+/// What an event outside the range counts towards that.
+const SKIPPED_COST: usize = 512;
+
+pub(super) struct Ring {
+    /// Wakes the watchers without a router, and the dispatchers.
+    pub changed: watch::Sender<()>,
+    pub state: RwLock<RingState>,
+}
+
+pub(super) struct RingState {
+    pub history: History,
+    pub routers: HashMap<u64, Router>,
+}
+
+pub(super) struct History {
+    events: VecDeque<Arc<Event>>,
+    pub bytes: usize,
+    /// Everything up to here may be missing.
+    pub floor: Revision,
+}
+
+/// A watcher's topics in a router.
+pub(super) struct Subscription {
+    pub ring: Arc<Ring>,
+    pub woken: Arc<Notify>,
+    router: u64,
+    topics: Vec<TopicId>,
+}
+
+impl Ring {
+    pub fn new(floor: Revision) -> Self {
+        Ring {
+            changed: watch::Sender::new(()),
+            state: RwLock::new(RingState {
+                history: History::new(floor),
+                routers: HashMap::new(),
+            }),
+        }
+    }
+
+    pub fn push(&self, event: Arc<Event>, limit: usize) {
+        let RingState { history, routers } = &mut *self.state.write();
+        debug_assert!(
+            event.revision > history.newest(),
+            "a ring's revisions rise from its floor"
+        );
+        for router in routers
+            .values_mut()
+            .filter(|router| router.dispatcher.is_none())
+        {
+            let topics = topics_of(&router.attributes, &event);
+            router.route(event.revision, topics, history.floor);
+        }
+        history.bytes += event.cost();
+        history.events.push_back(event);
+        // The newest always stays, however large.
+        while history.bytes > limit && history.events.len() > 1 {
+            history.pop();
+        }
+    }
+
+    /// Wakes the watchers of what was pushed. It must be published by now.
+    pub fn wake(&self) {
+        let mut woken = Vec::new();
+        for router in self.state.write().routers.values_mut() {
+            router.take_woken(&mut woken);
+        }
+        for watcher in woken {
+            watcher.notify_one();
+        }
+        self.changed.send_replace(());
+    }
+
+    pub fn reset(&self, floor: Revision) {
+        let mut state = self.state.write();
+        state.history = History::new(floor);
+        for router in state.routers.values_mut() {
+            router.skip_to(floor);
+        }
+    }
+
+    pub fn expire(&self, now: Instant, age: Duration) {
+        let RingState { history, routers } = &mut *self.state.write();
+        while let Some(oldest) = history.events.front()
+            && now.saturating_duration_since(oldest.seen) > age
+        {
+            history.pop();
+        }
+        routers.retain(|_, router| {
+            router.expire(now, history.floor);
+            !router.is_unused()
+        });
+    }
+
+    /// `None` if the filter has no condition that can be routed by.
+    pub fn subscribe(self: &Arc<Self>, hub: &Hub, mut filter: WatchFilter) -> Option<Subscription> {
+        if filter.is_empty() {
+            return None;
+        }
+        let RingState { history, routers } = &mut *self.state.write();
+        if routers.len() >= MAX_ROUTERS && !routers.contains_key(&filter.router_id()) {
+            filter = Some(filter.coarse()).filter(|coarse| !coarse.is_empty())?;
+        }
+        let subscription = Subscription {
+            ring: self.clone(),
+            woken: Arc::default(),
+            router: filter.router_id(),
+            topics: filter.topics(),
+        };
+        let router = routers.entry(subscription.router).or_insert_with(|| {
+            let attributes: Arc<[Attribute]> = filter.attributes().collect();
+            let decodes = attributes.iter().any(Attribute::decodes);
+            let dispatcher =
+                decodes.then(|| Dispatcher::start(self, subscription.router, hub.published()));
+            Router::new(attributes, dispatcher, history.newest())
+        });
+        router.subscribe(&subscription.topics, &subscription.woken);
+        if router.routed > *hub.published.borrow() {
+            // An event was pushed before these topics existed, and is about to be published.
+            router.touch(&subscription.topics);
+        }
+        Some(subscription)
+    }
+}
+
+impl Subscription {
+    /// As [`History::read`], for the events of its topics.
+    pub fn read(
+        &self,
+        range: &KeyRange,
+        after: Revision,
+        until: Revision,
+        into: &mut VecDeque<Arc<Event>>,
+    ) -> Result<Revision, Gone> {
+        let RingState { history, routers } = &*self.ring.state.read();
+        let router = routers.get(&self.router).ok_or(Gone)?;
+        let floor = router.floor(&self.topics);
+        if after < floor {
+            // The topics are newer than the cursor, or have lost an event that it needs: then the ring has lost it too.
+            return history.read(range, after, until.min(floor), READ_AHEAD, into);
+        }
+        let mut until = until;
+        if router.routed < history.newest() {
+            until = until.min(router.routed);
+        }
+        let mut last = after;
+        let mut cost = 0;
+        while let Some(revision) = router.next(&self.topics, last)
+            && revision <= until
+        {
+            if cost >= READ_AHEAD {
+                return Ok(last);
+            }
+            let event = history.get(revision).ok_or(Gone)?;
+            cost += event.cost();
+            last = revision;
+            if range.contains(&event.entry.key) {
+                into.push_back(event.clone());
+            }
+        }
+        Ok(until.max(after))
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        let mut state = self.ring.state.write();
+        if let Some(router) = state.routers.get_mut(&self.router) {
+            router.unsubscribe(&self.topics, &self.woken);
+            if router.is_unused() {
+                state.routers.remove(&self.router);
+            }
+        }
+    }
+}
+
+impl History {
+    fn new(floor: Revision) -> Self {
+        History {
+            events: VecDeque::new(),
+            bytes: 0,
+            floor,
+        }
+    }
+
+    fn newest(&self) -> Revision {
+        self.events
+            .back()
+            .map_or(self.floor, |event| event.revision)
+    }
+
+    fn get(&self, revision: Revision) -> Option<&Arc<Event>> {
+        let place = self
+            .events
+            .binary_search_by_key(&revision, |event| event.revision);
+        self.events.get(place.ok()?)
+    }
+
+    fn pop(&mut self) {
+        if let Some(event) = self.events.pop_front() {
+            self.bytes -= event.cost();
+            self.floor = event.revision;
+        }
+    }
+
+    /// Collects the events after `after` and up to `until`, and stops where they cost `most` bytes. Returns how far it came.
+    pub fn read(
+        &self,
+        range: &KeyRange,
+        after: Revision,
+        until: Revision,
+        most: usize,
+        into: &mut impl Extend<Arc<Event>>,
+    ) -> Result<Revision, Gone> {
+        if after < self.floor {
+            return Err(Gone);
+        }
+        let first = self.events.partition_point(|event| event.revision <= after);
+        let mut last = after;
+        let mut cost = 0usize;
+        for event in self.events.range(first..) {
+            if event.revision > until {
+                break;
+            }
+            if cost >= most {
+                return Ok(last);
+            }
+            last = event.revision;
+            if range.contains(&event.entry.key) {
+                cost = cost.saturating_add(event.cost());
+                into.extend([event.clone()]);
+            } else {
+                cost = cost.saturating_add(SKIPPED_COST);
+            }
+        }
+        Ok(until.max(after))
+    }
+}

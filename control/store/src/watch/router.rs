@@ -1,0 +1,168 @@
+//! Indexes the watchers of one kind by what they select, as kube-apiserver's cacher does by name and node.
+//!
+//! A router serves the watches that select by the same attributes, such as namespace and the label `app`. It has a topic for each
+//! combination of values that is watched. A topic lists the revisions of its events, so its watchers neither read the events of
+//! others nor expire when those are evicted.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::Revision;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::filter::{Attribute, TopicId};
+use super::tasks::Dispatcher;
+
+/// A topic that was watched for `ESTABLISHED` outlives its last watcher by `LINGER`. A client whose watch timed out can then
+/// resume from a revision that is older than the ring.
+const ESTABLISHED: Duration = Duration::from_secs(60);
+const LINGER: Duration = Duration::from_secs(10);
+
+pub(super) struct Router {
+    pub attributes: Arc<[Attribute]>,
+    /// Routes events after they are published. Without one, they are routed as they enter the ring.
+    pub dispatcher: Option<Dispatcher>,
+    /// The kind's events up to here are in their topics.
+    pub routed: Revision,
+    topics: HashMap<TopicId, Topic>,
+    /// Topics whose watchers are yet to be woken.
+    touched: Vec<TopicId>,
+}
+
+struct Topic {
+    /// `revisions` is complete after this one.
+    floor: Revision,
+    revisions: VecDeque<Revision>,
+    watchers: Vec<Arc<Notify>>,
+    created: Instant,
+    last_left: Instant,
+}
+
+impl Topic {
+    fn evict(&mut self, ring_floor: Revision) {
+        while let Some(&oldest) = self.revisions.front()
+            && oldest <= ring_floor
+        {
+            self.revisions.pop_front();
+            self.floor = oldest;
+        }
+    }
+}
+
+impl Router {
+    pub fn new(
+        attributes: Arc<[Attribute]>,
+        dispatcher: Option<Dispatcher>,
+        routed: Revision,
+    ) -> Self {
+        Router {
+            attributes,
+            dispatcher,
+            routed,
+            topics: HashMap::new(),
+            touched: Vec::new(),
+        }
+    }
+
+    pub fn is_unused(&self) -> bool {
+        self.topics.is_empty()
+    }
+
+    pub fn subscribe(&mut self, topics: &[TopicId], watcher: &Arc<Notify>) {
+        let now = Instant::now();
+        for id in topics {
+            let topic = self.topics.entry(*id).or_insert_with(|| Topic {
+                floor: self.routed,
+                revisions: VecDeque::new(),
+                watchers: Vec::with_capacity(1),
+                created: now,
+                last_left: now,
+            });
+            topic.watchers.push(watcher.clone());
+        }
+    }
+
+    pub fn unsubscribe(&mut self, topics: &[TopicId], watcher: &Arc<Notify>) {
+        let now = Instant::now();
+        for id in topics {
+            let Some(topic) = self.topics.get_mut(id) else {
+                continue;
+            };
+            topic.watchers.retain(|other| !Arc::ptr_eq(other, watcher));
+            topic.last_left = now;
+            if topic.watchers.is_empty() && now - topic.created < ESTABLISHED {
+                self.topics.remove(id);
+            }
+        }
+    }
+
+    /// Adds the event at `revision` to those of `topics` that are watched.
+    pub fn route(
+        &mut self,
+        revision: Revision,
+        topics: [Option<TopicId>; 2],
+        ring_floor: Revision,
+    ) {
+        if revision <= self.routed {
+            return;
+        }
+        self.routed = revision;
+        for id in topics.into_iter().flatten() {
+            if let Some(topic) = self.topics.get_mut(&id) {
+                topic.evict(ring_floor);
+                topic.revisions.push_back(revision);
+                self.touched.push(id);
+            }
+        }
+    }
+
+    /// The events up to `floor` were lost before they could be routed.
+    pub fn skip_to(&mut self, floor: Revision) {
+        self.routed = floor;
+        for (id, topic) in &mut self.topics {
+            topic.revisions.clear();
+            topic.floor = floor;
+            self.touched.push(*id);
+        }
+    }
+
+    pub fn touch(&mut self, topics: &[TopicId]) {
+        self.touched.extend(topics);
+    }
+
+    /// Collects the watchers of the topics that changed since the last call.
+    pub fn take_woken(&mut self, into: &mut Vec<Arc<Notify>>) {
+        self.touched.sort_unstable();
+        self.touched.dedup();
+        for id in self.touched.drain(..) {
+            if let Some(topic) = self.topics.get(&id) {
+                into.extend(topic.watchers.iter().cloned());
+            }
+        }
+    }
+
+    pub fn expire(&mut self, now: Instant, ring_floor: Revision) {
+        self.topics.retain(|_, topic| {
+            topic.evict(ring_floor);
+            topic.revisions.shrink_to(topic.revisions.len() * 2);
+            !topic.watchers.is_empty() || now.saturating_duration_since(topic.last_left) < LINGER
+        });
+    }
+
+    /// The revision after which all of `topics` are complete.
+    pub fn floor(&self, topics: &[TopicId]) -> Revision {
+        let topics = topics.iter().filter_map(|id| self.topics.get(id));
+        topics.map(|topic| topic.floor).max().unwrap_or(self.routed)
+    }
+
+    /// The first revision after `after` in any of `topics`.
+    pub fn next(&self, topics: &[TopicId], after: Revision) -> Option<Revision> {
+        let next = |id: &TopicId| {
+            let revisions = &self.topics.get(id)?.revisions;
+            revisions.get(revisions.partition_point(|revision| *revision <= after))
+        };
+        topics.iter().filter_map(next).min().copied()
+    }
+}

@@ -1,0 +1,93 @@
+//! The task of a router that selects by fields: it decodes each event once, for all watchers and outside Raft's apply loop.
+
+use std::sync::{Arc, Weak};
+
+use caravel_api::{KeyRange, Revision};
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+
+use super::Gone;
+use super::filter::topics_of;
+use super::ring::{READ_AHEAD, Ring, RingState};
+
+/// Stops its task when dropped.
+pub(super) struct Dispatcher(AbortHandle);
+
+impl Dispatcher {
+    pub fn start(ring: &Arc<Ring>, router: u64, published: watch::Receiver<Revision>) -> Self {
+        let task = run(
+            Arc::downgrade(ring),
+            ring.changed.subscribe(),
+            router,
+            published,
+        );
+        Dispatcher(tokio::spawn(task).abort_handle())
+    }
+}
+
+impl Drop for Dispatcher {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+async fn run(
+    ring: Weak<Ring>,
+    mut changed: watch::Receiver<()>,
+    router: u64,
+    published: watch::Receiver<Revision>,
+) -> Option<()> {
+    loop {
+        changed.mark_unchanged();
+        let until = *published.borrow();
+        let has_advanced = dispatch(&*ring.upgrade()?, router, until)?;
+        if has_advanced {
+            tokio::task::yield_now().await;
+        } else {
+            changed.changed().await.ok()?;
+        }
+    }
+}
+
+/// Routes one batch. Returns whether there was one, or `None` if the router was removed.
+fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
+    let mut events = Vec::new();
+    let (attributes, read) = {
+        let RingState { history, routers } = &*ring.state.read();
+        let router = routers.get(&id)?;
+        let read = history.read(
+            &KeyRange::all(),
+            router.routed,
+            until,
+            READ_AHEAD,
+            &mut events,
+        );
+        (router.attributes.clone(), read)
+    };
+    if read.is_ok() && events.is_empty() {
+        return Some(false);
+    }
+    let topics: Vec<_> = events
+        .iter()
+        .map(|event| topics_of(&attributes, event))
+        .collect();
+    let mut woken = Vec::new();
+    {
+        let RingState { history, routers } = &mut *ring.state.write();
+        // A router of the same attributes may have taken its place, with a task of its own.
+        let router = routers
+            .get_mut(&id)
+            .filter(|router| Arc::ptr_eq(&router.attributes, &attributes))?;
+        if read == Err(Gone) && router.routed < history.floor {
+            router.skip_to(history.floor);
+        }
+        for (event, topics) in events.iter().zip(topics) {
+            router.route(event.revision, topics, history.floor);
+        }
+        router.take_woken(&mut woken);
+    }
+    for watcher in woken {
+        watcher.notify_one();
+    }
+    Some(true)
+}

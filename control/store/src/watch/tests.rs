@@ -1,0 +1,271 @@
+//! Which watchers an event wakes, and when a watch expires.
+
+use std::sync::atomic::AtomicUsize;
+use std::task::{Context, Wake, Waker};
+
+use caravel_api::{Encoded, Key};
+use futures::FutureExt;
+
+use super::*;
+use crate::entry::Entry;
+use crate::event::EventKind;
+use crate::field::{Field, digest};
+
+const PODS: &str = "/registry/core/pods/";
+
+/// `app` is both a label and the field `app`.
+fn pod(revision: u64, name: &str, node: &str, app: &str) -> Arc<Entry> {
+    let object = serde_json::json!({
+        "metadata": {"labels": {"app": app, "tier": "web"}},
+        "spec": {"nodeName": node},
+    });
+    let object = Encoded::new(object.to_string()).unwrap();
+    let key = Key::from(format!("{PODS}{name}"));
+    Arc::new(Entry::new(key, Revision(revision), &object))
+}
+
+fn publish(hub: &Hub, previous: Option<&Arc<Entry>>, entry: &Arc<Entry>) {
+    let event = Event::new(
+        EventKind::Modified,
+        entry.clone(),
+        previous.cloned(),
+        Instant::now(),
+    );
+    hub.publish(vec![Arc::new(event)], entry.revision, || ());
+}
+
+/// Its ring holds about ten events.
+fn small_hub() -> Arc<Hub> {
+    let limits = RingLimits {
+        bytes: 7_000,
+        ..RingLimits::default()
+    };
+    Arc::new(Hub::new(limits, Revision(0)))
+}
+
+/// Every way to watch the pod `ns{n}/p{n}` on the node `n{n}` with the label `app=a{n}`.
+fn watches_of(hub: &Arc<Hub>, n: usize, after: u64) -> Vec<Result<Watch, WatchError>> {
+    let all = KeyRange::prefix(PODS);
+    let any = WatchFilter::default;
+    let app = format!("a{n}");
+    let field = Field::new("app", |entry| Some(digest(entry.meta.labels.get("app")?)));
+    let ways = [
+        (KeyRange::prefix(&format!("{PODS}ns{n}/")), any()),
+        (
+            KeyRange::one(&Key::from(format!("{PODS}ns{n}/p{n}"))),
+            any(),
+        ),
+        (all.clone(), any().namespace(&format!("ns{n}"))),
+        (all.clone(), any().name(&format!("p{n}"))),
+        (all.clone(), any().node(&format!("n{n}"))),
+        (
+            all.clone(),
+            any()
+                .label("tier", ["web"])
+                .label("app", [app.as_str(), "other"]),
+        ),
+        (all, any().field(&field, &app)),
+    ];
+    ways.map(|(range, filter)| hub.watch(range, filter, Revision(after)))
+        .into()
+}
+
+fn change(hub: &Hub, revision: u64, n: usize) {
+    let name = format!("ns{n}/p{n}");
+    publish(
+        hub,
+        None,
+        &pod(revision, &name, &format!("n{n}"), &format!("a{n}")),
+    );
+}
+
+#[derive(Default)]
+struct Wakes(AtomicUsize);
+
+impl Wake for Wakes {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// With a paused clock, this returns once the dispatchers are idle.
+async fn dispatched() {
+    tokio::time::sleep(Duration::from_millis(1)).await;
+}
+
+fn next_revision(watch: &mut Watch) -> Result<Option<u64>, Gone> {
+    Ok(watch.try_next()?.map(|event| event.revision.0))
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_event_wakes_only_the_watchers_that_it_concerns() {
+    let hub = small_hub();
+    let all = (0..200).flat_map(|n| watches_of(&hub, n, 0));
+    let mut watches: Vec<Watch> = all.map(Result::unwrap).collect();
+    let wakes = Arc::new(Wakes::default());
+    let waker = Waker::from(wakes.clone());
+    let mut context = Context::from_waker(&waker);
+    let unconstrained = |watch| Box::pin(tokio::task::unconstrained(Watch::next(watch)));
+    let mut waiting: Vec<_> = watches.iter_mut().map(unconstrained).collect();
+    for next in &mut waiting {
+        assert!(next.poll_unpin(&mut context).is_pending());
+    }
+    change(&hub, 1, 17);
+    dispatched().await;
+    assert_eq!(wakes.0.load(Ordering::Relaxed), 7);
+    waiting.retain_mut(|next| next.poll_unpin(&mut context).is_ready());
+    assert_eq!(waiting.len(), 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_its_own_evicted_events_expire_a_watch() {
+    let hub = small_hub();
+    let [quiet, slow] = [1, 2].map(|n| watches_of(&hub, n, 0));
+    for revision in 1..=100 {
+        let n = match revision {
+            5 => 2,
+            97 | 99 => 1,
+            _ => 3,
+        };
+        change(&hub, revision, n);
+        dispatched().await;
+    }
+    for mut watch in quiet.into_iter().map(Result::unwrap) {
+        for expected in [Some(97), Some(99), None] {
+            assert_eq!(next_revision(&mut watch), Ok(expected));
+        }
+        assert_eq!(watch.progress(), Revision(100));
+    }
+    for mut watch in slow.into_iter().map(Result::unwrap) {
+        assert_eq!(next_revision(&mut watch), Err(Gone));
+    }
+    assert!(watches_of(&hub, 4, 0).iter().all(Result::is_err));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lasting_watch_can_be_resumed_for_a_moment_and_then_leaves_nothing() {
+    let hub = small_hub();
+    let first = watches_of(&hub, 1, 0);
+    for revision in 1..=100 {
+        change(&hub, revision, 3);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    drop(first);
+    hub.expire(Instant::now());
+    assert!(watches_of(&hub, 1, 0).iter().all(Result::is_ok));
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    hub.expire(Instant::now());
+    assert!(hub.ring(PODS).state.read().routers.is_empty());
+    assert!(watches_of(&hub, 1, 0).iter().all(Result::is_err));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_object_that_leaves_a_selection_concerns_its_watchers() {
+    let hub = small_hub();
+    let watches = watches_of(&hub, 1, 0);
+    let before = pod(1, "ns1/p1", "n1", "a1");
+    publish(&hub, Some(&before), &pod(2, "ns1/p1", "n2", "a2"));
+    dispatched().await;
+    for mut watch in watches.into_iter().map(Result::unwrap) {
+        assert_eq!(next_revision(&mut watch), Ok(Some(2)));
+        assert_eq!(next_revision(&mut watch), Ok(None));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_that_opens_while_an_event_is_published_is_woken_for_it() {
+    let hub = small_hub();
+    let entry = pod(1, "ns1/p1", "n1", "a1");
+    let event = Event::new(EventKind::Added, entry, None, Instant::now());
+    let wakes = Arc::new(Wakes::default());
+    let waker = Waker::from(wakes.clone());
+    let mut waiting = Vec::new();
+    hub.publish(vec![Arc::new(event)], Revision(1), || {
+        for mut watch in watches_of(&hub, 1, 0).into_iter().map(Result::unwrap) {
+            let mut next = Box::pin(async move { watch.next().await });
+            assert!(
+                next.poll_unpin(&mut Context::from_waker(&waker))
+                    .is_pending()
+            );
+            waiting.push(next);
+        }
+    });
+    assert_eq!(wakes.0.load(Ordering::Relaxed), waiting.len());
+    for next in waiting {
+        assert!(matches!(next.now_or_never(), Some(Ok(WatchItem::Event(_)))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_or_an_overtaken_dispatcher_ends_the_watch() {
+    let hub = small_hub();
+    let mut watches = watches_of(&hub, 1, 0);
+    (1..=100).for_each(|revision| change(&hub, revision, 3));
+    let mut by_field = watches.pop().unwrap().unwrap();
+    assert_eq!(by_field.next().await.unwrap_err(), Gone);
+    hub.reset(Revision(200), || ());
+    for mut watch in watches.into_iter().map(Result::unwrap) {
+        assert_eq!(watch.next().await.unwrap_err(), Gone);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_beyond_the_limit_of_routers_still_get_their_events() {
+    let hub = small_hub();
+    let watch = |key: &str| {
+        let filter = WatchFilter::default().label(key, ["a1"]);
+        hub.watch(KeyRange::prefix(PODS), filter, Revision(0))
+            .unwrap()
+    };
+    let _others: Vec<Watch> = (0..200).map(|n| watch(&format!("key{n}"))).collect();
+    let mut last = watch("app");
+    change(&hub, 1, 1);
+    assert_eq!(next_revision(&mut last), Ok(Some(1)));
+    assert_eq!(hub.ring(PODS).state.read().routers.len(), ring::MAX_ROUTERS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_events_go_and_those_who_have_not_read_them_are_told() {
+    let hub = Arc::new(Hub::new(
+        RingLimits {
+            age: Duration::from_secs(10),
+            ..RingLimits::default()
+        },
+        Revision(5),
+    ));
+    let pods = KeyRange::prefix("/registry/core/pods/");
+    assert!(matches!(
+        hub.watch(pods.clone(), WatchFilter::default(), Revision(4)),
+        Err(WatchError::Gone)
+    ));
+    let mut behind = hub
+        .watch(pods.clone(), WatchFilter::default(), Revision(5))
+        .unwrap();
+    publish(&hub, None, &pod(6, "a/a", "n", "x"));
+    tokio::time::advance(Duration::from_secs(8)).await;
+    publish(&hub, None, &pod(7, "a/a", "n", "x"));
+    let mut reader = hub
+        .watch(pods.clone(), WatchFilter::default(), Revision(6))
+        .unwrap();
+    tokio::time::advance(Duration::from_secs(8)).await;
+    hub.expire(Instant::now());
+    assert_eq!(behind.try_next().unwrap_err(), Gone);
+    assert_eq!(
+        reader.try_next().unwrap().map(|event| event.revision),
+        Some(Revision(7))
+    );
+    tokio::time::advance(Duration::from_secs(8)).await;
+    hub.expire(Instant::now());
+    // It has read everything, so nothing is gone for it.
+    assert!(reader.try_next().unwrap().is_none());
+    assert!(
+        hub.watch(pods.clone(), WatchFilter::default(), Revision(7))
+            .is_ok()
+    );
+    hub.reset(Revision(100), || ());
+    assert_eq!(reader.try_next().unwrap_err(), Gone);
+    assert!(
+        hub.watch(pods, WatchFilter::default(), Revision(100))
+            .is_ok()
+    );
+}
