@@ -14,6 +14,7 @@ use crate::endpoints::grpc;
 use crate::endpoints::pages::Pages;
 use crate::filters::audit;
 use crate::filters::flow::Flow;
+use crate::request::offload;
 use crate::server::ApiServer;
 use crate::write::internal::Internal;
 use crate::write::service_range::ServiceRange;
@@ -111,7 +112,7 @@ impl ApiServer {
         self: &'a Arc<Self>,
         request: Request<Body>,
     ) -> BoxFuture<'a, Response<Body>> {
-        Box::pin(crate::filters::stack::handle(self, request))
+        Box::pin(offload::scope(crate::filters::stack::handle(self, request)))
     }
 
     /// The verbs for callers in this process.

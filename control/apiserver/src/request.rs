@@ -4,6 +4,7 @@ pub(crate) mod ask;
 pub(crate) mod freshness;
 pub(crate) mod info;
 pub(crate) mod negotiate;
+pub(crate) mod offload;
 pub(crate) mod options;
 pub(crate) mod query;
 pub(crate) mod selection;

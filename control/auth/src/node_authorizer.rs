@@ -30,8 +30,8 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
         return Decision::NoOpinion(String::new());
     };
     let no = |reason: &str| Decision::NoOpinion(reason.to_owned());
-    let any_pod = |uses: &dyn Fn(&Pod) -> bool| {
-        if view.pods_on(node).iter().any(|pod| uses(pod)) {
+    let allow_if = |is_related: bool| {
+        if is_related {
             Decision::Allow(String::new())
         } else {
             Decision::NoOpinion(format!(
@@ -40,9 +40,16 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
         }
     };
     // A node creates mirror pods itself, so they relate it to nothing.
-    let related = |uses: &dyn Fn(&Pod) -> bool| any_pod(&|pod| !is_mirror(pod) && uses(pod));
-    let in_namespace =
-        |pod: &Pod| pod.metadata.namespace.as_deref().unwrap_or_default() == request.namespace;
+    let used_anywhere = |uses: &dyn Fn(&Pod) -> bool| {
+        view.any_pod_on(node, None, &|pod| !is_mirror(pod) && uses(pod))
+    };
+    let used_in_namespace = |uses: &dyn Fn(&Pod) -> bool| {
+        view.any_pod_on(node, Some(request.namespace), &|pod| {
+            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            namespace == request.namespace && !is_mirror(pod) && uses(pod)
+        })
+    };
+    let is_own_pod = || view.pod_on(node, request.namespace, request.name).is_some();
     let own = |verbs: &[&str]| match assigned::check(request, node, verbs, || view.node_of(request))
     {
         Ok(()) => Decision::Allow(String::new()),
@@ -67,31 +74,34 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             } else {
                 Reference::ConfigMap
             };
-            related(&|pod| {
-                in_namespace(pod) && refers(pod, kind, request.name)
-                    || resource == "secrets" && csi::needs_secret(pod, request, view)
-            })
+            allow_if(
+                used_in_namespace(&|pod| refers(pod, kind, request.name))
+                    || resource == "secrets"
+                        && used_anywhere(&|pod| csi::needs_secret(pod, request, view)),
+            )
         }
         ("", "persistentvolumeclaims") => match (request.verb, request.subresource) {
-            ("get", "") | ("update" | "patch", "status") => {
-                related(&|pod| in_namespace(pod) && refers(pod, Reference::Claim, request.name))
-            }
+            ("get", "") | ("update" | "patch", "status") => allow_if(used_in_namespace(&|pod| {
+                refers(pod, Reference::Claim, request.name)
+            })),
             (_, "status") => no("can only get/update/patch this type"),
             _ => no("can only get individual resources of this type"),
         },
         ("", "persistentvolumes") => match (request.verb, request.subresource) {
-            ("get", "") => related(&|pod| {
+            ("get", "") => allow_if(used_anywhere(&|pod| {
                 let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
                 claims_of(pod).any(|claim| {
                     view.volume_of_claim(namespace, &claim).as_deref() == Some(request.name)
                 })
-            }),
+            })),
             ("get", _) => no("cannot get subresource"),
             _ => no("can only get individual resources of this type"),
         },
         // Credential provider plugins are given its annotations.
         ("", "serviceaccounts") if request.verb == "get" && request.subresource.is_empty() => {
-            related(&|pod| in_namespace(pod) && service_account(pod) == request.name)
+            allow_if(used_in_namespace(&|pod| {
+                service_account(pod) == request.name
+            }))
         }
         ("", "serviceaccounts") if request.verb != "create" || request.name.is_empty() => {
             no("can only create tokens for individual service accounts")
@@ -99,9 +109,9 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
         ("", "serviceaccounts") if request.subresource != "token" => {
             no("can only create token subresource of serviceaccount")
         }
-        ("", "serviceaccounts") => {
-            related(&|pod| in_namespace(pod) && service_account(pod) == request.name)
-        }
+        ("", "serviceaccounts") => allow_if(used_in_namespace(&|pod| {
+            service_account(pod) == request.name
+        })),
         ("coordination.k8s.io", "leases") => match request.verb {
             "get" | "create" | "update" | "patch" | "delete"
                 if request.namespace != NODE_LEASES =>
@@ -136,9 +146,9 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
         }
         ("resource.k8s.io", "resourceslices") => own(assigned::EVERY_VERB),
         ("resource.k8s.io", "resourceclaims") => match (request.verb, request.subresource) {
-            ("get", "") => {
-                related(&|pod| in_namespace(pod) && assigned::uses_claim(pod, request.name))
-            }
+            ("get", "") => allow_if(used_in_namespace(&|pod| {
+                assigned::uses_claim(pod, request.name)
+            })),
             _ => no("can only get individual resources of this type"),
         },
         ("", "nodes") => match (request.verb, request.subresource) {
@@ -162,19 +172,12 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             ("create" | "delete", "") | ("update" | "patch", "status") | ("create", "eviction") => {
                 Decision::Allow(String::new())
             }
-            ("get", "" | "status") => any_pod(&|pod| {
-                in_namespace(pod) && pod.metadata.name.as_deref() == Some(request.name)
-            }),
+            ("get", "" | "status") => allow_if(is_own_pod()),
             ("list" | "watch", "") => {
                 let own = request.fields.iter().any(|field| {
                     field.equal && field.path == "spec.nodeName" && field.value == node
                 });
-                let one = |pod: &Pod| {
-                    in_namespace(pod)
-                        && !request.name.is_empty()
-                        && pod.metadata.name.as_deref() == Some(request.name)
-                };
-                if own || view.pods_on(node).iter().any(|pod| one(pod)) {
+                if own || is_own_pod() {
                     Decision::Allow(String::new())
                 } else {
                     no("can only list/watch pods with spec.nodeName field selector")
@@ -341,14 +344,21 @@ mod tests {
     use crate::user::UserInfo;
     use caravel_api::selector::parse_fields;
 
+    fn is_on(pod: &Pod, node: &str) -> bool {
+        pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node)
+    }
+
     struct View(Vec<Arc<Pod>>);
     impl NodeView for View {
-        fn pods_on(&self, node: &str) -> Vec<Arc<Pod>> {
-            self.0
-                .iter()
-                .filter(|p| p.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(node))
-                .cloned()
-                .collect()
+        fn any_pod_on(&self, node: &str, _: Option<&str>, test: &dyn Fn(&Pod) -> bool) -> bool {
+            self.0.iter().any(|pod| is_on(pod, node) && test(pod))
+        }
+        fn pod_on(&self, node: &str, namespace: &str, name: &str) -> Option<Arc<Pod>> {
+            let found = self.0.iter().find(|pod| {
+                pod.metadata.namespace.as_deref() == Some(namespace)
+                    && pod.metadata.name.as_deref() == Some(name)
+            });
+            found.filter(|pod| is_on(pod, node)).cloned()
         }
         fn volume_of_claim(&self, _: &str, claim: &str) -> Option<String> {
             Some(format!("pv-{claim}"))

@@ -19,8 +19,29 @@ pub const GROUP: &str = "rbac.authorization.k8s.io";
 pub trait RbacView {
     fn cluster_role(&self, name: &str) -> Option<Arc<ClusterRole>>;
     fn role(&self, namespace: &str, name: &str) -> Option<Arc<Role>>;
-    fn cluster_role_bindings(&self) -> Vec<Arc<ClusterRoleBinding>>;
-    fn role_bindings(&self, namespace: &str) -> Vec<Arc<RoleBinding>>;
+    /// At least the bindings that have a subject among [`user_terms`], by name.
+    fn cluster_role_bindings(&self, user: &UserInfo) -> Vec<Arc<ClusterRoleBinding>>;
+    fn role_bindings(&self, namespace: &str, user: &UserInfo) -> Vec<Arc<RoleBinding>>;
+}
+
+/// Index terms for the subjects of a binding in `namespace`. A binding applies to a user only if they share a term.
+pub fn subject_terms(subjects: &[Subject], namespace: &str) -> Vec<String> {
+    let term = |subject: &Subject| match subject.kind.as_str() {
+        "User" => Some(format!("user {}", subject.name)),
+        "Group" => Some(format!("group {}", subject.name)),
+        "ServiceAccount" => {
+            let own = subject.namespace.as_deref().filter(|own| !own.is_empty());
+            let name = service_account_name(own.unwrap_or(namespace), &subject.name);
+            Some(format!("user {name}"))
+        }
+        _ => None,
+    };
+    subjects.iter().filter_map(term).collect()
+}
+
+pub fn user_terms(user: &UserInfo) -> impl Iterator<Item = String> {
+    let groups = user.groups.iter().map(|group| format!("group {group}"));
+    std::iter::once(format!("user {}", user.name)).chain(groups)
 }
 
 /// One step of [`visit_rules`]: a rule with the words that name its source, or a role that is missing.
@@ -84,7 +105,7 @@ pub fn visit_rules<V: RbacView + ?Sized>(
     view: &V,
     visit: &mut dyn FnMut(Found<'_>) -> ControlFlow<()>,
 ) {
-    for binding in view.cluster_role_bindings() {
+    for binding in view.cluster_role_bindings(user) {
         let Some(subject) = binding
             .subjects
             .iter()
@@ -109,7 +130,7 @@ pub fn visit_rules<V: RbacView + ?Sized>(
     if namespace.is_empty() {
         return;
     }
-    for binding in view.role_bindings(namespace) {
+    for binding in view.role_bindings(namespace, user) {
         let Some(subject) = binding
             .subjects
             .iter()

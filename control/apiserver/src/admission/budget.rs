@@ -4,9 +4,25 @@
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, Selector};
 use caravel_pod::status::{is_active, is_ready, phase};
+use caravel_store::{Index, label_term, required_terms};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::StatusCause;
+
+/// The term of the budgets that every eviction in their namespace has to test.
+const ANY_POD: &str = "";
+
+/// Budgets by the values of one label that they require. A pod has one value at most, so it finds each budget once.
+static BY_SELECTOR: Index<PodDisruptionBudget> = Index::of_entry(|entry| {
+    let budget = entry.decode::<PodDisruptionBudget>().ok();
+    let terms = budget.and_then(|budget| required_terms(&selector(&budget)).pop());
+    terms.unwrap_or_else(|| vec![ANY_POD.to_owned()])
+});
+
+fn selector(budget: &PodDisruptionBudget) -> Selector {
+    let written = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    Selector::from_label_selector(written).unwrap_or_else(|_| Selector::nothing())
+}
 
 pub(super) fn spend(
     write: &mut Admission<'_>,
@@ -20,17 +36,19 @@ pub(super) fn spend(
         return Ok(());
     };
     let labels = pod.metadata.labels.clone().unwrap_or_default();
-    let mut budgets = write.all::<PodDisruptionBudget>()?;
-    budgets.retain(|budget| {
-        budget
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.selector.as_ref())
-            .is_some_and(|selector| {
-                Selector::from_label_selector(Some(selector))
-                    .is_ok_and(|selector| selector.matches(&labels))
-            })
-    });
+    let terms = labels.iter().map(|(key, value)| label_term(key, value));
+    let namespace = Some(write.target.namespace.as_str());
+    let mut budgets = Vec::new();
+    for term in terms.chain([ANY_POD.to_owned()]) {
+        for entry in write.snapshot.lookup(&BY_SELECTOR, namespace, &term) {
+            let budget = entry
+                .decode::<PodDisruptionBudget>()
+                .map_err(ApiError::internal)?;
+            if selector(&budget).matches(&labels) {
+                budgets.push(budget);
+            }
+        }
+    }
     let mut budget = match &budgets[..] {
         [] => return Ok(()),
         [one] => (**one).clone(),

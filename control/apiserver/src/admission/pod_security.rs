@@ -4,11 +4,14 @@
 
 use super::standards::{Level, violations};
 use super::{Admission, New, Old};
+use crate::request::offload;
 use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path};
 use caravel_pod::spec::containers;
 use caravel_registry::Object;
+use caravel_store::Entry;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 const PREFIX: &str = "pod-security.kubernetes.io/";
 const LEVELS: [&str; 3] = ["privileged", "baseline", "restricted"];
@@ -155,15 +158,15 @@ pub(super) fn labels(
         return Ok(());
     };
     let mut offenders: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for pod in write
-        .snapshot
-        .list(&Pod::row().prefix(Some(name)))
-        .take(EXISTING)
-    {
-        let found = violations(
-            &serde_json::from_slice(&pod.json).map_err(ApiError::internal)?,
-            enforced.level,
-        );
+    let pods = write.snapshot.list(&Pod::row().prefix(Some(name)));
+    let pods: Vec<_> = pods.take(EXISTING).collect();
+    let check = |pod: &&Arc<Entry>| {
+        serde_json::from_slice(&pod.json).map(|pod| violations(&pod, enforced.level))
+    };
+    let cost = pods.iter().map(|pod| pod.json.len()).sum();
+    let checked: Vec<_> = offload::run_now(cost, || pods.iter().map(check).collect());
+    for (pod, found) in pods.iter().zip(checked) {
+        let found = found.map_err(ApiError::internal)?;
         if !found.is_empty() {
             offenders
                 .entry(

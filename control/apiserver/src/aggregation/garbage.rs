@@ -3,6 +3,7 @@
 use super::owners::{self, Chore, Held};
 use super::stock::{self, Item, StoredKind};
 use crate::request::freshness;
+use crate::request::offload;
 use crate::request::query::escape;
 use crate::write::internal::Internal;
 use caravel_api::{ApiError, KeyRange};
@@ -27,7 +28,7 @@ impl Internal {
             let mut held = self.held(&kinds, &mut failures).await;
             // Newer than the lists, so that it has every owner that they name, unless that is gone.
             let snapshot = freshness::current(&self.api().store).await?;
-            held.extend(dependents(&snapshot, &kinds));
+            held.extend(offload::run(offload::LARGE, || dependents(&snapshot, &kinds)).await);
             let gone = self.gone(&snapshot, &kinds, &held).await;
             let chores = owners::chores(&held, &gone, failures.is_empty());
             if chores.is_empty() {

@@ -18,6 +18,8 @@ use std::task::{Context, Poll, ready};
 
 /// Answers larger than this are compressed when the client takes gzip (upstream's figure).
 const GZIP_FROM: u64 = 128 * 1024;
+/// Bytes that are compressed before other tasks get their turn.
+const GZIP_SLICE: usize = 64 * 1024;
 
 /// Media types offered, for 406 and 415.
 pub(crate) const OFFERED: &[&str] = &[
@@ -153,6 +155,8 @@ pub(crate) fn gzip(response: Response<Body>) -> Response<Body> {
         Gzip {
             inner: body,
             encoder: Some(encoder),
+            input: Bytes::new(),
+            since_yield: 0,
         }
         .boxed_unsync(),
     )
@@ -161,6 +165,9 @@ pub(crate) fn gzip(response: Response<Body>) -> Response<Body> {
 struct Gzip {
     inner: Body,
     encoder: Option<GzEncoder<Vec<u8>>>,
+    /// The rest of the last frame of `inner`.
+    input: Bytes,
+    since_yield: usize,
 }
 
 impl http_body::Body for Gzip {
@@ -176,13 +183,24 @@ impl http_body::Body for Gzip {
             let Some(encoder) = this.encoder.as_mut() else {
                 return Poll::Ready(None);
             };
-            let frame = ready!(Pin::new(&mut this.inner).poll_frame(cx));
+            if this.since_yield >= GZIP_SLICE {
+                this.since_yield = 0;
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            let frame = if this.input.is_empty() {
+                ready!(Pin::new(&mut this.inner).poll_frame(cx))
+            } else {
+                Some(Ok(Frame::data(std::mem::take(&mut this.input))))
+            };
             let out = match frame {
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 Some(Ok(frame)) => {
-                    let Ok(data) = frame.into_data() else {
+                    let Ok(mut data) = frame.into_data() else {
                         continue;
                     };
+                    this.input = data.split_off(data.len().min(GZIP_SLICE));
+                    this.since_yield += data.len();
                     if let Err(error) = encoder.write_all(&data) {
                         return Poll::Ready(Some(Err(error.into())));
                     }

@@ -4,8 +4,8 @@
 use crate::request::negotiate::Shape;
 use bytes::{BufMut, Bytes, BytesMut};
 use caravel_api::{ApiError, Revision, Row, table};
-use serde::Deserialize;
-use serde_json::value::RawValue;
+use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
 /// What of each object a Table row carries.
@@ -76,6 +76,16 @@ fn row_of(
     Ok(out)
 }
 
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Table {
+    api_version: &'static str,
+    column_definitions: Value,
+    kind: &'static str,
+    metadata: Value,
+    rows: Vec<Box<RawValue>>,
+}
+
 /// A Table of objects. `list` is the list's metadata; `columns` is false for watch events after the first.
 pub(crate) fn table(
     row: &Row,
@@ -86,17 +96,16 @@ pub(crate) fn table(
 ) -> Result<Bytes, ApiError> {
     let columns = columns.then(|| table::columns(row.typed_row()));
     let now = caravel_api::time::now();
-    let rows = objects
-        .iter()
-        .map(|object| row_of(row, object, include, now))
-        .collect::<Result<Vec<_>, _>>()?;
-    let out = json!({
-        "kind": "Table",
-        "apiVersion": "meta.k8s.io/v1",
-        "metadata": list,
-        "columnDefinitions": columns,
-        "rows": rows,
-    });
+    // Each row becomes text at once: as a value it takes ten times the memory.
+    let text_of =
+        |object| to_raw_value(&row_of(row, object, include, now)?).map_err(ApiError::internal);
+    let out = Table {
+        api_version: "meta.k8s.io/v1",
+        column_definitions: json!(columns),
+        kind: "Table",
+        metadata: list,
+        rows: objects.iter().map(text_of).collect::<Result<_, _>>()?,
+    };
     serde_json::to_vec(&out)
         .map(Bytes::from)
         .map_err(ApiError::internal)

@@ -7,12 +7,14 @@ use crate::connection::outbox::Pace;
 use crate::encoding::respond;
 use crate::request::ask::Ask;
 use crate::request::freshness;
+use crate::request::offload;
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::{ApiError, Kind, ObjectName, Revision};
+use caravel_codec::splice;
 use caravel_ingress_rules::feed::{HEARTBEAT, PATH, Update};
 use caravel_ingress_rules::{CLASS, Table, certificate, is_built_in};
-use caravel_store::{Snapshot, Store, Watch, WatchItem};
+use caravel_store::{Entry, Event, Snapshot, Store, View, Watch, WatchFilter, WatchItem};
 use futures::future::BoxFuture;
 use http::{Response, StatusCode};
 use http_body::Frame;
@@ -20,6 +22,7 @@ use http_body_util::{BodyExt, StreamBody};
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -29,13 +32,15 @@ const BATCH: usize = 64 * 1024;
 const LIFETIME: u64 = 1800;
 /// After working out the wanted Secrets, a stream pauses for this many times as long.
 const PAUSE: u32 = 100;
+/// Of checking that a Secret is unchanged, as [`offload`] counts.
+const COST_PER_SECRET: usize = 32;
 
 struct Feed {
     store: Store,
     ingresses: Watch,
     secrets: Watch,
     /// `None` after a change of the Ingresses.
-    wanted: Option<HashSet<ObjectName>>,
+    wanted: Option<Arc<HashSet<ObjectName>>>,
     paused_until: Instant,
     sent: HashMap<ObjectName, Revision>,
     is_synced: bool,
@@ -56,15 +61,19 @@ pub(crate) async fn serve(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, 
     {
         return Err(ApiError::not_found(IngressClass::row(), CLASS));
     }
-    let watch = async |range| {
-        let watch = api.store.watch(range, snapshot.revision()).await;
+    let watch = async |range, filter| {
+        let watch = api
+            .store
+            .watch_where(range, filter, snapshot.revision())
+            .await;
         watch.map_err(|_| ApiError::unavailable("the watch expired; try again"))
     };
     let lifetime = Duration::from_secs(LIFETIME + rand::random_range(0..LIFETIME));
+    let certificates = WatchFilter::default().when("has certificate", has_certificate);
     let feed = Feed {
         store: api.store.clone(),
-        ingresses: watch(Ingress::row().prefix(None)).await?,
-        secrets: watch(Secret::row().prefix(None)).await?,
+        ingresses: watch(Ingress::row().prefix(None), WatchFilter::default()).await?,
+        secrets: watch(Secret::row().prefix(None), certificates).await?,
         wanted: None,
         paused_until: Instant::now(),
         sent: HashMap::new(),
@@ -75,7 +84,11 @@ pub(crate) async fn serve(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, 
         if feed.is_synced {
             feed.changed().await?;
         }
-        let lines = feed.difference()?;
+        let cost = match &feed.wanted {
+            Some(wanted) => wanted.len() * COST_PER_SECRET,
+            None => offload::MEDIUM,
+        };
+        let lines = offload::run(cost, || feed.difference()).await?;
         Some((Ok::<_, BoxError>(Frame::data(lines)), feed))
     });
     let body = StreamBody::new(frames).boxed_unsync();
@@ -98,7 +111,7 @@ impl Feed {
                     (self.wanted, due) = (None, due.min(self.paused_until));
                 },
                 item = self.secrets.next() => if let WatchItem::Event(event) = item.ok()? {
-                    let is_wanted = |wanted: &HashSet<_>| wanted.contains(&event.entry.key.object());
+                    let is_wanted = |wanted: &Arc<HashSet<_>>| wanted.contains(&event.entry.key.object());
                     if self.wanted.as_ref().is_some_and(is_wanted) {
                         due = due.min(self.paused_until);
                     }
@@ -140,10 +153,36 @@ impl Feed {
     }
 }
 
-fn wanted(snapshot: &Snapshot) -> HashSet<ObjectName> {
-    let ingresses: Vec<_> = snapshot.all::<Ingress>(None).flatten().collect();
-    let table = Table::build(ingresses.iter().map(AsRef::as_ref));
-    table.secrets().cloned().collect()
+/// Any other change of a wanted Secret is sent with the next heartbeat.
+fn has_certificate(event: &Event) -> bool {
+    let mut versions = std::iter::once(&event.entry).chain(&event.previous);
+    versions.any(|secret| splice::find(&secret.json, &["data", "tls.crt"]).is_some())
+}
+
+/// The Secrets that the Ingresses use: computed by the first stream that needs them after a change, and shared by all.
+#[derive(Clone, Default)]
+struct UsedSecrets(OnceLock<Arc<HashSet<ObjectName>>>);
+
+impl View for UsedSecrets {
+    type Kind = Ingress;
+
+    fn add(&mut self, _: &Arc<Entry>) {
+        self.0.take();
+    }
+
+    fn remove(&mut self, _: &Arc<Entry>) {
+        self.0.take();
+    }
+}
+
+fn wanted(snapshot: &Snapshot) -> Arc<HashSet<ObjectName>> {
+    let used = snapshot.view::<UsedSecrets>();
+    let compute = || {
+        let ingresses: Vec<_> = snapshot.all::<Ingress>(None).flatten().collect();
+        let table = Table::build(ingresses.iter().map(AsRef::as_ref));
+        Arc::new(table.secrets().cloned().collect())
+    };
+    used.0.get_or_init(compute).clone()
 }
 
 fn write(out: &mut Vec<u8>, update: &Update) -> Option<()> {

@@ -8,6 +8,7 @@ use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::request::ask::Ask;
 use crate::request::negotiate::Shape;
+use crate::request::offload;
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::{ApiError, Catalog, discovery};
@@ -15,6 +16,8 @@ use caravel_schema::openapi;
 use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::{Value, json};
 
+/// Of discovery, as [`offload`] counts. The built-in kinds alone are small work.
+const COST_PER_KIND: usize = 128;
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const AGGREGATED_BETA: &str =
     "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList";
@@ -27,6 +30,10 @@ pub(crate) async fn page(
 ) -> Result<Response<Body>, ApiError> {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     let catalog = &api.store.snapshot().catalog();
+    if parts.first() == Some(&"openapi") {
+        offload::reserve(offload::MEDIUM).await;
+    }
+    offload::reserve(catalog.rows().count() * COST_PER_KIND).await;
     let document = match parts.as_slice() {
         [] => paths(api, catalog),
         ["api"] | ["apis"] if aggregated(ask).is_some() => {

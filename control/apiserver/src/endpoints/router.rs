@@ -25,6 +25,7 @@ use crate::proxy::websocket;
 use crate::request::ask::Ask;
 use crate::request::freshness;
 use crate::request::info::Route;
+use crate::request::offload;
 use crate::request::target::Target;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, RowRef, Subresource, versions};
@@ -87,7 +88,10 @@ async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
         }
         "version" if path == "/version" => Ok(health::version(ask)),
         "healthz" | "livez" | "readyz" => health::check(api, ask, path),
-        "metrics" if path == "/metrics" => health::metrics(api),
+        "metrics" if path == "/metrics" => {
+            offload::reserve(offload::MEDIUM).await;
+            health::metrics(api)
+        }
         "metrics" if path == "/metrics/slis" => Ok(health::slis(api)),
         "debug" if path == caravel_exporter::warnings::PATH => Ok(respond::plain(
             http::StatusCode::OK,

@@ -12,6 +12,7 @@ use crate::encoding::shape::{self, Include};
 use crate::encoding::version;
 use crate::request::ask::Ask;
 use crate::request::negotiate::{self, Encoding};
+use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions};
 use crate::server::ApiServer;
 use crate::write::{Target, Writer, Written};
@@ -48,7 +49,10 @@ pub(crate) async fn json_body(ask: &Ask, body: Body, ty: TypeRef<'_>) -> Result<
     match encoding {
         Encoding::Json => Ok(bytes),
         Encoding::Yaml if bytes.is_empty() => Ok(bytes),
-        Encoding::Yaml => yaml_to_json(&bytes, ty),
+        Encoding::Yaml => {
+            reserve_for_aliases(&bytes).await;
+            yaml_to_json(&bytes, ty)
+        }
         Encoding::Protobuf => protobuf_to_json(&bytes),
     }
 }
@@ -64,11 +68,20 @@ pub fn protobuf_to_json(bytes: &[u8]) -> Result<Bytes, ApiError> {
 
 /// Reads a body's bytes.
 pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
-    body::read(body).await.map_err(|error| match error {
+    let bytes = body::read(body).await.map_err(|error| match error {
         error @ ReadError::TooLarge => ApiError::too_large(error),
         error @ ReadError::Slow => ApiError::new(408, "Timeout", error.to_string()),
         error @ ReadError::Cut(_) => ApiError::bad_request(error.to_string()),
-    })
+    })?;
+    offload::reserve(bytes.len()).await;
+    Ok(bytes)
+}
+
+/// Aliases can make a short YAML document as large as any body.
+pub(crate) async fn reserve_for_aliases(yaml: &[u8]) {
+    if yaml.contains(&b'&') && yaml.contains(&b'*') {
+        offload::reserve(offload::MEDIUM).await;
+    }
 }
 
 /// The first YAML document as JSON bytes.

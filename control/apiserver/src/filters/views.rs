@@ -2,49 +2,61 @@
 //!
 //! What cannot be decoded counts as absent here, which always means less access, never more.
 
-use caravel_api::ObjectName;
+use caravel_api::Kind;
 use caravel_auth::authn::BoundObject;
-use caravel_auth::{IdentityView, NodeView, RbacView};
-use caravel_store::Snapshot;
-use k8s_openapi::Metadata;
+use caravel_auth::rbac::{subject_terms, user_terms};
+use caravel_auth::{IdentityView, NodeView, RbacView, UserInfo};
+use caravel_store::{Entry, Index, Snapshot};
 use k8s_openapi::api::core::v1::{
     Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
 };
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use std::sync::Arc;
 
+static CLUSTER_BINDINGS: Index<ClusterRoleBinding> =
+    Index::new(|binding| subject_terms(binding.subjects.as_deref().unwrap_or_default(), ""));
+
+static BINDINGS: Index<RoleBinding> = Index::new(|binding| {
+    let namespace = binding.metadata.namespace.as_deref().unwrap_or_default();
+    subject_terms(binding.subjects.as_deref().unwrap_or_default(), namespace)
+});
+
+fn decoded<K: Kind>(entry: &Arc<Entry>) -> Option<Arc<K>> {
+    let object = entry.decode().inspect_err(
+        |error| tracing::error!(%error, "an object that decides access cannot be read"),
+    );
+    object.ok()
+}
+
 /// One snapshot, seen as a source of identities and rights.
 pub(crate) struct View<'a>(pub &'a Snapshot);
 
 impl View<'_> {
-    fn get<K: caravel_api::Kind>(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
-        self.0
-            .get::<K>(&ObjectName::new(namespace, name))
-            .inspect_err(
-                |error| tracing::error!(%error, "an object that decides access cannot be read"),
-            )
-            .ok()
-            .flatten()
+    fn get<K: Kind>(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
+        decoded(&self.0.entry(&K::row().key(namespace, name))?)
     }
 
-    fn all<K: caravel_api::Kind>(&self, namespace: Option<&str>) -> Vec<Arc<K>> {
-        self.0
-            .all::<K>(namespace)
-            .filter_map(|found| {
-                found.inspect_err(|error| tracing::error!(%error, "an object that decides access cannot be read")).ok()
-            })
-            .collect()
+    /// The bindings that name the user or one of their groups, by name.
+    fn bindings<K: Kind>(
+        &self,
+        index: &'static Index<K>,
+        namespace: Option<&str>,
+        user: &UserInfo,
+    ) -> Vec<Arc<K>> {
+        let found = user_terms(user).flat_map(|term| self.0.lookup(index, namespace, &term));
+        let mut entries: Vec<_> = found.collect();
+        entries.sort_unstable_by_key(|entry| &entry.key);
+        entries.dedup_by_key(|entry| &entry.key);
+        entries.into_iter().filter_map(decoded).collect()
     }
 
-    fn bound<K: caravel_api::Kind>(&self, namespace: &str, name: &str) -> Option<BoundObject> {
-        let object = self.get::<K>(namespace, name)?;
-        let meta = Metadata::metadata(&*object);
+    fn bound<K: Kind>(&self, namespace: &str, name: &str) -> Option<BoundObject> {
+        let meta = &self.0.entry(&K::row().key(namespace, name))?.meta;
         Some(BoundObject {
-            uid: meta.uid.clone().unwrap_or_default(),
+            uid: meta.uid.to_string(),
             deleted: meta
-                .deletion_timestamp
-                .as_ref()
-                .and_then(|at| u64::try_from(at.0.as_second()).ok()),
+                .deletion
+                .and_then(|at| u64::try_from(at.as_second()).ok()),
         })
     }
 }
@@ -58,27 +70,34 @@ impl RbacView for View<'_> {
         self.get(namespace, name)
     }
 
-    fn cluster_role_bindings(&self) -> Vec<Arc<ClusterRoleBinding>> {
-        self.all(None)
+    fn cluster_role_bindings(&self, user: &UserInfo) -> Vec<Arc<ClusterRoleBinding>> {
+        self.bindings(&CLUSTER_BINDINGS, None, user)
     }
 
-    fn role_bindings(&self, namespace: &str) -> Vec<Arc<RoleBinding>> {
-        self.all(Some(namespace))
+    fn role_bindings(&self, namespace: &str, user: &UserInfo) -> Vec<Arc<RoleBinding>> {
+        self.bindings(&BINDINGS, Some(namespace), user)
     }
 }
 
 impl NodeView for View<'_> {
-    fn pods_on(&self, node: &str) -> Vec<Arc<Pod>> {
-        let pods = <Pod as caravel_api::Kind>::row().prefix(None);
-        self.0
+    fn any_pod_on(&self, node: &str, namespace: Option<&str>, test: &dyn Fn(&Pod) -> bool) -> bool {
+        let pods = Pod::row().prefix(namespace);
+        let bound = self
+            .0
             .on_node(node)
-            .filter(|entry| pods.contains(&entry.key))
-            .filter_map(|entry| entry.decode().ok())
-            .collect()
+            .filter(|entry| pods.contains(&entry.key));
+        bound.filter_map(decoded::<Pod>).any(|pod| test(&pod))
+    }
+
+    fn pod_on(&self, node: &str, namespace: &str, name: &str) -> Option<Arc<Pod>> {
+        let entry = self.0.entry(&Pod::row().key(namespace, name))?;
+        let meta = &entry.meta;
+        let is_bound = meta.node.as_deref() == Some(node) && meta.namespace == namespace;
+        is_bound.then(|| decoded(&entry))?
     }
 
     fn uid_of_node(&self, node: &str) -> Option<String> {
-        let key = <k8s_openapi::api::core::v1::Node as caravel_api::Kind>::row().key("", node);
+        let key = Node::row().key("", node);
         Some(self.0.entry(&key)?.meta.uid.to_string())
     }
 

@@ -4,13 +4,16 @@ use crate::connection::body::{BoxError, empty};
 use crate::proxy::kubelet;
 use crate::proxy::node_proxy;
 use crate::server::ApiServer;
-use caravel_api::{Kind, ObjectName};
-use caravel_store::Snapshot;
+use caravel_api::ObjectName;
+use caravel_store::{Index, Snapshot};
 use http::Request;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use rand::seq::SliceRandom;
+
+static OF_SERVICE: Index<EndpointSlice> =
+    Index::of_meta(|meta| Vec::from_iter(meta.labels.get("kubernetes.io/service-name").cloned()));
 
 pub(crate) struct Address {
     pub host_port: String,
@@ -20,9 +23,7 @@ pub(crate) struct Address {
 
 /// The ready endpoints of the Service's port that has this name, in random order.
 pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -> Vec<Address> {
-    let slices = snapshot
-        .list(&EndpointSlice::row().prefix(Some(&service.namespace)))
-        .filter(|slice| slice.meta.labels.get("kubernetes.io/service-name") == Some(&service.name));
+    let slices = snapshot.lookup(&OF_SERVICE, Some(&service.namespace), &service.name);
     let mut found = Vec::new();
     for slice in slices.filter_map(|slice| slice.decode::<EndpointSlice>().ok()) {
         let number = slice

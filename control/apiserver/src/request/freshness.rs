@@ -3,6 +3,7 @@
 //! `current` shows every write acknowledged before, whichever server is asked; `at_least` waits a little for a revision;
 //! `exactly` shows a kind as it was. Upstream: apiserver/pkg/storage/cacher (`waitUntilFreshAndBlock`, 3 s).
 
+use crate::request::offload;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, Revision, Row};
 use caravel_store::{Gone, NoQuorum, Snapshot, Store};
@@ -40,6 +41,7 @@ pub(crate) async fn exactly(
         return Ok(page);
     }
     at_least(&api.store, revision).await?;
+    offload::reserve(offload::MEDIUM).await;
     let past = api.store.past(&row.prefix(None).start, revision);
     past.map_err(|Gone| gone())
 }

@@ -1,19 +1,112 @@
-//! Which objects a list or a watch is about: label and field selectors over stored entries.
+//! The label and field selectors of a list or a watch: how they match, which index finds their objects, and which events concern them.
 //!
-//! Labels and the fields that every entry's metadata knows cost no decoding; other fields decode the object.
+//! Labels, name, namespace and `spec.nodeName` are known without decoding. Any other field is computed once for each stored object.
 
 use crate::request::ask::Ask;
-use caravel_api::selector::{FieldRequirement, Selector};
-use caravel_api::{ApiError, RowRef};
+use crate::request::offload::{self, Meter};
+use caravel_api::selector::{FieldRequirement, Operator, Requirement, Selector};
+use caravel_api::{ApiError, KeyRange, Row, RowRef};
 use caravel_registry::extension::custom;
-use caravel_store::Entry;
+use caravel_store::{Entry, Field, Snapshot, WatchFilter, digest};
+use std::sync::Arc;
+
+/// A range of up to this many objects is scanned, so that it does not cause an index of the whole kind to be kept.
+const SCAN_LIMIT: usize = 64;
+/// The cost of visiting an entry, and of testing it for one requirement.
+const VISIT_COST: usize = 8;
+
+const NAME: &str = "metadata.name";
+const NAMESPACE: &str = "metadata.namespace";
+const NODE: &str = "spec.nodeName";
+
+type Entries<'a> = Box<dyn Iterator<Item = &'a Arc<Entry>> + Send + 'a>;
 
 /// Both selectors of a request.
 pub(crate) struct Selection {
     row: RowRef,
     labels: Selector,
-    fields: Vec<FieldRequirement>,
-    converts: bool,
+    fields: Vec<Condition>,
+}
+
+struct Condition {
+    requirement: FieldRequirement,
+    source: Source,
+}
+
+/// Where a field's value comes from.
+enum Source {
+    Name,
+    Namespace,
+    Node,
+    /// With the digest of the requirement's value.
+    Decoded(Field, u64),
+    /// A webhook has to convert the object first: see [`Selection::matches_converted`].
+    Converted,
+}
+
+impl Condition {
+    fn new(row: &RowRef, converts: bool, requirement: FieldRequirement) -> Self {
+        let source = match requirement.path.as_str() {
+            NAME => Source::Name,
+            NAMESPACE => Source::Namespace,
+            _ if converts => Source::Converted,
+            NODE => Source::Node,
+            path => Source::Decoded(decoded_field(row, path), digest(&requirement.value)),
+        };
+        Self {
+            requirement,
+            source,
+        }
+    }
+
+    fn holds(&self, entry: &Entry) -> bool {
+        let wanted = &self.requirement.value;
+        let is_equal = match &self.source {
+            Source::Name => entry.meta.name == *wanted,
+            Source::Namespace => entry.meta.namespace == *wanted,
+            Source::Node => node_of(entry) == wanted,
+            Source::Decoded(field, wanted) => match field.of(entry) {
+                Some(value) => value == *wanted,
+                None => return false,
+            },
+            Source::Converted => return true,
+        };
+        is_equal == self.requirement.equal
+    }
+}
+
+fn node_of(entry: &Entry) -> &str {
+    entry.meta.node.as_deref().unwrap_or_default()
+}
+
+fn decoded_field(row: &RowRef, path: &str) -> Field {
+    let definition = row.made.as_ref().map(|made| made.source.revision);
+    let identity = (&*row.group, &*row.version, &*row.plural, definition, path);
+    let row = row.clone();
+    let path = path.to_owned();
+    Field::new(identity, move |entry| {
+        let resource = caravel_registry::resource(&row);
+        let decoded = offload::run_now(entry.json.len(), || {
+            let object = resource.decode_stored(&entry.json);
+            object.map(|object| resource.field(&*object, &path).unwrap_or_default())
+        });
+        let value = decoded.inspect_err(
+            |error| tracing::error!(key = %entry.key, %error, "a stored object cannot be read"),
+        );
+        Some(digest(&value.ok()?))
+    })
+}
+
+fn names_values(requirement: &Requirement) -> bool {
+    matches!(requirement.operator, Operator::Equals | Operator::In)
+}
+
+/// Lower for fields whose value few objects share.
+fn breadth(path: &str) -> usize {
+    let narrow = ["uid", "IP", "name", "Name"]
+        .iter()
+        .position(|end| path.ends_with(end));
+    narrow.unwrap_or(usize::MAX)
 }
 
 impl Selection {
@@ -33,7 +126,7 @@ impl Selection {
         // An old path to watch one object names it.
         if !ask.info.name.is_empty() && fields.is_empty() {
             fields.push(FieldRequirement {
-                path: "metadata.name".to_owned(),
+                path: NAME.to_owned(),
                 equal: true,
                 value: ask.info.name.clone(),
             });
@@ -46,11 +139,16 @@ impl Selection {
                 )));
             }
         }
+        let converts = custom::rules(row).is_some_and(|rules| rules.conversion_webhook().is_some());
+        let conditions = fields
+            .into_iter()
+            .map(|field| Condition::new(row, converts, field));
+        let mut fields: Vec<_> = conditions.collect();
+        fields.sort_by_key(|field| matches!(field.source, Source::Decoded(..)));
         Ok(Self {
             row: row.clone(),
             labels,
             fields,
-            converts: custom::rules(row).is_some_and(|rules| rules.conversion_webhook().is_some()),
         })
     }
 
@@ -59,21 +157,35 @@ impl Selection {
         self.labels.is_empty() && self.fields.is_empty()
     }
 
-    /// The one name that is selected, if the selection says so.
-    pub(crate) fn name(&self) -> Option<&str> {
-        self.fields
-            .iter()
-            .find(|field| field.equal && field.path == "metadata.name")
-            .map(|field| field.value.as_str())
+    fn equalities(&self) -> impl Iterator<Item = &Condition> {
+        self.fields.iter().filter(|field| field.requirement.equal)
+    }
+
+    /// The value that the field at `path` must have.
+    fn required(&self, path: &str) -> Option<&str> {
+        let mut known = self
+            .equalities()
+            .filter(|field| !matches!(field.source, Source::Converted));
+        let found = known.find(|field| field.requirement.path == path)?;
+        Some(&found.requirement.value)
+    }
+
+    /// The keys that a request for the collection in `namespace` covers.
+    pub(crate) fn range(&self, namespace: &str) -> KeyRange {
+        let row: &Row = &self.row;
+        match self.required(NAME) {
+            Some(name) if !row.is_namespaced() || !namespace.is_empty() => {
+                KeyRange::one(&row.key(namespace, name))
+            }
+            _ => row.prefix((!namespace.is_empty()).then_some(namespace)),
+        }
     }
 
     /// Whether [`matches`](Self::matches) leaves fields to [`matches_converted`](Self::matches_converted).
     pub(crate) fn needs_conversion(&self) -> bool {
-        self.converts
-            && self
-                .fields
-                .iter()
-                .any(|field| !field.path.starts_with("metadata."))
+        self.fields
+            .iter()
+            .any(|field| matches!(field.source, Source::Converted))
     }
 
     /// Whether the fields of a custom resource match, once its conversion webhook has brought it into the requested version.
@@ -84,36 +196,135 @@ impl Selection {
                 let value = |path| resource.field(&*object, path).unwrap_or_default();
                 self.fields
                     .iter()
+                    .map(|field| &field.requirement)
                     .all(|field| (value(&field.path) == field.value) == field.equal)
             })
     }
 
-    /// Whether an entry is meant.
+    /// Whether an entry is selected.
     pub(crate) fn matches(&self, entry: &Entry) -> bool {
-        if !self.labels.matches(&entry.meta.labels) {
-            return false;
+        self.labels.matches(&entry.meta.labels)
+            && self.fields.iter().all(|field| field.holds(entry))
+    }
+
+    /// The most that [`matches`](Self::matches) may cost, as [`offload`] counts.
+    pub(crate) fn cost(&self, entry: &Entry) -> usize {
+        let decodes = self.fields.iter().any(
+            |field| matches!(&field.source, Source::Decoded(field, _) if !field.is_cached(entry)),
+        );
+        let tests = 1 + self.labels.requirements.len() + self.fields.len();
+        tests * VISIT_COST + if decodes { entry.json.len() } else { 0 }
+    }
+
+    /// The conditions by which the store routes events to a watch of this selection.
+    pub(crate) fn watch_filter(&self) -> WatchFilter {
+        let mut filter = WatchFilter::default();
+        for field in self.equalities() {
+            let value = &field.requirement.value;
+            filter = match &field.source {
+                Source::Name => filter.name(value),
+                Source::Namespace => filter.namespace(value),
+                Source::Node => filter.node(value),
+                Source::Decoded(field, _) => filter.field(field, value),
+                Source::Converted => filter,
+            };
         }
-        let resource = caravel_registry::resource(&self.row);
-        let mut object = None;
-        self.fields.iter().all(|field| {
-            let holds = |value: &str| (value == field.value) == field.equal;
-            match field.path.as_str() {
-                "metadata.name" => holds(&entry.meta.name),
-                "metadata.namespace" => holds(&entry.meta.namespace),
-                "spec.nodeName" if !self.converts => holds(entry.meta.node.as_deref().unwrap_or_default()),
-                // A webhook has to convert the object first: see `matches_converted`.
-                _ if self.converts => true,
-                path => {
-                    let object = object.get_or_insert_with(|| resource.decode_stored(&entry.json));
-                    match object {
-                        Ok(object) => holds(&resource.field(&**object, path).unwrap_or_default()),
-                        Err(error) => {
-                            tracing::error!(key = %entry.key, %error, "a stored object cannot be read");
-                            false
-                        }
-                    }
+        for label in self
+            .labels
+            .requirements
+            .iter()
+            .filter(|label| names_values(label))
+        {
+            filter = filter.label(&label.key, label.values.iter().map(String::as_str));
+        }
+        filter
+    }
+
+    /// The first `limit` selected objects of `range`, in key order.
+    pub(crate) async fn find(
+        &self,
+        snapshot: &Snapshot,
+        range: &KeyRange,
+        limit: usize,
+    ) -> Vec<Arc<Entry>> {
+        let range = self.narrowed(range);
+        let mut indexed_labels = self.labels.clone();
+        indexed_labels.requirements.retain(names_values);
+        let mut meter = Meter::default();
+        let mut found = Vec::new();
+        for entry in self.candidates(snapshot, &range, &indexed_labels).await {
+            meter.add(self.cost(entry)).await;
+            if self.matches(entry) {
+                found.push(entry.clone());
+                if found.len() >= limit {
+                    break;
                 }
             }
-        })
+        }
+        found
+    }
+
+    /// The part of `range` in the namespace that a field selects.
+    fn narrowed(&self, range: &KeyRange) -> KeyRange {
+        let Some(namespace) = self.required(NAMESPACE) else {
+            return range.clone();
+        };
+        let selected = self.range(namespace);
+        KeyRange {
+            start: selected.start.max(range.start.clone()),
+            end: selected.end.min(range.end.clone()),
+        }
+    }
+
+    /// A superset of the selected objects, from the index that is likely to be the narrowest.
+    async fn candidates<'a>(
+        &self,
+        snapshot: &'a Snapshot,
+        range: &'a KeyRange,
+        labels: &'a Selector,
+    ) -> Entries<'a> {
+        let is_indexed = !labels.is_empty() || self.equalities().next().is_some();
+        if !is_indexed || snapshot.list(range).nth(SCAN_LIMIT).is_none() {
+            return Box::new(snapshot.list(range));
+        }
+        if let Some(name) = self.required(NAME) {
+            let terms = |entry: &Arc<Entry>| vec![entry.meta.name.clone()];
+            return Box::new(snapshot.search(range, NAME, &terms, name));
+        }
+        match self.required(NODE) {
+            Some("") | None if !labels.is_empty() => {
+                return Box::new(snapshot.select(range, labels));
+            }
+            Some("") => {
+                let terms = |entry: &Arc<Entry>| {
+                    Vec::from_iter(node_of(entry).is_empty().then(String::new))
+                };
+                return Box::new(snapshot.search(range, "unbound", &terms, ""));
+            }
+            Some(node) => {
+                let bound = snapshot.on_node(node);
+                return Box::new(bound.filter(|entry| range.contains(&entry.key)));
+            }
+            None => {}
+        }
+        let decoded = self
+            .equalities()
+            .filter_map(|condition| match &condition.source {
+                Source::Decoded(field, value) => {
+                    Some((breadth(&condition.requirement.path), field, value))
+                }
+                _ => None,
+            });
+        let Some((_, field, value)) = decoded.min_by_key(|(breadth, ..)| *breadth) else {
+            return Box::new(snapshot.list(range));
+        };
+        // Reading the index decodes every object that has changed since it was last read.
+        offload::reserve(offload::LARGE).await;
+        let name = format!("field {:x}", field.id());
+        let field = field.clone();
+        let terms = move |entry: &Arc<Entry>| {
+            Vec::from_iter(field.of(entry).map(|value| format!("{value:x}")))
+        };
+        Box::new(snapshot.search(range, &name, &terms, &format!("{value:x}")))
     }
 }

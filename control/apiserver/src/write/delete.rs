@@ -6,6 +6,7 @@ use super::{Target, Writer, Written, attempts};
 use crate::admission::dynamic::{Review, Rounds};
 use crate::admission::{Operation, allocate, lists};
 use crate::conversion;
+use crate::request::offload;
 use crate::request::options::{dry_run_list, refuse};
 use crate::request::query::Query;
 use caravel_api::{ApiError, FieldError, Path, Revision, time};
@@ -183,6 +184,7 @@ impl Writer<'_> {
             .entry(&key)
             .ok_or_else(|| ApiError::not_found(row, &target.name))?;
         preconditions(target, options, &entry.meta.uid, entry.revision)?;
+        offload::reserve(entry.json.len()).await;
         // Only metadata changes here, so a deletion does not depend on a conversion webhook.
         let old = match conversion::rules(row) {
             Some(rules) => rules.decode_verbatim(&entry.json),

@@ -5,6 +5,7 @@ use crate::connection::body::{Body, empty, full};
 use crate::conversion;
 use crate::endpoints::subresource;
 use crate::endpoints::verbs::patch::{Form, Patch};
+use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions};
 use crate::server::ApiServer;
 use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
@@ -153,14 +154,18 @@ impl Internal {
         object: Value,
     ) -> Result<Written, ApiError> {
         let row = row.into();
-        let object = Self::decode(&row, object)?;
-        let target = target(
-            row,
-            namespace,
-            object.meta().name.as_deref().unwrap_or_default(),
-            "",
-        );
-        self.writer().create(target, object, true).await
+        offload::scope(async move {
+            offload::reserve(offload::cost_of(&object)).await;
+            let object = Self::decode(&row, object)?;
+            let target = target(
+                row,
+                namespace,
+                object.meta().name.as_deref().unwrap_or_default(),
+                "",
+            );
+            self.writer().create(target, object, true).await
+        })
+        .await
     }
 
     /// Replaces an object; its resourceVersion, where it has one, is the condition.
@@ -173,7 +178,7 @@ impl Internal {
         namespace: &str,
         object: Value,
     ) -> Result<Written, ApiError> {
-        self.replace(row, namespace, object, "", Part::Main).await
+        offload::scope(self.replace(row, namespace, object, "", Part::Main)).await
     }
 
     /// Replaces an object's status.
@@ -186,8 +191,7 @@ impl Internal {
         namespace: &str,
         object: Value,
     ) -> Result<Written, ApiError> {
-        self.replace(row, namespace, object, "status", Part::Status)
-            .await
+        offload::scope(self.replace(row, namespace, object, "status", Part::Status)).await
     }
 
     async fn replace(
@@ -199,6 +203,7 @@ impl Internal {
         part: Part,
     ) -> Result<Written, ApiError> {
         let row = row.into();
+        offload::reserve(offload::cost_of(&object)).await;
         let object = Self::decode(&row, object)?;
         let target = target(
             row,
@@ -271,14 +276,13 @@ impl Internal {
         let patch = Patch::parse(Form::Merge, patch.to_string().into())?;
         let row = row.into();
         let target = target(row.clone(), namespace, name, subresource);
-        self.writer()
-            .update(&target, part, |current: &Current<'_>| {
-                Self::decode(
-                    &row,
-                    patch.apply(&current.old.to_value(), caravel_registry::types(&row))?,
-                )
-            })
-            .await
+        let edit = |current: &Current<'_>| {
+            Self::decode(
+                &row,
+                patch.apply(&current.old.to_value(), caravel_registry::types(&row))?,
+            )
+        };
+        offload::scope(self.writer().update(&target, part, edit)).await
     }
 
     /// Deletes an object, or begins to.
@@ -294,12 +298,8 @@ impl Internal {
     ) -> Result<Written, ApiError> {
         let mut writer = self.writer();
         writer.options.dry_run = options.dry_run;
-        writer
-            .delete(
-                &self.as_stored(target(row.into(), namespace, name, "")),
-                options,
-            )
-            .await
+        let target = self.as_stored(target(row.into(), namespace, name, ""));
+        offload::scope(writer.delete(&target, options)).await
     }
 
     /// Binds a pod to a node. `uid`, where given, is a condition.
@@ -317,7 +317,7 @@ impl Internal {
         let mut binding = subresource::binding_to(node, uid);
         binding.metadata.name = Some(pod.to_owned());
         binding.metadata.namespace = Some(namespace.to_owned());
-        subresource::bind(&self.writer(), &target, &binding).await
+        offload::scope(subresource::bind(&self.writer(), &target, &binding)).await
     }
 
     /// Replaces a namespace's `spec.finalizers`.

@@ -7,6 +7,7 @@ use crate::admission::dynamic::Review;
 use crate::admission::{Operation, allocate, lists};
 use crate::conversion;
 use crate::encoding::shape;
+use crate::request::offload;
 use caravel_api::{ApiError, Revision};
 use caravel_registry::Object;
 use caravel_registry::core::pod::{ephemeral, resize};
@@ -115,6 +116,7 @@ impl Writer<'_> {
         let entry = snapshot
             .entry(&key)
             .ok_or_else(|| ApiError::not_found(row, &target.name))?;
+        offload::reserve(entry.json.len()).await;
         let json = conversion::read(self.api, row, entry.json.clone()).await?;
         let old = resource.decode_stored(&json).map_err(ApiError::internal)?;
         let Edited {

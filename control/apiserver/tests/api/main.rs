@@ -7,6 +7,7 @@ mod ask;
 mod audit;
 mod faults;
 mod go_keys;
+mod indexes;
 mod kinds;
 mod policies;
 mod protobuf;

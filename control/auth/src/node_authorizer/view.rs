@@ -7,8 +7,10 @@ use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Pod};
 use crate::attributes::Attributes;
 
 pub trait NodeView {
-    /// Every pod whose `spec.nodeName` is `node`.
-    fn pods_on(&self, node: &str) -> Vec<Arc<Pod>>;
+    /// Whether a pod that is bound to `node` passes `test`. Pods outside `namespace`, if one is given, need not be tested.
+    fn any_pod_on(&self, node: &str, namespace: Option<&str>, test: &dyn Fn(&Pod) -> bool) -> bool;
+    /// The pod, if it is bound to `node`.
+    fn pod_on(&self, node: &str, namespace: &str, name: &str) -> Option<Arc<Pod>>;
     /// The PersistentVolume that a claim is bound to.
     fn volume_of_claim(&self, namespace: &str, claim: &str) -> Option<String>;
     /// The CSI source of that volume.

@@ -15,14 +15,10 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
             "spec.nodeName and spec.nodeUID must be those of the requesting node {node:?}"
         ));
     }
-    let pods = view.pods_on(node);
-    let pod = pods.iter().find(|pod| {
-        let meta = &pod.metadata;
-        meta.namespace.as_deref() == Some(namespace)
-            && meta.name.as_ref() == Some(&spec.pod_name)
-            && meta.uid.as_ref() == Some(&spec.pod_uid)
-            && !is_mirror(pod)
-    });
+    let pod = view.pod_on(node, namespace, &spec.pod_name);
+    let pod = pod
+        .as_ref()
+        .filter(|pod| pod.metadata.uid.as_ref() == Some(&spec.pod_uid) && !is_mirror(pod));
     let Some(pod) = pod.and_then(|pod| pod.spec.as_ref()) else {
         return Err(format!(
             "pod {namespace}/{} with UID {:?} is not running on node {node:?}",

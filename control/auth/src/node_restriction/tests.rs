@@ -18,8 +18,14 @@ fn object<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
 }
 
 impl NodeView for View {
-    fn pods_on(&self, node: &str) -> Vec<Arc<Pod>> {
-        (node == "n1").then(|| self.0.clone()).into_iter().collect()
+    fn any_pod_on(&self, node: &str, _: Option<&str>, test: &dyn Fn(&Pod) -> bool) -> bool {
+        node == "n1" && test(&self.0)
+    }
+    fn pod_on(&self, node: &str, namespace: &str, name: &str) -> Option<Arc<Pod>> {
+        let meta = &self.0.metadata;
+        let is_named =
+            meta.namespace.as_deref() == Some(namespace) && meta.name.as_deref() == Some(name);
+        (node == "n1" && is_named).then(|| self.0.clone())
     }
     fn uid_of_service_account(&self, _: &str, name: &str) -> Option<String> {
         Some(format!("uid-{name}"))
@@ -43,12 +49,12 @@ impl RbacView for View {
     fn role(&self, _: &str, _: &str) -> Option<Arc<Role>> {
         None
     }
-    fn cluster_role_bindings(&self) -> Vec<Arc<ClusterRoleBinding>> {
+    fn cluster_role_bindings(&self, _: &crate::UserInfo) -> Vec<Arc<ClusterRoleBinding>> {
         vec![object(json!({"metadata": {"name": "vault"},
                 "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "vault"},
                 "subjects": [{"kind": "Group", "name": "system:nodes"}]}))]
     }
-    fn role_bindings(&self, _: &str) -> Vec<Arc<RoleBinding>> {
+    fn role_bindings(&self, _: &str, _: &crate::UserInfo) -> Vec<Arc<RoleBinding>> {
         Vec::new()
     }
 }

@@ -26,11 +26,8 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     if bound.uid.as_deref().unwrap_or_default().is_empty() {
         return Err("node requested token with a pod binding without a uid".into());
     }
-    let pods = view.pods_on(node);
-    let pod = pods.iter().find(|p| {
-        p.metadata.name == bound.name && p.metadata.namespace.as_deref() == Some(change.namespace)
-    });
-    match pod {
+    let name = bound.name.as_deref().unwrap_or_default();
+    match &view.pod_on(node, change.namespace, name) {
         None => Err("node requested token bound to a pod scheduled on a different node".into()),
         Some(pod) if pod.metadata.uid != bound.uid => Err(format!(
             "the UID in the bound object reference ({}) does not match the UID in record",

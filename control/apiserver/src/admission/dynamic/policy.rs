@@ -78,8 +78,9 @@ async fn params(
         Some(selector) => {
             let selector = Selector::from_label_selector(Some(selector))
                 .map_err(|why| failed(&why.to_string()))?;
-            let all = snapshot.list(&row.prefix(row.is_namespaced().then_some(namespace)));
-            all.filter(|entry| selector.matches(&entry.meta.labels))
+            let range = row.prefix(row.is_namespaced().then_some(namespace));
+            snapshot
+                .select(&range, &selector)
                 .map(|entry| entry.json.clone())
                 .collect()
         }

@@ -11,6 +11,7 @@ use crate::filters::rights;
 use crate::request::ask::Ask;
 use crate::request::freshness;
 use crate::request::negotiate::{self, Encoding};
+use crate::request::offload;
 use crate::request::options::Validation;
 use crate::request::selection::Selection;
 use crate::server::ApiServer;
@@ -35,6 +36,7 @@ async fn object(
     let (mut body, mut warnings) = (body, Vec::new());
     if matches!(negotiate::body_encoding(&ask.headers), Ok(Encoding::Yaml)) {
         let yaml = read(body).await?;
+        super::reserve_for_aliases(&yaml).await;
         warnings = duplicate_keys(&yaml, validation)?;
         body = full(yaml);
     }
@@ -217,11 +219,9 @@ pub(crate) async fn delete_collection(
     writer.options.dry_run |= options.dry_run;
     let selection = Selection::of(row, ask)?;
     let snapshot = freshness::current(&api.store).await?;
-    let range = list::range(row, &ask.info.namespace, &selection);
-    let mut entries: Vec<_> = snapshot
-        .list(&range)
-        .filter(|entry| selection.matches(entry))
-        .collect();
+    let range = selection.range(&ask.info.namespace);
+    let mut entries = selection.find(&snapshot, &range, usize::MAX).await;
+    offload::reserve(entries.iter().map(|entry| entry.json.len()).sum()).await;
     if selection.needs_conversion() {
         let stored = entries.iter().map(|entry| entry.json.clone()).collect();
         let mut converted = conversion::read_all(api, row, stored).await?.into_iter();

@@ -8,7 +8,8 @@ use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::request::ask::Ask;
 use crate::request::freshness;
-use crate::request::negotiate::Shape;
+use crate::request::negotiate::{Accepted, Encoding, Shape};
+use crate::request::offload;
 use crate::request::options::refuse;
 use crate::request::query::Query;
 use crate::request::selection::Selection;
@@ -21,7 +22,6 @@ use caravel_store::{Entry, Snapshot};
 use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use std::sync::Arc;
 
 const EXPIRED: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
@@ -37,6 +37,9 @@ struct Token {
     /// When the token expires, in Unix seconds. Earlier releases issue tokens without it.
     #[serde(default)]
     expires: Option<i64>,
+    /// How many objects there are from `start` on, so that each page need not count them again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    remaining: Option<usize>,
 }
 
 impl Token {
@@ -44,12 +47,13 @@ impl Token {
         self.expires.is_some_and(|expires| now > expires)
     }
 
-    fn write(revision: i64, start: &str) -> String {
+    fn write(revision: i64, start: &str, remaining: Option<usize>) -> String {
         let token = Self {
             v: "meta.k8s.io/v1".to_owned(),
             rv: revision,
             start: start.to_owned(),
             expires: Some(caravel_api::time::now().as_second() + TOKEN_SECONDS),
+            remaining,
         };
         URL_SAFE_NO_PAD.encode(serde_json::to_vec(&token).unwrap_or_default())
     }
@@ -71,17 +75,6 @@ impl Token {
     }
 }
 
-/// The range of keys that a collection's path names.
-pub(crate) fn range(row: &Row, namespace: &str, selection: &Selection) -> KeyRange {
-    let whole = row.prefix((!namespace.is_empty()).then_some(namespace));
-    match selection.name() {
-        Some(name) if !row.is_namespaced() || !namespace.is_empty() => {
-            KeyRange::one(&row.key(namespace, name))
-        }
-        _ => whole,
-    }
-}
-
 /// Answers a list.
 pub(crate) async fn list(
     api: &ApiServer,
@@ -90,21 +83,21 @@ pub(crate) async fn list(
 ) -> Result<Response<Body>, ApiError> {
     api.outbox.room()?;
     let selection = Selection::of(row, ask)?;
-    let whole = range(row, &ask.info.namespace, &selection);
-    let limit = limit(&ask.query)?;
-    let (snapshot, range) = state(api, ask, row, &whole).await?;
-    let mut found: Vec<&Arc<Entry>> = Vec::new();
-    let mut next = None;
-    for entry in snapshot.list(&range) {
-        if !selection.is_everything() && !selection.matches(entry) {
-            continue;
-        }
-        if limit.is_some_and(|limit| found.len() >= limit) {
-            next = Some(entry);
-            break;
-        }
-        found.push(entry);
-    }
+    let whole = selection.range(&ask.info.namespace);
+    let limit = limit(&ask.query)?.unwrap_or(usize::MAX);
+    let Start {
+        snapshot,
+        range,
+        remaining,
+    } = start(api, ask, row, &whole).await?;
+    let mut found = selection
+        .find(&snapshot, &range, limit.saturating_add(1))
+        .await;
+    let next = if found.len() > limit {
+        found.pop()
+    } else {
+        None
+    };
     let mut meta = Map::new();
     meta.insert(
         "resourceVersion".to_owned(),
@@ -116,16 +109,23 @@ pub(crate) async fn list(
             .key
             .strip_prefix(row.prefix(None).start.as_str())
             .unwrap_or(&next.key);
-        let token = Token::write(
-            i64::try_from(snapshot.revision().0).unwrap_or(i64::MAX),
-            start,
+        let remaining = selection.is_everything().then(|| {
+            let total = remaining.unwrap_or_else(|| snapshot.count(&range));
+            total.saturating_sub(found.len())
+        });
+        let revision = i64::try_from(snapshot.revision().0).unwrap_or(i64::MAX);
+        meta.insert(
+            "continue".to_owned(),
+            Token::write(revision, start, remaining).into(),
         );
-        meta.insert("continue".to_owned(), token.into());
-        if selection.is_everything() {
-            let left = snapshot.count(&whole.from_start(next.key.clone()));
-            meta.insert("remainingItemCount".to_owned(), left.into());
+        if let Some(remaining) = remaining {
+            meta.insert("remainingItemCount".to_owned(), remaining.into());
         }
     }
+    let costs = found
+        .iter()
+        .map(|entry| encoding_cost(row, ask.accepted, entry));
+    offload::reserve(costs.sum()).await;
     if conversion::applies(row) {
         let stored = found.into_iter().map(|entry| entry.json.clone()).collect();
         let mut objects = conversion::read_all(api, row, stored).await?;
@@ -137,6 +137,24 @@ pub(crate) async fn list(
         .map(|entry| shape::versioned(row, entry.json.clone(), entry.revision))
         .collect::<Result<Vec<_>, _>>()?;
     answer(ask, row, objects, Value::Object(meta))
+}
+
+/// The cost of showing a stored object in the form that a client accepts, as [`offload`] counts.
+pub(super) fn encoding_cost(row: &Row, accepted: Accepted, entry: &Entry) -> usize {
+    let bytes = entry.json.len();
+    let is_decoded = accepted.shape == Shape::Table
+        || accepted.encoding == Encoding::Yaml
+        || !shape::is_served_as_stored(row, &entry.json, entry.revision);
+    if is_decoded {
+        bytes
+    } else if accepted.shape == Shape::Object
+        && accepted.encoding == Encoding::Json
+        && !accepted.pretty
+    {
+        bytes / 256
+    } else {
+        bytes / 8
+    }
 }
 
 fn answer(
@@ -188,13 +206,16 @@ fn limit(query: &Query) -> Result<Option<usize>, ApiError> {
         .filter(|limit| *limit > 0))
 }
 
-/// The state that a list is about, by `resourceVersion`, `resourceVersionMatch` and `continue`.
-async fn state(
-    api: &ApiServer,
-    ask: &Ask,
-    row: &Row,
-    whole: &KeyRange,
-) -> Result<(Snapshot, KeyRange), ApiError> {
+/// Where a page begins.
+struct Start {
+    snapshot: Snapshot,
+    range: KeyRange,
+    /// The number of objects in `range`, if the previous page counted them.
+    remaining: Option<usize>,
+}
+
+/// By `resourceVersion`, `resourceVersionMatch` and `continue`.
+async fn start(api: &ApiServer, ask: &Ask, row: &Row, whole: &KeyRange) -> Result<Start, ApiError> {
     let query = &ask.query;
     let version = query.text("resourceVersion");
     let wanted = query.text("resourceVersionMatch");
@@ -215,14 +236,24 @@ async fn state(
         }
         let range = whole.from_start(start);
         if token.rv < 0 {
-            return Ok((freshness::current(&api.store).await?, range));
+            let snapshot = freshness::current(&api.store).await?;
+            return Ok(Start {
+                snapshot,
+                range,
+                remaining: None,
+            });
         }
         let revision = Revision(token.rv.unsigned_abs());
         let gone = || expired(&token.start);
         if token.has_expired(caravel_api::time::now().as_second()) {
             return Err(gone());
         }
-        return Ok((freshness::exactly(api, row, revision, gone).await?, range));
+        let snapshot = freshness::exactly(api, row, revision, gone).await?;
+        return Ok(Start {
+            snapshot,
+            range,
+            remaining: token.remaining,
+        });
     }
     let snapshot = match version {
         None => freshness::current(&api.store).await?,
@@ -243,7 +274,11 @@ async fn state(
             }
         }
     };
-    Ok((snapshot, whole.clone()))
+    Ok(Start {
+        snapshot,
+        range: whole.clone(),
+        remaining: None,
+    })
 }
 
 /// `resourceVersion` as a number.
@@ -294,7 +329,7 @@ fn validate(
 /// 410 with a token by which the rest can still be had, inconsistently.
 fn expired(start: &str) -> ApiError {
     ApiError {
-        continue_at: Some(Token::write(-1, start)),
+        continue_at: Some(Token::write(-1, start, None)),
         ..ApiError::gone(EXPIRED)
     }
 }
@@ -320,14 +355,14 @@ mod tests {
 
     #[test]
     fn tokens() {
-        let text = Token::write(7, "default/a");
+        let text = Token::write(7, "default/a", None);
         let (token, now) = (
             Token::read(&text).unwrap(),
             caravel_api::time::now().as_second(),
         );
         assert_eq!((token.rv, &*token.start), (7, "default/a"));
         assert!(!token.has_expired(now) && token.has_expired(now + 301));
-        for bad in ["???", &Token::write(0, "default/a")] {
+        for bad in ["???", &Token::write(0, "default/a", None)] {
             assert_eq!(Token::read(bad).unwrap_err().code, 400, "{bad}");
         }
     }

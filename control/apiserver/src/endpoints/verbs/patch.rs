@@ -6,6 +6,7 @@ use crate::encoding::version;
 use crate::filters::rights;
 use crate::request::ask::Ask;
 use crate::request::freshness;
+use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions, refuse};
 use crate::server::ApiServer;
 use crate::write::{Current, Part, Target, Writer};
@@ -69,13 +70,20 @@ impl Patch {
         let form = form(ask, row)?;
         let mut bytes = read(body).await?;
         if form == Form::Apply {
+            super::reserve_for_aliases(&bytes).await;
             let validation = WriteOptions::parse(&ask.query, None, "PatchOptions")?.validation;
             duplicate_keys(&bytes, validation)?
                 .iter()
                 .for_each(|text| ask.annotations.warn(text));
             bytes = yaml_to_json(&bytes, caravel_registry::types(row))?;
         }
-        Self::parse(form, bytes)
+        let patch = Self::parse(form, bytes)?;
+        // Each `copy` of a JSON Patch can double the object.
+        let mut operations = patch.value.as_array().into_iter().flatten();
+        if operations.any(|operation| operation["op"] == "copy") {
+            offload::reserve(offload::MEDIUM).await;
+        }
+        Ok(patch)
     }
 
     pub(crate) fn parse(form: Form, bytes: Bytes) -> Result<Self, ApiError> {

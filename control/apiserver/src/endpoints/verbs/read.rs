@@ -8,6 +8,7 @@ use crate::encoding::shape::{self, Include};
 use crate::endpoints::verbs::list;
 use crate::request::ask::Ask;
 use crate::request::freshness;
+use crate::request::offload;
 use crate::request::target::Target;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
@@ -24,6 +25,7 @@ pub(crate) async fn get(
     let entry = snapshot
         .entry(&target.key())
         .ok_or_else(|| ApiError::not_found(&target.row, &target.name))?;
+    offload::reserve(list::encoding_cost(&target.version, ask.accepted, &entry)).await;
     let json = conversion::read(api, &target.version, entry.json.clone()).await?;
     let json = shape::versioned(&target.version, json, entry.revision)?;
     let include = Include::parse(ask.query.get("includeObject"))?;

@@ -1,17 +1,16 @@
-//! watch: every change after a revision, in order, until the client, the clock or the server ends it.
+//! The watch verb: streams every change after a revision, in order, until the client, a timeout or the server ends it.
 //!
-//! It never drops a change: what it cannot deliver ends in an ERROR event (410) and the client lists again. A client that reads
-//! slowly costs no more memory than one batch: what it has not read lies in the ring, or in the objects that it is shown first.
+//! It never drops a change: a watch that falls behind ends with an ERROR event (410), and the client lists again. A slow client
+//! costs one batch of memory, since unread events stay in the store's ring.
 //! Upstream: apiserver/pkg/endpoints/handlers/{watch,get}.go, apiserver/pkg/storage/cacher.
 
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
-use crate::encoding::shape::{self, Include};
 use crate::encoding::{frame, respond};
 use crate::endpoints::verbs::list;
 use crate::request::ask::Ask;
 use crate::request::freshness;
-use crate::request::negotiate::{Encoding, Shape};
+use crate::request::offload;
 use crate::request::options::refuse;
 use crate::request::query::Query;
 use crate::request::selection::Selection;
@@ -27,15 +26,16 @@ use http::{Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use rand::Rng;
-use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 mod converted;
 mod definition;
+mod form;
 
 use definition::Definition;
+use form::Form;
 
 /// Upstream's `--min-request-timeout`: watches without a timeout end after one to two times this.
 const MIN_TIMEOUT: u64 = 1800;
@@ -61,14 +61,9 @@ pub(crate) async fn watch(
     let selection = Selection::of(row, ask)?;
     let bookmarks = ask.query.flag("allowWatchBookmarks");
     let start = start(api, &ask.query, bookmarks).await?;
-    let range = list::range(row, &ask.info.namespace, &selection);
-    let form = Form {
-        row: row.clone(),
-        encoding: ask.accepted.encoding,
-        shape: ask.accepted.shape,
-        include: Include::parse(ask.query.get("includeObject"))?,
-        columns_sent: false,
-    };
+    let range = selection.range(&ask.info.namespace);
+    let filter = selection.watch_filter();
+    let form = Form::new(row, ask)?;
     let mut stream = Stream {
         form,
         selection,
@@ -78,6 +73,7 @@ pub(crate) async fn watch(
         end_mark: None,
         ready: VecDeque::new(),
         waiting: 0,
+        spent: 0,
         source: None,
         converter: crate::conversion::applies(row).then(|| api.clone()),
         definition: Definition::behind(row, &api.store).await,
@@ -86,7 +82,11 @@ pub(crate) async fn watch(
             .watch_events(&row.group, &row.version, &row.kind),
         _counted: counted(api, row, ask),
     };
-    match api.store.watch(range.clone(), start.after).await {
+    match api
+        .store
+        .watch_where(range.clone(), filter, start.after)
+        .await
+    {
         Ok(source) => stream.source = Some(source),
         Err(WatchError::Gone) => {
             let oldest = api.store.snapshot().revision();
@@ -101,10 +101,11 @@ pub(crate) async fn watch(
         }
     }
     if let Some(snapshot) = &start.initial {
-        let selected = snapshot
-            .list(&range)
-            .filter(|entry| stream.selection.matches(entry));
-        stream.initial = selected.cloned().collect();
+        stream.initial = stream
+            .selection
+            .find(snapshot, &range, usize::MAX)
+            .await
+            .into();
         stream.end_mark = (start.mark_end && bookmarks).then(|| snapshot.revision());
     }
     Ok(stream.response())
@@ -216,81 +217,6 @@ async fn start(api: &ApiServer, query: &Query, bookmarks: bool) -> Result<Start,
     })
 }
 
-/// How events of this watch look.
-struct Form {
-    row: RowRef,
-    encoding: Encoding,
-    shape: Shape,
-    include: Include,
-    columns_sent: bool,
-}
-
-impl Form {
-    fn frame(
-        &mut self,
-        kind: EventKind,
-        json: &Bytes,
-        written: Revision,
-    ) -> Result<Bytes, ApiError> {
-        let json = shape::versioned(&self.row, json.clone(), written)?;
-        let shown = match self.shape {
-            Shape::Table => {
-                let revision = shape::revision_of(&json);
-                let columns = !std::mem::replace(&mut self.columns_sent, true);
-                shape::table(
-                    &self.row,
-                    &[json],
-                    json!({ "resourceVersion": revision }),
-                    self.include,
-                    columns,
-                )?
-            }
-            Shape::Metadata | Shape::MetadataList => shape::metadata(&json)?,
-            Shape::Object | Shape::Discovery | Shape::DiscoveryBeta => json,
-        };
-        frame::of(self.encoding, kind.as_str(), &shown)
-    }
-
-    /// The frame of an event that is shown as it happened; shared by all watchers where the form allows.
-    fn shared(&mut self, event: &Event) -> Result<Bytes, ApiError> {
-        let written = event.entry.revision;
-        if self.shape == Shape::Object
-            && shape::is_served_as_stored(&self.row, &event.entry.json, written)
-        {
-            return frame::shared(self.encoding, event);
-        }
-        self.frame(event.kind, &event.entry.json, written)
-    }
-
-    fn bookmark(&mut self, revision: Revision, end: bool) -> Result<Bytes, ApiError> {
-        let mut metadata =
-            json!({ "resourceVersion": revision.to_string(), "creationTimestamp": null });
-        if end && let Some(members) = metadata.as_object_mut() {
-            members.insert(
-                "annotations".to_owned(),
-                json!({ "k8s.io/initial-events-end": "true" }),
-            );
-        }
-        let object = match self.shape {
-            Shape::Table => json!({
-                "kind": "Table",
-                "apiVersion": "meta.k8s.io/v1",
-                "metadata": { "resourceVersion": revision.to_string() },
-                "columnDefinitions": Value::Null,
-                "rows": [{ "cells": [], "object": {
-                    "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata } }],
-            }),
-            Shape::Metadata | Shape::MetadataList => {
-                json!({ "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata })
-            }
-            _ => {
-                json!({ "kind": self.row.kind, "apiVersion": self.row.api_version(), "metadata": metadata })
-            }
-        };
-        frame::of(self.encoding, "BOOKMARK", object.to_string().as_bytes())
-    }
-}
-
 /// What an event is for this selection: an object may enter or leave it.
 fn seen(selection: &Selection, event: &Event) -> Option<EventKind> {
     if selection.is_everything() {
@@ -325,6 +251,8 @@ struct Stream {
     ready: VecDeque<Bytes>,
     /// Bytes of what is ready. What more there is stays where everybody has it.
     waiting: usize,
+    /// The cost of the work since other tasks last had their turn.
+    spent: usize,
     /// None once the watch has ended: what is ready is still sent.
     source: Option<Watch>,
     definition: Option<Definition>,
@@ -366,14 +294,21 @@ impl Stream {
     }
 
     /// The next of what is shown first; false when all is shown.
-    fn begin(&mut self) -> bool {
+    async fn begin(&mut self) -> bool {
         while self.waiting < BATCH
             && let Some(entry) = self.initial.pop_front()
         {
-            let frame = self
-                .form
-                .frame(EventKind::Added, &entry.json, entry.revision);
+            let cost = self.form.cost(&entry);
+            let encode = || {
+                self.form
+                    .frame(EventKind::Added, &entry.json, entry.revision)
+            };
+            let frame = offload::run(cost, encode).await;
             self.push_made(frame);
+            self.spend(cost).await;
+        }
+        if self.initial.is_empty() {
+            self.initial.shrink_to_fit();
         }
         if self.waiting < BATCH
             && let Some(revision) = self.end_mark.take()
@@ -387,10 +322,12 @@ impl Stream {
     /// The next bytes to send, `None` at the end.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
+            let frames = self.ready.len();
             if let Some(piece) = self.gathered() {
+                self.sent.inc_by((frames - self.ready.len()) as u64);
                 return Some(piece);
             }
-            if self.convert_initial().await || self.begin() {
+            if self.convert_initial().await || self.begin().await {
                 continue;
             }
             let item = {
@@ -413,7 +350,7 @@ impl Stream {
                 Box::pin(self.take_converted(item)).await;
                 continue;
             }
-            self.take(item);
+            self.take(item).await;
             while self.waiting < BATCH
                 && !self
                     .definition
@@ -424,7 +361,7 @@ impl Stream {
                     .as_mut()
                     .and_then(|source| source.try_next().transpose())
             {
-                self.take(event.map(WatchItem::Event));
+                self.take(event.map(WatchItem::Event)).await;
             }
         }
     }
@@ -440,7 +377,7 @@ impl Stream {
         {
             return Some(first);
         }
-        let mut piece = BytesMut::with_capacity(BATCH.min(first.len() * (self.ready.len() + 1)));
+        let mut piece = BytesMut::with_capacity(BATCH.min(first.len() + self.waiting));
         piece.put(first);
         while let Some(next) = self.ready.front() {
             if !fits(next, piece.len()) {
@@ -456,11 +393,36 @@ impl Stream {
     fn pop(&mut self) -> Option<Bytes> {
         let frame = self.ready.pop_front()?;
         self.waiting -= frame.len();
-        self.sent.inc();
         Some(frame)
     }
 
-    fn take(&mut self, item: Result<WatchItem, caravel_store::Gone>) {
+    /// Lets other tasks run once enough work has added up.
+    async fn spend(&mut self, cost: usize) {
+        self.spent += cost;
+        if self.spent >= offload::MEDIUM {
+            self.spent = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn take(&mut self, item: Result<WatchItem, caravel_store::Gone>) {
+        let cost = match &item {
+            Ok(WatchItem::Event(event)) => {
+                let previous = event
+                    .previous
+                    .iter()
+                    .map(|entry| self.selection.cost(entry));
+                self.form.shared_cost(event)
+                    + self.selection.cost(&event.entry)
+                    + previous.sum::<usize>()
+            }
+            _ => 0,
+        };
+        offload::run(cost, || self.encode(item)).await;
+        self.spend(cost).await;
+    }
+
+    fn encode(&mut self, item: Result<WatchItem, caravel_store::Gone>) {
         let frame = match item {
             Ok(WatchItem::Event(event)) => match seen(&self.selection, &event) {
                 None => return,

@@ -2,6 +2,7 @@
 
 use super::Stream;
 use crate::conversion;
+use crate::request::offload;
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::ApiError;
@@ -29,7 +30,11 @@ impl Stream {
             revisions.push(entry.revision);
             stored.push(entry.json.clone());
         }
-        match Box::pin(conversion::read_all(&api, &self.form.row, stored)).await {
+        let convert = async {
+            offload::reserve(bytes).await;
+            conversion::read_all(&api, &self.form.row, stored).await
+        };
+        match offload::scope(convert).await {
             Err(error) => self.push_made(Err(error)),
             Ok(objects) => {
                 for (json, revision) in objects.iter().zip(revisions) {
@@ -45,9 +50,13 @@ impl Stream {
 
     pub(super) async fn take_converted(&mut self, item: Result<WatchItem, Gone>) {
         let (Some(api), Ok(WatchItem::Event(event))) = (self.converter.clone(), &item) else {
-            return self.take(item);
+            return self.take(item).await;
         };
-        if let Some(frame) = self.converted_frame(&api, event).await.transpose() {
+        let convert = async {
+            offload::reserve(event.entry.json.len()).await;
+            self.converted_frame(&api, event).await
+        };
+        if let Some(frame) = offload::scope(convert).await.transpose() {
             self.push_made(frame);
         }
     }

@@ -1,0 +1,142 @@
+//! The lines of the NetworkPolicy feed. Each is encoded once and shared by the streams of all nodes.
+
+use crate::request::offload;
+use bytes::Bytes;
+use caravel_api::{Key, Kind};
+use caravel_pod::policy_feed::{Peer, Update};
+use caravel_store::{Entry, Event, EventKind, Snapshot, View};
+use imbl::OrdMap;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use std::collections::VecDeque;
+use std::marker::PhantomData;
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// A kind that the feed reports.
+pub(super) trait Reported: Kind + Clone + Default {
+    /// `None` if policies cannot see the object.
+    fn present(entry: &Entry) -> Option<Update>;
+
+    fn absent(entry: &Entry) -> Update;
+}
+
+fn namespaced_name(entry: &Entry) -> String {
+    format!("{}/{}", entry.meta.namespace, entry.meta.name)
+}
+
+impl Reported for NetworkPolicy {
+    fn present(entry: &Entry) -> Option<Update> {
+        // Stored objects are valid JSON.
+        let json = serde_json::from_slice(&entry.json).ok()?;
+        Some(Update::Policy(namespaced_name(entry), Some(json)))
+    }
+
+    fn absent(entry: &Entry) -> Update {
+        Update::Policy(namespaced_name(entry), None)
+    }
+}
+
+impl Reported for Namespace {
+    fn present(entry: &Entry) -> Option<Update> {
+        let labels = entry.meta.labels.clone();
+        Some(Update::Namespace(entry.meta.name.clone(), Some(labels)))
+    }
+
+    fn absent(entry: &Entry) -> Update {
+        Update::Namespace(entry.meta.name.clone(), None)
+    }
+}
+
+impl Reported for Pod {
+    /// A pod that cannot be decoded is nobody's peer, which allows less and never more.
+    fn present(entry: &Entry) -> Option<Update> {
+        // Not through the cache of decoded objects, which all pods together would flush.
+        let json = caravel_codec::splice::without_managed_fields(&entry.json);
+        let peer = Peer::of(&caravel_codec::from_slice(&json).ok()?)?;
+        Some(Update::Pod(namespaced_name(entry), Some(peer)))
+    }
+
+    fn absent(entry: &Entry) -> Update {
+        Update::Pod(namespaced_name(entry), None)
+    }
+}
+
+pub(super) fn encode(update: &Update) -> Option<Bytes> {
+    let mut line = serde_json::to_vec(update).ok()?;
+    line.push(b'\n');
+    Some(line.into_boxed_slice().into())
+}
+
+fn of_entry<K: Reported>(entry: &Entry) -> Option<Bytes> {
+    offload::run_now(entry.json.len(), || encode(&K::present(entry)?))
+}
+
+/// `None` if the event changes nothing that policies can see.
+pub(super) fn of_event<K: Reported>(event: &Event) -> Option<&Bytes> {
+    event.feed_line(|| {
+        let line = of_entry::<K>(&event.entry);
+        let (before, after) = match event.kind {
+            EventKind::Deleted => (line, None),
+            _ => (event.previous.as_deref().and_then(of_entry::<K>), line),
+        };
+        if before == after {
+            return None;
+        }
+        after.or_else(|| encode(&K::absent(&event.entry)))
+    })
+}
+
+/// The line of every object of a kind.
+#[derive(Clone, Default)]
+struct Lines<K>(OrdMap<Key, Bytes>, PhantomData<fn() -> K>);
+
+impl<K: Reported> View for Lines<K> {
+    type Kind = K;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        if let Some(line) = of_entry::<K>(entry) {
+            self.0.insert(entry.key.clone(), line);
+        }
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.0.remove(&entry.key);
+    }
+}
+
+/// A stream's position in the lines that it begins with.
+pub(super) struct Initial {
+    kinds: VecDeque<OrdMap<Key, Bytes>>,
+    from: Bound<Key>,
+}
+
+impl Initial {
+    pub(super) fn of(snapshot: &Snapshot) -> Self {
+        let kinds = [
+            snapshot.view::<Lines<NetworkPolicy>>().0.clone(),
+            snapshot.view::<Lines<Namespace>>().0.clone(),
+            snapshot.view::<Lines<Pod>>().0.clone(),
+        ];
+        Self {
+            kinds: kinds.into(),
+            from: Bound::Unbounded,
+        }
+    }
+
+    /// Appends lines until `out` has `batch` bytes. Returns whether there may be more.
+    pub(super) fn write(&mut self, out: &mut Vec<u8>, batch: usize) -> bool {
+        while let Some(lines) = self.kinds.front() {
+            for (key, line) in lines.range((self.from.clone(), Bound::Unbounded)) {
+                out.extend_from_slice(line);
+                if out.len() >= batch {
+                    self.from = Bound::Excluded(key.clone());
+                    return true;
+                }
+            }
+            self.kinds.pop_front();
+            self.from = Bound::Unbounded;
+        }
+        false
+    }
+}

@@ -1,0 +1,118 @@
+//! Encodes the events and bookmarks of one watch: as objects, Table rows or metadata, in JSON or protobuf.
+
+use crate::encoding::frame;
+use crate::encoding::shape::{self, Include};
+use crate::endpoints::verbs::list;
+use crate::request::ask::Ask;
+use crate::request::negotiate::{Accepted, Encoding, Shape};
+use bytes::Bytes;
+use caravel_api::{ApiError, Revision, RowRef};
+use caravel_store::{Entry, Event, EventKind};
+use serde_json::{Value, json};
+
+/// How events of this watch look.
+pub(super) struct Form {
+    pub row: RowRef,
+    pub encoding: Encoding,
+    shape: Shape,
+    include: Include,
+    columns_sent: bool,
+}
+
+impl Form {
+    pub(super) fn new(row: &RowRef, ask: &Ask) -> Result<Self, ApiError> {
+        Ok(Self {
+            row: row.clone(),
+            encoding: ask.accepted.encoding,
+            shape: ask.accepted.shape,
+            include: Include::parse(ask.query.get("includeObject"))?,
+            columns_sent: false,
+        })
+    }
+
+    /// The cost of an object's frame, as [`crate::request::offload`] counts.
+    pub(super) fn cost(&self, entry: &Entry) -> usize {
+        let accepted = Accepted {
+            encoding: self.encoding,
+            shape: self.shape,
+            ..Accepted::default()
+        };
+        list::encoding_cost(&self.row, accepted, entry)
+    }
+
+    /// As [`cost`](Self::cost), unless another watcher has encoded the frame already.
+    pub(super) fn shared_cost(&self, event: &Event) -> usize {
+        let is_encoded = self.encoding == Encoding::Protobuf && event.has_protobuf_frame();
+        if is_encoded && self.is_shared(event) {
+            0
+        } else {
+            self.cost(&event.entry)
+        }
+    }
+
+    fn is_shared(&self, event: &Event) -> bool {
+        self.shape == Shape::Object
+            && shape::is_served_as_stored(&self.row, &event.entry.json, event.entry.revision)
+    }
+
+    pub(super) fn frame(
+        &mut self,
+        kind: EventKind,
+        json: &Bytes,
+        written: Revision,
+    ) -> Result<Bytes, ApiError> {
+        let json = shape::versioned(&self.row, json.clone(), written)?;
+        let shown = match self.shape {
+            Shape::Table => {
+                let revision = shape::revision_of(&json);
+                let columns = !std::mem::replace(&mut self.columns_sent, true);
+                shape::table(
+                    &self.row,
+                    &[json],
+                    json!({ "resourceVersion": revision }),
+                    self.include,
+                    columns,
+                )?
+            }
+            Shape::Metadata | Shape::MetadataList => shape::metadata(&json)?,
+            Shape::Object | Shape::Discovery | Shape::DiscoveryBeta => json,
+        };
+        frame::of(self.encoding, kind.as_str(), &shown)
+    }
+
+    /// The frame of an event that is shown as it happened; shared by all watchers where the form allows.
+    pub(super) fn shared(&mut self, event: &Event) -> Result<Bytes, ApiError> {
+        if self.is_shared(event) {
+            return frame::shared(self.encoding, event);
+        }
+        self.frame(event.kind, &event.entry.json, event.entry.revision)
+    }
+
+    pub(super) fn bookmark(&mut self, revision: Revision, end: bool) -> Result<Bytes, ApiError> {
+        let mut metadata =
+            json!({ "resourceVersion": revision.to_string(), "creationTimestamp": null });
+        if end && let Some(members) = metadata.as_object_mut() {
+            members.insert(
+                "annotations".to_owned(),
+                json!({ "k8s.io/initial-events-end": "true" }),
+            );
+        }
+        let object = match self.shape {
+            Shape::Table => json!({
+                "kind": "Table",
+                "apiVersion": "meta.k8s.io/v1",
+                "metadata": { "resourceVersion": revision.to_string() },
+                "columnDefinitions": Value::Null,
+                "rows": [{ "cells": [], "object": {
+                    "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata } }],
+            }),
+            Shape::Metadata | Shape::MetadataList => {
+                json!({ "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata })
+            }
+            _ => {
+                json!({ "kind": self.row.kind, "apiVersion": self.row.api_version(), "metadata": metadata })
+            }
+        };
+        frame::of(self.encoding, "BOOKMARK", object.to_string().as_bytes())
+    }
+}

@@ -1,0 +1,186 @@
+//! Moves work whose size a client chooses off the async workers: large bodies, objects and lists.
+//!
+//! A request runs in a [`scope`] and calls [`reserve`] once it knows a size. Small requests go on in place and pay nothing. A large
+//! one is polled as blocking work from then on, while another thread takes over the worker. Permits bound how many such requests
+//! decode and encode at once, and so their threads and memory.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::sync::LazyLock;
+
+use serde_json::Value;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// Costs are in bytes of JSON to decode. Work of this size takes about a millisecond.
+pub(crate) const MEDIUM: usize = 32 << 10;
+/// Work of this size has permits of its own, so that it does not delay medium work.
+pub(crate) const LARGE: usize = 1 << 20;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Size {
+    #[default]
+    Small,
+    Medium,
+    Large,
+}
+
+impl Size {
+    fn of(cost: usize) -> Self {
+        match cost {
+            0..MEDIUM => Size::Small,
+            MEDIUM..LARGE => Size::Medium,
+            _ => Size::Large,
+        }
+    }
+
+    async fn permit(self) -> Option<SemaphorePermit<'static>> {
+        static PERMITS: LazyLock<[Semaphore; 2]> = LazyLock::new(|| {
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
+            [(); 2].map(|()| Semaphore::new(cores.max(2)))
+        });
+        PERMITS[usize::from(self == Size::Large)]
+            .acquire()
+            .await
+            .ok()
+    }
+}
+
+#[derive(Default)]
+struct State {
+    is_offloaded: Cell<bool>,
+    permit: RefCell<Option<(Size, SemaphorePermit<'static>)>>,
+}
+
+tokio::task_local! {
+    static STATE: State;
+}
+
+fn blocking<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
+/// Runs one request, in which [`reserve`] takes effect.
+pub(crate) fn scope<F: Future>(request: F) -> impl Future<Output = F::Output> + use<F> {
+    let mut request = Box::pin(request);
+    let polls = poll_fn(move |context| {
+        if !STATE.with(|state| state.is_offloaded.get()) {
+            return request.as_mut().poll(context);
+        }
+        let polled = blocking(|| request.as_mut().poll(context));
+        // A request that waits for a webhook or for Raft keeps no permit.
+        STATE.with(|state| state.permit.take());
+        polled
+    });
+    STATE.scope(State::default(), polls)
+}
+
+/// Announces work of `cost`. It may wait for a permit, so the caller must hold no lock.
+pub(crate) async fn reserve(cost: usize) {
+    let size = Size::of(cost);
+    if size == Size::Small {
+        return;
+    }
+    let Ok(was_offloaded) = STATE.try_with(|state| state.is_offloaded.replace(true)) else {
+        return;
+    };
+    if !was_offloaded {
+        tokio::task::yield_now().await;
+    }
+    let held = STATE.with(|state| state.permit.take());
+    let permit = match held.filter(|(held, _)| *held >= size) {
+        Some(held) => Some(held),
+        None => size.permit().await.map(|permit| (size, permit)),
+    };
+    STATE.with(|state| state.permit.replace(permit));
+}
+
+/// Runs one piece of work of a response stream, which outlives its request's scope.
+pub(crate) async fn run<T>(cost: usize, work: impl FnOnce() -> T) -> T {
+    let size = Size::of(cost);
+    if size == Size::Small {
+        return work();
+    }
+    let _permit = size.permit().await;
+    blocking(work)
+}
+
+/// As [`run`], where the caller cannot wait and bounds its own concurrency.
+pub(crate) fn run_now<T>(cost: usize, work: impl FnOnce() -> T) -> T {
+    if Size::of(cost) == Size::Small {
+        work()
+    } else {
+        blocking(work)
+    }
+}
+
+/// Adds up the cost of work whose size shows only while it runs.
+#[derive(Default)]
+pub(crate) struct Meter(usize);
+
+impl Meter {
+    /// Calls [`reserve`] when the sum has grown to another size.
+    pub(crate) async fn add(&mut self, cost: usize) {
+        let before = Size::of(self.0);
+        self.0 = self.0.saturating_add(cost);
+        if Size::of(self.0) > before {
+            reserve(self.0).await;
+        }
+    }
+}
+
+/// About the length of a value's JSON.
+pub(crate) fn cost_of(value: &Value) -> usize {
+    let content = match value {
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.iter().map(cost_of).sum(),
+        Value::Object(members) => {
+            let each = members
+                .iter()
+                .map(|(name, member)| name.len() + cost_of(member));
+            each.sum()
+        }
+        _ => 0,
+    };
+    content + 4
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn the_only_worker_serves_others_during_a_large_request() {
+        let large = tokio::spawn(scope(async {
+            let mut meter = Meter::default();
+            for _ in 0..2 * MEDIUM {
+                meter.add(1).await;
+            }
+            tokio::task::yield_now().await;
+            let (sender, receiver) = std::sync::mpsc::channel();
+            tokio::spawn(async move { sender.send(()) });
+            receiver.recv_timeout(Duration::from_secs(60))
+        }));
+        assert_eq!(large.await.unwrap(), Ok(()));
+    }
+
+    #[tokio::test]
+    async fn a_small_request_does_not_wait_and_a_waiting_one_keeps_no_permit() {
+        use futures::FutureExt;
+        assert_eq!(scope(reserve(MEDIUM - 1)).now_or_never(), Some(()));
+        let barrier = tokio::sync::Barrier::new(1000);
+        let request = |_| {
+            scope(async {
+                reserve(MEDIUM).await;
+                reserve(LARGE).await;
+                barrier.wait().await;
+            })
+        };
+        futures::future::join_all((0..1000).map(request)).await;
+    }
+}
