@@ -38,6 +38,7 @@ pub mod selectors;
 pub mod settings;
 mod sightings;
 pub mod storage;
+pub mod summary;
 pub mod tasks;
 #[cfg(test)]
 mod tenant_tests;

@@ -4,5 +4,24 @@ pub mod cidr;
 mod disruption;
 pub mod health;
 pub mod pod_gc;
+mod pod_status;
 pub mod taint_eviction;
 pub mod terminated_pods;
+
+use std::sync::Arc;
+
+use caravel_api::Kind;
+use caravel_store::Entry;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::cluster::Cluster;
+
+pub(crate) fn pods_on<'a>(
+    cluster: &'a Cluster,
+    node: &str,
+) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
+    let pods = Pod::row().prefix(None);
+    cluster
+        .on_node(node)
+        .filter(move |entry| pods.contains(&entry.key))
+}

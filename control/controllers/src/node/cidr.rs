@@ -3,36 +3,47 @@
 //! Follows `pkg/controller/nodeipam`. One key for all nodes: decisions come one after another, each on a snapshot that
 //! has the one before, under the leader's epoch.
 
-use std::collections::BTreeSet;
+mod allocated;
 
 use caravel_api::ObjectName;
-use caravel_store::Undecodable;
+use caravel_net::node::pod_ranges;
+use caravel_store::{Index, Undecodable};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 
 use crate::action::{Action, Plan, reference};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 use crate::events::EventRecord;
+use crate::summary::versions;
+use allocated::Allocated;
 
 pub const CONTROLLER: Controller = Controller {
     name: "node-cidr",
     identity: IDENTITY,
     workers: 1,
-    wakes: &[on::<Node>(all)],
+    wakes: &[on::<Node>(if_ranges_differ)],
     reconcile,
 };
 
 const IDENTITY: &str = "node-controller";
 
-fn all(changed: &Changed<'_>) -> Vec<ObjectName> {
-    // A node that only reports needs no look: nodes do not lose their part.
-    let first = changed.deleted || changed.previous.is_none();
-    if first {
-        vec![ObjectName::cluster("nodes")]
-    } else {
-        Vec::new()
-    }
+static WAITING: Index<Node> = Index::new(|node| Vec::from_iter(is_waiting(node).then(String::new)));
+
+fn is_waiting(node: &Node) -> bool {
+    let own = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_deref());
+    own.is_none_or(str::is_empty) && node.metadata.deletion_timestamp.is_none()
+}
+
+/// A node needs a range, or one has become free.
+fn if_ranges_differ(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let nodes = versions::<Node>(changed);
+    let [waited, waits] = nodes
+        .each_ref()
+        .map(|node| node.as_deref().is_some_and(is_waiting));
+    let [had, has] = nodes.map(|node| pod_ranges(&*node?));
+    let matters = (waits && !waited) || (had.is_some() && had != has);
+    Vec::from_iter(matters.then(|| ObjectName::cluster("nodes")))
 }
 
 fn reconcile(
@@ -40,33 +51,14 @@ fn reconcile(
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let nodes = cluster.all::<Node>(None).collect::<Result<Vec<_>, _>>()?;
-    let own = |node: &Node| {
-        node.spec
-            .as_ref()
-            .and_then(|spec| spec.pod_cidr.clone())
-            .filter(|cidr| !cidr.is_empty())
-    };
-    let assigned = nodes
-        .iter()
-        .filter_map(|it| caravel_net::node::pod_ranges(it));
-    let used: BTreeSet<IpNet> = assigned.flat_map(caravel_net::Cidrs::iter).collect();
     let settings = context.settings;
-    let mut free: Vec<Free<'_>> = (settings.cluster_cidr.iter())
-        .map(|range| Free {
-            next: match range {
-                IpNet::V4(_) => IpNet::new(range.network(), settings.node_mask).ok(),
-                IpNet::V6(_) => IpNet::new(range.network(), 64).ok(),
-            },
-            range,
-            used: &used,
-        })
-        .collect();
+    let allocated = cluster.view::<Allocated>();
+    let mut free = Vec::from_iter(settings.cluster_cidr.iter().map(|range| match range {
+        IpNet::V4(_) => allocated.free(range, settings.node_mask),
+        IpNet::V6(_) => allocated.free(range, 64),
+    }));
     let mut plan = Plan::nothing();
-    for node in nodes
-        .iter()
-        .filter(|node| own(node).is_none() && node.metadata.deletion_timestamp.is_none())
-    {
+    for node in decoded::<Node, _>(cluster.lookup(&WAITING, None, "")) {
         let parts = free.iter_mut().map(|it| Some(it.next()?.to_string()));
         let Some(parts) = parts.collect::<Option<Vec<String>>>() else {
             let message = format!(
@@ -74,7 +66,7 @@ fn reconcile(
                 node.metadata.name.as_deref().unwrap_or_default()
             );
             plan.push(Action::Emit(EventRecord::normal(
-                reference(&**node),
+                reference(&*node),
                 IDENTITY,
                 "CIDRNotAvailable",
                 message,
@@ -82,7 +74,7 @@ fn reconcile(
             continue;
         };
 
-        let mut node = (**node).clone();
+        let mut node = (*node).clone();
         let spec = node.spec.get_or_insert_default();
         spec.pod_cidr = parts.first().cloned();
         spec.pod_cidrs = Some(parts);
@@ -97,34 +89,6 @@ fn reconcile(
         )));
     }
     Ok(plan)
-}
-
-/// The parts of a range that overlap no node's. A node's larger range is passed in one step: it may hold billions of parts.
-struct Free<'a> {
-    range: IpNet,
-    next: Option<IpNet>,
-    used: &'a BTreeSet<IpNet>,
-}
-
-impl Iterator for Free<'_> {
-    type Item = IpNet;
-
-    fn next(&mut self) -> Option<IpNet> {
-        loop {
-            let part = self.next.filter(|part| self.range.contains(part))?;
-            let overlaps = |used: &&IpNet| used.contains(&part) || part.contains(*used);
-            let taken = (self.used.get(&part)).or_else(|| self.used.iter().find(overlaps));
-            let last = taken.map_or(part.broadcast(), |it| it.broadcast().max(part.broadcast()));
-            let after =
-                caravel_net::Family::of(last).address(caravel_net::number(last).wrapping_add(1));
-            self.next = IpNet::new(after, part.prefix_len())
-                .ok()
-                .filter(|_| after > last);
-            if taken.is_none() {
-                return Some(part);
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,17 +1,19 @@
-//! How many nodes may be taken for dead at once. Where none of the cluster is heard of, the fault is rather here, and their pods stay.
+//! Limits the rate at which NotReady nodes get a NoExecute taint, by zone. If no node is Ready, the fault is more likely in the
+//! control plane, and all pods stay.
 //!
-//! Follows the zones of `pkg/controller/nodelifecycle` and its flags' defaults: of a zone one node in 10 s is given up; of one that is
-//! mostly silent one in 100 s if it is large, none if it is small; none at all while every zone is silent.
+//! Follows the zones of `pkg/controller/nodelifecycle` with its default flags: one node of a zone in 10 s; in a mostly unhealthy
+//! zone one in 100 s if it is large, and none if it is small.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use caravel_api::time;
-use caravel_store::Undecodable;
+use caravel_net::node::is_ready;
+use caravel_store::{Entry, View};
+use imbl::{OrdMap, OrdSet};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 
-use crate::cluster::Cluster;
-use crate::node::health::{condition, executes};
+use crate::node::health::executes;
 
 /// `--node-eviction-rate` 0.1 and `--secondary-node-eviction-rate` 0.01, as seconds between two nodes.
 const PACE: i64 = 10;
@@ -34,17 +36,17 @@ pub enum Pods {
     Stay,
 }
 
-#[derive(Default)]
-struct Zone<'a> {
+#[derive(Clone, Default, PartialEq)]
+struct Zone {
     ready: usize,
     unready: usize,
-    /// When the last one was given up.
-    last: Option<Timestamp>,
-    /// The one to go next.
-    next: Option<&'a str>,
+    /// The unready nodes that have the taint, with the time when it was added.
+    tainted: OrdSet<(Timestamp, String)>,
+    /// The other unready nodes. The first is the next to be tainted.
+    waiting: OrdSet<String>,
 }
 
-impl Zone<'_> {
+impl Zone {
     /// Seconds between two nodes; `None` is never.
     fn pace(&self) -> Option<i64> {
         let all = self.ready + self.unready;
@@ -57,53 +59,92 @@ impl Zone<'_> {
     }
 }
 
-fn zone(node: &Node) -> (&str, &str) {
+/// The region and the zone.
+fn zone(node: &Node) -> (String, String) {
     let label = |name: &str| {
         let labels = node.metadata.labels.as_ref();
         labels
             .and_then(|labels| labels.get(name))
-            .map_or("", String::as_str)
+            .cloned()
+            .unwrap_or_default()
     };
     (label(REGION), label(ZONE))
 }
 
-/// What becomes of the pods of `node`, which is not ready and was not given up yet.
-pub fn pods(cluster: &Cluster, node: &Node, now: Timestamp) -> Result<Pods, Undecodable> {
-    let nodes = cluster.all::<Node>(None).collect::<Result<Vec<_>, _>>()?;
-    Ok(decide(nodes.iter().map(|node| &**node), node, now))
+/// The health of every zone.
+#[derive(Clone, Default)]
+pub struct Zones {
+    zones: OrdMap<(String, String), Zone>,
+    ready: usize,
 }
 
-fn decide<'a>(nodes: impl Iterator<Item = &'a Node>, node: &Node, now: Timestamp) -> Pods {
-    let mut zones: BTreeMap<(&str, &str), Zone<'_>> = BTreeMap::new();
-    for other in nodes {
-        let labels = other.metadata.labels.as_ref();
+impl Zones {
+    fn count(&mut self, node: &Node, is_added: bool) {
+        let name = node.metadata.name.clone().unwrap_or_default();
+        let labels = node.metadata.labels.as_ref();
         let counts = labels.is_none_or(|labels| !labels.contains_key(EXCLUDED));
-        let zone = zones.entry(zone(other)).or_default();
-        if condition(other, "Ready").is_some_and(|ready| ready.status == "True") {
-            zone.ready += usize::from(counts);
-            continue;
+        let step = if is_added {
+            isize::from(counts)
+        } else {
+            -isize::from(counts)
+        };
+        let key = zone(node);
+        let mut zone = self.zones.remove(&key).unwrap_or_default();
+        if is_ready(node) {
+            zone.ready = zone.ready.saturating_add_signed(step);
+            self.ready = self.ready.saturating_add_signed(step);
+        } else {
+            zone.unready = zone.unready.saturating_add_signed(step);
+            match executes(node) {
+                Some(since) if is_added => drop(zone.tainted.insert((since, name))),
+                Some(since) => drop(zone.tainted.remove(&(since, name))),
+                None if is_added => drop(zone.waiting.insert(name)),
+                None => drop(zone.waiting.remove(&name)),
+            }
         }
-        zone.unready += usize::from(counts);
-        match executes(other) {
-            // A clock that was ahead holds nobody up.
-            Some(since) => zone.last = zone.last.max(Some(since).filter(|since| *since <= now)),
-            None => zone.next = zone.next.or(other.metadata.name.as_deref()),
+        if zone != Zone::default() {
+            self.zones.insert(key, zone);
         }
     }
-    if zones.values().all(|zone| zone.ready == 0) {
-        return Pods::Stay;
+
+    /// What becomes of the pods of `node`, which is not ready.
+    pub fn pods(&self, node: &Node, now: Timestamp) -> Pods {
+        let Some(zone) = self.zones.get(&zone(node)).filter(|_| self.ready > 0) else {
+            return Pods::Stay;
+        };
+        let Some(pace) = zone.pace() else {
+            return Pods::Wait(PACE);
+        };
+        // A time from a clock that was ahead delays nobody.
+        let last = zone
+            .tainted
+            .range(..(time::after(now, 1), String::new()))
+            .next_back();
+        let turn = last.map_or(now, |(last, _)| time::after(*last, pace));
+        let next = zone.waiting.get_min();
+        if turn > now {
+            Pods::Wait((turn.as_second() - now.as_second()).max(1))
+        } else if next.is_some() && next != node.metadata.name.as_ref() {
+            Pods::Wait(1)
+        } else {
+            Pods::Leave
+        }
     }
-    let zone = &zones[&zone(node)];
-    let Some(pace) = zone.pace() else {
-        return Pods::Wait(PACE);
-    };
-    let turn = zone.last.map_or(now, |last| time::after(last, pace));
-    if turn > now {
-        Pods::Wait((turn.as_second() - now.as_second()).max(1))
-    } else if zone.next.is_some() && zone.next != node.metadata.name.as_deref() {
-        Pods::Wait(1)
-    } else {
-        Pods::Leave
+}
+
+impl View for Zones {
+    type Kind = Node;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        if let Ok(node) = entry.decode::<Node>() {
+            self.count(&node, true);
+        }
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        if let Ok(node) = entry.decode::<Node>() {
+            self.count(&node, false);
+        }
     }
 }
 
@@ -130,6 +171,16 @@ mod tests {
             serde_json::from_value(node).unwrap()
         };
         text.split(' ').map(node).collect()
+    }
+
+    /// Nodes that were counted and removed again leave no trace.
+    fn decide<'a>(all: impl Iterator<Item = &'a Node>, node: &Node, now: Timestamp) -> Pods {
+        let mut zones = Zones::default();
+        let gone = nodes("a0+ a8- a9!1 c1+");
+        gone.iter().for_each(|node| zones.count(node, true));
+        all.for_each(|node| zones.count(node, true));
+        gone.iter().for_each(|node| zones.count(node, false));
+        zones.pods(node, now)
     }
 
     #[test]

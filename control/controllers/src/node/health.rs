@@ -13,11 +13,11 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 
 use crate::action::{Action, Plan, reference};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
-use crate::node::disruption::{self, Pods};
-use crate::workload::pods;
+use crate::node::disruption::{Pods, Zones};
+use crate::node::pod_status::PodStatus;
 
 pub const CONTROLLER: Controller = Controller {
     name: "node-health",
@@ -81,7 +81,7 @@ fn reconcile(
         // A second after it would be dead.
         plan.again(time::after(dead_at, 1));
     }
-    let executes = plan.actions.is_empty() && given_up(cluster, &node, context, &mut plan)?;
+    let executes = plan.actions.is_empty() && given_up(cluster, &node, context, &mut plan);
     if plan.actions.is_empty()
         && let Some(tainted) = tainted(&node, executes, context.now)
     {
@@ -103,7 +103,7 @@ fn reconcile(
     // A node that is heard of again tells of its pods itself, also before it has told of its conditions.
     let ready = condition(&node, "Ready").map(|ready| ready.status.as_str());
     if ready == Some("False") || ready == Some("Unknown") && dead_at < context.now {
-        unready_pods(cluster, &key.name, context.now, &mut plan)?;
+        unready_pods(cluster, &key.name, context.now, &mut plan);
     }
     Ok(plan)
 }
@@ -115,18 +115,18 @@ fn given_up(
     node: &Node,
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
-) -> Result<bool, Undecodable> {
+) -> bool {
     if condition(node, "Ready").is_none_or(|ready| ready.status == "True") {
-        return Ok(false);
+        return false;
     }
     let period = context.settings.node_period_seconds;
-    let (leave, again) = match disruption::pods(cluster, node, context.now)? {
+    let (leave, again) = match cluster.view::<Zones>().pods(node, context.now) {
         Pods::Leave => (true, period),
         Pods::Wait(seconds) => (executes(node).is_some(), seconds.min(period)),
         Pods::Stay => (false, period),
     };
     plan.again(time::after(context.now, again));
-    Ok(leave)
+    leave
 }
 
 /// Since when a node's pods have been driven away because it is not ready.
@@ -284,21 +284,9 @@ fn tainted(node: &Node, executes: bool, now: Timestamp) -> Option<Node> {
 }
 
 /// The pods of a node that is silent or NotReady leave their Services.
-fn unready_pods(
-    cluster: &Cluster,
-    node: &str,
-    now: Timestamp,
-    plan: &mut Plan,
-) -> Result<(), Undecodable> {
-    let prefix = Pod::row().prefix(None).start;
-    for entry in cluster
-        .on_node(node)
-        .filter(|entry| entry.key.kind_prefix() == prefix.as_str())
-    {
-        let pod = entry.decode::<Pod>()?;
-        if !pods::is_ready(&pod) {
-            continue;
-        }
+fn unready_pods(cluster: &Cluster, node: &str, now: Timestamp, plan: &mut Plan) {
+    let ready = super::pods_on(cluster, node).filter(|pod| PodStatus::of(pod).is_ready());
+    for pod in decoded::<Pod, _>(ready) {
         let mut pod = (*pod).clone();
         for condition in pod
             .status
@@ -317,7 +305,6 @@ fn unready_pods(
         )));
         plan.push(Action::update_status(&pod));
     }
-    Ok(())
 }
 
 #[cfg(test)]

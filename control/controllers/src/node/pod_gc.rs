@@ -9,7 +9,6 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use crate::action::{Action, Deletion, Plan, name_of};
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::node::health::condition;
 use crate::workload::pods;
 use caravel_pod::status::disrupted;
 
@@ -47,13 +46,8 @@ fn of_gone(changed: &Changed<'_>) -> Vec<ObjectName> {
     {
         return Vec::new();
     }
-    let prefix = Pod::row().prefix(None).start;
-    let pods = changed
-        .cluster
-        .on_node(&changed.meta().name)
-        .filter(|entry| entry.key.kind_prefix() == prefix.as_str());
-    pods.map(|entry| ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()))
-        .collect()
+    let pods = super::pods_on(changed.cluster, &changed.meta().name);
+    pods.map(|pod| pod.key.object()).collect()
 }
 
 fn reconcile(
@@ -121,7 +115,7 @@ fn is_out_of_service(node: &Node) -> bool {
         .iter()
         .flat_map(|spec| spec.taints.iter().flatten());
     taints.any(|taint| taint.key == "node.kubernetes.io/out-of-service")
-        && condition(node, "Ready").is_none_or(|ready| ready.status != "True")
+        && !caravel_net::node::is_ready(node)
 }
 
 /// Nobody is there to end it gently.

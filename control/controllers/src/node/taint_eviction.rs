@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use caravel_api::{Kind, ObjectName, time};
+use caravel_api::{ObjectName, time};
 use caravel_pod::placement::tolerates;
 use caravel_pod::status::disrupted;
 use caravel_store::Undecodable;
@@ -18,6 +18,7 @@ use crate::action::{Action, Note, Plan, reference};
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
+use crate::summary::differs;
 use crate::workload::pods;
 
 mod timers;
@@ -41,24 +42,20 @@ fn bound(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
-/// The pods of a node that has or had such taints.
+fn evicting_taints(node: &Node) -> impl Iterator<Item = &Taint> {
+    let taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
+    taints.filter(|taint| taint.effect == "NoExecute")
+}
+
+/// The pods of a node whose NoExecute taints have changed.
 fn of_tainted(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let executes = |json: &[u8]| {
-        json.windows(b"NoExecute".len())
-            .any(|window| window == b"NoExecute")
-    };
-    if !executes(&changed.entry.json)
-        && !changed.previous.is_some_and(|entry| executes(&entry.json))
-    {
+    if !differs(changed, |node: &Node| {
+        Vec::from_iter(evicting_taints(node).cloned())
+    }) {
         return Vec::new();
     }
-    let prefix = Pod::row().prefix(None).start;
-    let pods = changed
-        .cluster
-        .on_node(&changed.meta().name)
-        .filter(|entry| entry.key.kind_prefix() == prefix.as_str());
-    pods.map(|entry| ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()))
-        .collect()
+    let pods = super::pods_on(changed.cluster, &changed.meta().name);
+    pods.map(|pod| pod.key.object()).collect()
 }
 
 fn reconcile(
@@ -83,12 +80,7 @@ fn reconcile(
         .iter()
         .flat_map(|spec| spec.tolerations.iter().flatten())
         .collect();
-    let taints = node
-        .spec
-        .iter()
-        .flat_map(|spec| spec.taints.iter().flatten())
-        .filter(|taint| taint.effect == "NoExecute");
-    let tolerated: BTreeMap<&str, Duration> = taints
+    let tolerated: BTreeMap<&str, Duration> = evicting_taints(&node)
         .filter_map(|taint| Some((taint.key.as_str(), patience(taint, &tolerations)?)))
         .collect();
     if tolerated.is_empty() {

@@ -4,14 +4,16 @@
 //! that has the most terminated pods, so that one tenant's pods never push out another's.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, time};
-use caravel_store::{Entry, Undecodable};
+use caravel_api::{Key, Kind, ObjectName, time};
+use caravel_store::{Entry, Undecodable, View};
+use imbl::{OrdMap, OrdSet};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
-use serde::Deserialize;
 
+use super::pod_status::PodStatus;
 use crate::action::{Action, Deletion, Plan};
 use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, on};
@@ -28,16 +30,69 @@ pub const CONTROLLER: Controller = Controller {
 const BATCH: usize = 500;
 const PERIOD_SECONDS: i64 = 20;
 
-/// The part of a pod that is decoded.
-#[derive(Deserialize)]
-struct Outline {
-    status: Status,
+/// Sorts in the order of deletion.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    evicted: Reverse<bool>,
+    created: Option<Timestamp>,
+    key: Key,
 }
 
-#[derive(Deserialize)]
-struct Status {
-    phase: String,
-    reason: Option<String>,
+impl Candidate {
+    fn of(pod: &Entry) -> Option<Self> {
+        let status = PodStatus::of(pod);
+        (status.is_terminal() && !pod.meta.is_terminating()).then(|| Candidate {
+            evicted: Reverse(status.is_evicted()),
+            created: pod.meta.created,
+            key: pod.key.clone(),
+        })
+    }
+}
+
+/// The terminated pods by namespace.
+#[derive(Clone, Default)]
+struct Terminated(OrdMap<String, OrdSet<Candidate>>);
+
+impl View for Terminated {
+    type Kind = Pod;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        if let Some(pod) = Candidate::of(entry) {
+            self.0
+                .entry(entry.meta.namespace.clone())
+                .or_default()
+                .insert(pod);
+        }
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        let namespace = &entry.meta.namespace;
+        if let Some(pods) = self.0.get_mut(namespace)
+            && let Some(pod) = Candidate::of(entry)
+        {
+            pods.remove(&pod);
+            if pods.is_empty() {
+                self.0.remove(namespace);
+            }
+        }
+    }
+}
+
+impl Terminated {
+    /// At most one batch of the pods above the threshold, in the order of their deletion.
+    fn excess(&self, threshold: usize) -> Vec<&Key> {
+        let total: usize = self.0.values().map(OrdSet::len).sum();
+        let mut queues: Vec<_> = self.0.values().map(OrdSet::iter).collect();
+        let mut longest: BinaryHeap<_> = self.0.values().map(OrdSet::len).zip(0..).collect();
+        let next = || {
+            let (length, index): (usize, usize) = longest.pop()?;
+            longest.push((length.checked_sub(1)?, index));
+            queues[index].next().map(|pod| &pod.key)
+        };
+        std::iter::from_fn(next)
+            .take(total.saturating_sub(threshold).min(BATCH))
+            .collect()
+    }
 }
 
 fn reconcile(
@@ -46,10 +101,11 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let threshold = context.settings.terminated_pod_threshold;
-    let range = Pod::row().prefix(None);
     let mut plan = Plan::nothing();
-    if threshold > 0 && cluster.list(&range).nth(threshold).is_some() {
-        for entry in excess(cluster.list(&range), threshold) {
+    if threshold > 0 && cluster.count_of(Pod::row(), None) > threshold {
+        let terminated = cluster.view::<Terminated>();
+        let excess = terminated.excess(threshold).into_iter();
+        for entry in excess.filter_map(|key| cluster.entry(key)) {
             plan.push(Action::Delete {
                 row: Pod::row().into(),
                 name: entry.key.object(),
@@ -68,43 +124,6 @@ fn reconcile(
         if more { 1 } else { PERIOD_SECONDS },
     ));
     Ok(plan)
-}
-
-/// At most one batch of the pods above the threshold, in the order of their deletion.
-fn excess<'a>(pods: impl Iterator<Item = &'a Arc<Entry>>, threshold: usize) -> Vec<&'a Entry> {
-    let mut by_namespace: BTreeMap<&str, Vec<(bool, &Entry)>> = BTreeMap::new();
-    for entry in pods.filter(|entry| !entry.meta.is_terminating()) {
-        if let Some(evicted) = terminated(entry) {
-            let pods = by_namespace.entry(&entry.meta.namespace).or_default();
-            pods.push((evicted, entry));
-        }
-    }
-    let mut queues: Vec<_> = by_namespace.into_values().collect();
-    let total: usize = queues.iter().map(Vec::len).sum();
-    for queue in &mut queues {
-        // The next to be deleted is the last.
-        queue.sort_by_key(|(evicted, entry)| (*evicted, Reverse(entry.meta.created)));
-    }
-    let mut longest: BinaryHeap<_> = queues.iter().map(Vec::len).zip(0..).collect();
-    let next = || {
-        let (length, index): (usize, usize) = longest.pop()?;
-        longest.push((length.checked_sub(1)?, index));
-        queues[index].pop().map(|(_, entry)| entry)
-    };
-    std::iter::from_fn(next)
-        .take(total.saturating_sub(threshold).min(BATCH))
-        .collect()
-}
-
-/// For a terminated pod, whether it was evicted.
-fn terminated(entry: &Entry) -> Option<bool> {
-    let mentions = |text: &str| memchr::memmem::find(&entry.json, text.as_bytes()).is_some();
-    if !mentions("\"Succeeded\"") && !mentions("\"Failed\"") {
-        return None;
-    }
-    let Outline { status } = serde_json::from_slice(&entry.json).ok()?;
-    matches!(status.phase.as_str(), "Succeeded" | "Failed")
-        .then(|| status.reason.as_deref() == Some("Evicted"))
 }
 
 #[cfg(test)]

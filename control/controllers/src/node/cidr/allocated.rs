@@ -1,0 +1,126 @@
+//! The pod CIDRs that nodes have, kept so that finding a free one costs nothing for each node.
+
+use std::sync::Arc;
+
+use caravel_net::{Cidrs, Family, number};
+use caravel_store::{Entry, View};
+use imbl::OrdMap;
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Node;
+
+/// For each address where it changes, by how much the number of ranges that cover an address does. Where one range begins right
+/// after another, the two steps cancel out, so there are two entries for each gap and none for each node.
+#[derive(Clone, Default)]
+pub(super) struct Allocated(OrdMap<(Family, u128), i64>);
+
+impl Allocated {
+    fn count_node(&mut self, entry: &Arc<Entry>, step: i64) {
+        let node = entry.decode::<Node>().ok();
+        let ranges = node.and_then(|node| caravel_net::node::pod_ranges(&node));
+        for range in ranges.into_iter().flat_map(Cidrs::iter) {
+            self.count(range, step);
+        }
+    }
+
+    fn count(&mut self, range: IpNet, step: i64) {
+        let family = Family::of(range.addr());
+        let start = (number(range.network()), step);
+        let end = number(range.broadcast()).checked_add(1);
+        for (address, step) in [start].into_iter().chain(end.map(|end| (end, -step))) {
+            let sum = self.0.remove(&(family, address)).unwrap_or(0) + step;
+            self.0
+                .extend((sum != 0).then_some(((family, address), sum)));
+        }
+    }
+
+    /// The first and the last address of each stretch that no node has.
+    fn gaps(&self, family: Family) -> Vec<(u128, u128)> {
+        let mut gaps = Vec::new();
+        let mut covering = 0;
+        let mut from = 0;
+        for (&(_, address), step) in self.0.range((family, 0)..=(family, u128::MAX)) {
+            if covering == 0 && address > from {
+                gaps.push((from, address - 1));
+            }
+            covering += step;
+            from = address;
+        }
+        gaps.extend((covering == 0).then_some((from, u128::MAX)));
+        gaps
+    }
+
+    /// The subnets of `range` with this prefix length that overlap no node's, the lowest first.
+    pub fn free(&self, range: IpNet, prefix_len: u8) -> impl Iterator<Item = IpNet> + use<> {
+        let family = Family::of(range.addr());
+        let host_bits = range.max_prefix_len().checked_sub(prefix_len);
+        let size = host_bits.and_then(|bits| 1u128.checked_shl(bits.into()));
+        self.gaps(family)
+            .into_iter()
+            .flat_map(move |(first, last)| {
+                let first = first.max(number(range.network()));
+                let last = last.min(number(range.broadcast()));
+                let aligned = size.and_then(|size| first.checked_next_multiple_of(size));
+                std::iter::successors(aligned, move |start| start.checked_add(size?))
+                    .take_while(move |start| size.is_some_and(|size| start + (size - 1) <= last))
+                    .filter_map(move |start| IpNet::new(family.address(start), prefix_len).ok())
+            })
+    }
+}
+
+impl View for Allocated {
+    type Kind = Node;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        self.count_node(entry, 1);
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.count_node(entry, -1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    #[test]
+    fn free_subnets_are_those_that_overlap_none() {
+        let random = &mut StdRng::seed_from_u64(1);
+        let range: IpNet = "10.42.0.0/19".parse().unwrap();
+        let mut allocated = Allocated::default();
+        let mut used: Vec<IpNet> = Vec::new();
+        for _ in 0..500 {
+            if used.len() > random.random_range(0..20) {
+                allocated.count(used.swap_remove(random.random_range(0..used.len())), -1);
+            } else {
+                let [third, fourth, length] =
+                    [0..40, 0..255, 21..27].map(|of| random.random_range(of));
+                let new: IpNet = format!("10.42.{third}.{fourth}/{length}").parse().unwrap();
+                allocated.count(new.trunc(), 1);
+                used.push(new.trunc());
+            }
+            let is_free = |part: &IpNet| {
+                !used
+                    .iter()
+                    .any(|net| net.contains(part) || part.contains(net))
+            };
+            let expected = Vec::from_iter(range.subnets(24).unwrap().filter(is_free));
+            assert_eq!(Vec::from_iter(allocated.free(range, 24)), expected);
+        }
+    }
+
+    #[test]
+    fn adjacent_ranges_are_one_and_the_last_address_ends_the_search() {
+        let mut allocated = Allocated::default();
+        let range: IpNet = "ffff:ffff:ffff:ff00::/56".parse().unwrap();
+        for part in range.subnets(64).unwrap() {
+            assert_eq!(allocated.free(range, 64).next(), Some(part));
+            allocated.count(part, 1);
+            assert!(allocated.0.len() <= 2);
+        }
+        assert_eq!(allocated.free(range, 64).next(), None);
+    }
+}

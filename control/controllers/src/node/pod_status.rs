@@ -1,0 +1,43 @@
+//! Reads a pod's phase and readiness without decoding the rest, for controllers that check many pods and act on few.
+
+use caravel_store::Entry;
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+struct Outline {
+    status: PodStatus,
+}
+
+#[derive(Default, Deserialize)]
+pub(super) struct PodStatus {
+    phase: Option<String>,
+    reason: Option<String>,
+    conditions: Option<Vec<Condition>>,
+}
+
+#[derive(Deserialize)]
+struct Condition {
+    r#type: String,
+    status: String,
+}
+
+impl PodStatus {
+    /// Empty for a pod that cannot be read.
+    pub fn of(pod: &Entry) -> Self {
+        let outline = serde_json::from_slice::<Outline>(&pod.json);
+        outline.map(|outline| outline.status).unwrap_or_default()
+    }
+
+    pub fn is_terminal(&self) -> bool {
+        matches!(self.phase.as_deref(), Some("Succeeded" | "Failed"))
+    }
+
+    pub fn is_evicted(&self) -> bool {
+        self.reason.as_deref() == Some("Evicted")
+    }
+
+    pub fn is_ready(&self) -> bool {
+        let mut conditions = self.conditions.iter().flatten();
+        conditions.any(|condition| condition.r#type == "Ready" && condition.status == "True")
+    }
+}

@@ -1,0 +1,87 @@
+//! Summaries: the few fields of each object of a kind that a controller reads, kept in a view so that nothing is decoded twice.
+//!
+//! A controller that reads a summary is woken exactly when [`Summary::has_changed`].
+
+use std::sync::Arc;
+
+use caravel_api::{Kind, ObjectName};
+use caravel_store::{Entry, View};
+use imbl::OrdMap;
+
+use crate::controller::Changed;
+
+pub trait Summary: PartialEq + Send + Sync + Sized + 'static {
+    type Kind: Kind;
+
+    /// `None` for an object that does not matter.
+    fn of(object: &Self::Kind) -> Option<Self>;
+
+    fn has_changed(changed: &Changed<'_>) -> bool {
+        let [before, after] = versions(changed).map(|object| Self::of(&*object?));
+        before != after
+    }
+}
+
+/// The object before and after a change. `None` where it does not exist or cannot be decoded.
+pub fn versions<K: Kind>(changed: &Changed<'_>) -> [Option<Arc<K>>; 2] {
+    entries(changed).map(|entry| entry?.decode().ok())
+}
+
+/// As [`versions`], not decoded.
+pub fn entries<'a>(changed: &Changed<'a>) -> [Option<&'a Arc<Entry>>; 2] {
+    if changed.deleted {
+        [changed.previous.or(Some(changed.entry)), None]
+    } else {
+        [changed.previous, Some(changed.entry)]
+    }
+}
+
+/// Whether the object was created or deleted, or its `fields` have changed.
+pub fn differs<K: Kind, T: PartialEq>(changed: &Changed<'_>, fields: impl Fn(&K) -> T) -> bool {
+    let [before, after] = versions(changed).map(|object| object.map(|object| fields(&object)));
+    before != after
+}
+
+/// The view of all summaries of one type, by name.
+#[derive(Debug, PartialEq)]
+pub struct Summaries<S>(OrdMap<ObjectName, Arc<S>>);
+
+impl<S> Summaries<S> {
+    pub fn get(&self, name: &ObjectName) -> Option<&S> {
+        self.0.get(name).map(Arc::as_ref)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&ObjectName, &S)> {
+        self.0.iter().map(|(name, summary)| (name, &**summary))
+    }
+
+    pub fn values(&self) -> impl Iterator<Item = &S> {
+        self.0.values().map(Arc::as_ref)
+    }
+}
+
+impl<S> Default for Summaries<S> {
+    fn default() -> Self {
+        Self(OrdMap::new())
+    }
+}
+
+impl<S> Clone for Summaries<S> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<S: Summary> View for Summaries<S> {
+    type Kind = S::Kind;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        if let Some(summary) = entry.decode().ok().and_then(|object| S::of(&object)) {
+            self.0.insert(entry.key.object(), Arc::new(summary));
+        }
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.0.remove(&entry.key.object());
+    }
+}
