@@ -9,4 +9,5 @@ pub mod kubernetes;
 pub mod load_balancer;
 pub mod mirroring;
 pub mod service_cidr;
+mod service_slices;
 pub mod slices;

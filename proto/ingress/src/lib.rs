@@ -9,7 +9,7 @@ mod table;
 pub mod traffic;
 
 pub use options::Options;
-pub use table::{Backend, Port, Problem, Table};
+pub use table::{Backend, Claim, MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, Port, Problem, Table};
 
 use caravel_api::storage::annotation;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};

@@ -15,8 +15,8 @@ const ANY: &str = "";
 /// It bounds the work of routing one request.
 const MAX_PATH: usize = 1024;
 /// Every node holds them all.
-const MAX_SECRETS: usize = 8192;
-const MAX_SECRETS_OF_NAMESPACE: usize = 512;
+pub const MAX_SECRETS: usize = 8192;
+pub const MAX_SECRETS_OF_NAMESPACE: usize = 512;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Port {
@@ -41,6 +41,15 @@ pub struct Problem {
     pub ingress: ObjectName,
     pub reason: &'static str,
     pub message: String,
+}
+
+/// Something that goes to the oldest Ingress that claims it. The host is empty for rules without one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Claim<'a> {
+    Host(&'a str),
+    ExactPath(&'a str, &'a str),
+    PathPrefix(&'a str, &'a str),
+    Certificate(&'a str),
 }
 
 #[derive(Default)]
@@ -115,6 +124,21 @@ impl Table {
 
     pub fn secrets(&self) -> impl Iterator<Item = &ObjectName> {
         self.secrets.values().flatten()
+    }
+
+    /// Every claim that was granted. In the table of a single Ingress, these are all that it competes for.
+    pub fn claims(&self) -> impl Iterator<Item = Claim<'_>> {
+        self.hosts.iter().flat_map(|(name, host)| {
+            let exact = host.exact.keys().map(|path| Claim::ExactPath(name, path));
+            let prefixes = host
+                .prefixes
+                .keys()
+                .map(|path| Claim::PathPrefix(name, path));
+            exact
+                .chain(prefixes)
+                .chain((name != ANY).then_some(Claim::Host(name)))
+                .chain(host.secret.is_some().then_some(Claim::Certificate(name)))
+        })
     }
 
     /// The host itself, then its wildcard.

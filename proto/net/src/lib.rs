@@ -14,3 +14,6 @@ pub use family::{Family, host_port, number};
 pub use pool::Pool;
 pub use port::Port;
 pub use resolv::{Nameserver, ResolvConf};
+
+/// On an EndpointSlice: the name of its Service.
+pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";

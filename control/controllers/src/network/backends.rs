@@ -5,16 +5,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, Selector};
+use caravel_api::{Meta, ObjectName, Selector};
 use caravel_net::Family;
-use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodSpec, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::action::name_of;
 use crate::cluster::Cluster;
 use crate::controller::Changed;
 use crate::network::cluster_dns::{self, DnsServer};
+use crate::selectors;
+use crate::summary::{entries, versions};
 use crate::workload::pods;
 
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
@@ -41,34 +41,51 @@ pub struct Backend {
     pub target: ObjectReference,
 }
 
-/// Services whose selector matches a pod, as it is or was.
+/// The Services that select a changed pod, before or after, unless no endpoint can differ.
 pub fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let now = &changed.entry.meta.labels;
-    let before = changed.previous.map(|entry| &entry.meta.labels);
-    let services = changed
-        .cluster
-        .all::<Service>(Some(&changed.meta().namespace))
-        .filter_map(Result::ok);
-    // Compared as maps: this runs for each change of each pod.
-    let selects = |wanted: &BTreeMap<String, String>, labels: &BTreeMap<String, String>| {
-        wanted
-            .iter()
-            .all(|(key, value)| labels.get(key) == Some(value))
-    };
-    let matches = |service: &Arc<Service>| {
-        let wanted = service
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.selector.as_ref())
-            .filter(|wanted| !wanted.is_empty());
-        wanted.is_some_and(|wanted| {
-            selects(wanted, now) || before.is_some_and(|labels| selects(wanted, labels))
-        })
-    };
-    services
-        .filter(matches)
-        .map(|service| name_of(&*service))
-        .collect()
+    let [before, after] = entries(changed);
+    let mut services = BTreeSet::new();
+    let is_relabelled = before.map(|pod| &pod.meta.labels) != after.map(|pod| &pod.meta.labels);
+    for pod in [before.filter(|_| is_relabelled), after]
+        .into_iter()
+        .flatten()
+    {
+        services.extend(selecting(changed.cluster, &pod.meta));
+    }
+    if services.is_empty() {
+        return Vec::new();
+    }
+    let pods = versions::<Pod>(changed);
+    let [before, after] = pods.each_ref().map(|pod| endpoint_fields(pod.as_ref()?));
+    if before == after && (after.is_none() || !is_relabelled) {
+        return Vec::new();
+    }
+    services.into_iter().collect()
+}
+
+/// The Services that select a pod.
+pub fn selecting(cluster: &Cluster, pod: &Meta) -> Vec<ObjectName> {
+    let mut names = selectors::selecting::<Service>(cluster, pod);
+    names.extend(cluster_dns::implicitly_selecting(pod));
+    names
+}
+
+/// Everything that [`backend`] reads of a pod. `None` for one that is no endpoint of any Service.
+fn endpoint_fields(pod: &Pod) -> Option<impl PartialEq> {
+    let spec = pod.spec.as_ref()?;
+    let status = pod.status.as_ref()?;
+    let has_address = status.pod_ip.is_some() || status.pod_ips.is_some();
+    (has_address && !pods::is_terminal(pod)).then(|| {
+        (
+            (&pod.metadata.uid, &status.pod_ip, &status.pod_ips),
+            (
+                pods::is_ready(pod),
+                pod.metadata.deletion_timestamp.is_some(),
+            ),
+            (&spec.hostname, &spec.subdomain, &spec.node_name),
+            named_ports(spec),
+        )
+    })
 }
 
 /// `None`: this Service's endpoints are somebody else's business.
@@ -118,13 +135,14 @@ pub fn find(
     service: &Service,
     selector: &Selector,
     family: Family,
-) -> Result<Vec<Backend>, Undecodable> {
-    let (mut backends, mut known) = (Vec::new(), BTreeSet::<Arc<[Port]>>::new());
-    for entry in cluster
-        .list(&Pod::row().prefix(service.metadata.namespace.as_deref()))
-        .filter(|entry| selector.matches(&entry.meta.labels))
-    {
-        let pod = entry.decode::<Pod>()?;
+) -> Vec<Backend> {
+    let mut backends = Vec::new();
+    let mut known = BTreeSet::<Arc<[Port]>>::new();
+    let selected = cluster.select::<Pod>(
+        service.metadata.namespace.as_deref().unwrap_or_default(),
+        selector,
+    );
+    for pod in selected.filter_map(|entry| entry.decode::<Pod>().ok()) {
         if !pods::is_terminal(&pod)
             && let Some(mut backend) = backend(&pod, service, family)
         {
@@ -137,10 +155,10 @@ pub fn find(
         }
     }
     if backends.is_empty() && cluster_dns::is_selected_by(service) {
-        let servers = cluster_dns::servers(cluster, family)?.into_iter();
+        let servers = cluster_dns::servers(cluster, family).into_iter();
         backends.extend(servers.map(|server| dns_backend(server, service)));
     }
-    Ok(backends)
+    backends
 }
 
 fn dns_backend(server: DnsServer, service: &Service) -> Backend {
@@ -152,7 +170,7 @@ fn dns_backend(server: DnsServer, service: &Service) -> Backend {
         .iter()
         .flat_map(|spec| spec.ports.iter().flatten());
     Backend {
-        ip: server.ip,
+        ip: server.ip.to_string(),
         ports: ports.filter_map(|port| resolve(&named, port)).collect(),
         ready: server.ready,
         terminating: false,

@@ -2,18 +2,20 @@
 //! monitoring charts create. Each node answers on its bridge address. Pods with that label take their place.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use caravel_api::ObjectName;
+use caravel_api::{Meta, ObjectName};
 use caravel_net::Family;
 use caravel_net::node::{self, DNS_METRICS_PORT, DNS_PORT};
-use caravel_store::Undecodable;
+use caravel_store::Index;
 use k8s_openapi::api::core::v1::{Node, Service};
 
-use crate::action::name_of;
 use crate::cluster::Cluster;
 use crate::controller::Changed;
+use crate::summary::{Summaries, Summary};
 
 const NAMESPACE: &str = "kube-system";
+const LABEL: &str = "k8s-app";
 const NAME: &str = "kube-dns";
 
 /// The names, protocols and numbers of the ports of CoreDNS's container.
@@ -23,15 +25,16 @@ pub const PORTS: [((&str, &str), u16); 3] = [
     (("metrics", "TCP"), DNS_METRICS_PORT),
 ];
 
+#[derive(Clone, PartialEq)]
 pub struct DnsServer {
     pub node: String,
     pub uid: Option<String>,
-    pub ip: String,
+    pub ip: IpAddr,
     pub ready: bool,
 }
 
 pub fn labels() -> BTreeMap<String, String> {
-    [("k8s-app".to_owned(), NAME.to_owned())].into()
+    [(LABEL.to_owned(), NAME.to_owned())].into()
 }
 
 /// Release 0.3.0 created `kube-dns` without a selector.
@@ -47,41 +50,48 @@ pub fn is_selected_by(service: &Service) -> bool {
         }
 }
 
-fn server(node: &Node, family: Family) -> Option<DnsServer> {
-    Some(DnsServer {
-        node: node.metadata.name.clone()?,
-        uid: node.metadata.uid.clone(),
-        ip: node::dns_address(node, family)?.to_string(),
-        ready: node::is_ready(node),
-    })
+/// `kube-dns`, for a pod that it selects even if it has no selector.
+pub fn implicitly_selecting(pod: &Meta) -> Option<ObjectName> {
+    let is_coredns =
+        pod.namespace == NAMESPACE && pod.labels.get(LABEL).is_some_and(|app| app == NAME);
+    is_coredns.then(|| ObjectName::new(NAMESPACE, NAME))
 }
 
-pub fn servers(cluster: &Cluster, family: Family) -> Result<Vec<DnsServer>, Undecodable> {
-    let mut servers = Vec::new();
-    for node in cluster.all::<Node>(None) {
-        servers.extend(server(&*node?, family));
+impl Summary for DnsServer {
+    type Kind = Node;
+
+    fn of(node: &Node) -> Option<Self> {
+        let mut families = Family::BOTH.into_iter();
+        Some(DnsServer {
+            node: node.metadata.name.clone()?,
+            uid: node.metadata.uid.clone(),
+            ip: families.find_map(|family| node::dns_address(node, family))?,
+            ready: node::is_ready(node),
+        })
     }
-    Ok(servers)
+}
+
+pub fn servers(cluster: &Cluster, family: Family) -> Vec<DnsServer> {
+    let servers = cluster.view::<Summaries<DnsServer>>();
+    let of_family = servers.values().filter(|server| family.has(server.ip));
+    of_family.cloned().collect()
+}
+
+/// The Services that the nodes' DNS servers stand behind.
+pub fn services(cluster: &Cluster) -> Vec<ObjectName> {
+    static SELECTING: Index<Service> =
+        Index::new(|service| Vec::from_iter(is_selected_by(service).then(String::new)));
+    let services = cluster.lookup(&SELECTING, None, "");
+    services.map(|entry| entry.key.object()).collect()
 }
 
 /// The Services to reconcile, if a Node's DNS server has come, gone, or changed its readiness.
 pub fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [now, before] = [Some(changed.entry), changed.previous].map(|entry| {
-        let node = entry?.decode::<Node>().ok()?;
-        let server = Family::BOTH
-            .into_iter()
-            .find_map(|family| server(&node, family))?;
-        Some((server.ip, server.ready))
-    });
-    if now == before && !changed.deleted {
-        return Vec::new();
+    if DnsServer::has_changed(changed) {
+        services(changed.cluster)
+    } else {
+        Vec::new()
     }
-    let services = changed
-        .cluster
-        .all::<Service>(Some(NAMESPACE))
-        .filter_map(Result::ok);
-    let selecting = services.filter(|service| is_selected_by(service));
-    selecting.map(|service| name_of(&*service)).collect()
 }
 
 #[cfg(test)]
@@ -132,8 +142,7 @@ mod tests {
             let snapshot = cluster(&objects).await.0.snapshot();
             let service = snapshot.get::<Service>(&key).unwrap().unwrap();
             let selector = backends::selector(&service).unwrap();
-            let found =
-                backends::find(&snapshot.clone().into(), &service, &selector, Family::V4).unwrap();
+            let found = backends::find(&snapshot.clone().into(), &service, &selector, Family::V4);
             let shown = found
                 .iter()
                 .map(|backend| format!("{}:{}", backend.ip, backend.ports[0].port));

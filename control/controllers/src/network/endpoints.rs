@@ -25,7 +25,7 @@ pub const CONTROLLER: Controller = Controller {
         on::<Service>(itself),
         on::<Pod>(backends::of_pod),
         on::<Node>(super::cluster_dns::of_node),
-        on::<Endpoints>(left_over),
+        on::<Endpoints>(if_managed),
     ],
     reconcile,
 };
@@ -36,18 +36,16 @@ const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const MOST: usize = 1000;
 
-/// Only our own: Endpoints that somebody made before their Service may stay until one has come and gone.
-fn left_over(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let ours = changed
-        .meta()
-        .labels
-        .get(MANAGED_BY)
-        .is_some_and(|by| by == MANAGER);
-    if ours {
-        vec![changed.name()]
-    } else {
-        Vec::new()
-    }
+/// Endpoints that somebody created before their Service may stay until one has come and gone.
+fn if_managed(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let name = changed.name();
+    let manager = changed.meta().labels.get(MANAGED_BY);
+    let has_selector = || {
+        let service = changed.cluster.get::<Service>(&name).ok().flatten();
+        service.is_some_and(|service| backends::selector(&service).is_some())
+    };
+    let is_managed = manager.is_some_and(|by| by == MANAGER) || has_selector();
+    Vec::from_iter(is_managed.then_some(name))
 }
 
 fn reconcile(
@@ -72,7 +70,7 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let (subsets, truncated) = subsets(
-        backends::find(cluster, &service, &selector, families(&service)[0])?,
+        backends::find(cluster, &service, &selector, families(&service)[0]),
         backends::publishes_unready(&service),
     );
     let mut labels = backends::labels(&service);

@@ -1,13 +1,17 @@
 //! The leader's part of the built-in Ingress controller: its IngressClass, and the addresses in the status of its Ingresses.
+//!
+//! A key is the class or one Ingress.
 
 use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use caravel_api::ObjectName;
 use caravel_api::storage::annotation;
-use caravel_api::{Kind, ObjectName};
 use caravel_ingress_rules::{CLASS, is_built_in, is_ours};
 use caravel_net::{Family, Port, node};
-use caravel_store::Undecodable;
+use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use k8s_openapi::api::networking::v1::{
     Ingress, IngressClass, IngressClassSpec, IngressLoadBalancerIngress, IngressLoadBalancerStatus,
@@ -15,18 +19,19 @@ use k8s_openapi::api::networking::v1::{
 
 use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, on};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::summary::{Summaries, Summary};
 
 pub const CONTROLLER: Controller = Controller {
     name: "ingress",
     identity: "ingress-controller",
-    workers: 1,
+    workers: 4,
     wakes: &[
         // There is always this namespace, so the first reconcile comes at the start.
         on::<Namespace>(|changed| Vec::from_iter((changed.meta().name == "default").then(key))),
-        on::<IngressClass>(|_| vec![key()]),
-        on::<Ingress>(|_| vec![key()]),
-        on::<Node>(if_any_ingress),
+        on::<IngressClass>(of_class),
+        on::<Ingress>(itself),
+        on::<Node>(of_node),
     ],
     reconcile,
 };
@@ -41,41 +46,119 @@ fn key() -> ObjectName {
     ObjectName::cluster(CLASS)
 }
 
-fn if_any_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let first = changed.cluster.list(&Ingress::row().prefix(None)).next();
-    Vec::from_iter(first.map(|_| key()))
+/// The Ingresses of the built-in class, in key order.
+pub(super) fn built_in(cluster: &Cluster) -> impl Iterator<Item = &Arc<Entry>> {
+    static BUILT_IN: Index<Ingress> =
+        Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(String::new)));
+    cluster.lookup(&BUILT_IN, None, "")
+}
+
+/// The addresses of a Ready node on which no other program has the ports.
+#[derive(PartialEq)]
+struct ProxyAddresses(Vec<IpAddr>);
+
+impl Summary for ProxyAddresses {
+    type Kind = Node;
+
+    fn of(node: &Node) -> Option<Self> {
+        let is_blocked = node::ports_in_use(node)
+            .iter()
+            .any(|port| PORTS.contains(port));
+        let addresses = Family::BOTH.map(|family| node::public_address(node, family));
+        (node::is_ready(node) && !is_blocked)
+            .then(|| Self(addresses.into_iter().flatten().collect()))
+    }
+}
+
+fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let mut keys = vec![key()];
+    if changed.meta().name == CLASS {
+        keys.extend(outdated(changed.cluster));
+    }
+    keys
+}
+
+fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if !ProxyAddresses::has_changed(changed) {
+        return Vec::new();
+    }
+    let nodes = changed.cluster.view::<Summaries<ProxyAddresses>>();
+    let last_listed = nodes.iter().nth(MAX_NODES - 1);
+    if last_listed.is_some_and(|(last, _)| last.name < changed.meta().name) {
+        return Vec::new();
+    }
+    outdated(changed.cluster)
+}
+
+/// The built-in Ingresses whose status has other addresses than it should.
+fn outdated(cluster: &Cluster) -> Vec<ObjectName> {
+    static BY_ADDRESSES: Index<Ingress> =
+        Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(|| digest(reported(ingress)))));
+    if !has_class(cluster) {
+        return Vec::new();
+    }
+    let current = digest(&addresses(cluster));
+    let after = format!("{current}0");
+    let lower = cluster.lookup_range(&BY_ADDRESSES, ""..current.as_str());
+    let higher = cluster.lookup_range(&BY_ADDRESSES, after.as_str().."g");
+    lower
+        .chain(higher)
+        .map(|entry| entry.key.object())
+        .collect()
+}
+
+/// Sixteen hexadecimal digits.
+fn digest(addresses: &[IngressLoadBalancerIngress]) -> String {
+    let mut hasher = DefaultHasher::new();
+    for address in addresses {
+        (&address.ip, &address.hostname, address.ports.is_some()).hash(&mut hasher);
+    }
+    format!("{:016x}", hasher.finish())
+}
+
+fn has_class(cluster: &Cluster) -> bool {
+    let class = cluster.get::<IngressClass>(&key()).ok().flatten();
+    class.is_some_and(|class| is_built_in(&class))
 }
 
 fn reconcile(
     cluster: &Cluster,
-    _: &ObjectName,
+    key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let (mut plan, is_enabled) = (Plan::nothing(), context.settings.ingress);
+    let is_enabled = context.settings.ingress;
+    if key.namespace.is_empty() {
+        return reconcile_class(cluster, is_enabled);
+    }
+    if !is_enabled || !has_class(cluster) {
+        return Ok(Plan::nothing());
+    }
+    let ingress = cluster.get::<Ingress>(key)?;
+    let update = ingress.and_then(|ingress| with_addresses(&ingress, &addresses(cluster)));
+    Ok(Plan::of(Vec::from_iter(update)))
+}
+
+fn reconcile_class(cluster: &Cluster, is_enabled: bool) -> Result<Plan, Undecodable> {
+    let mut plan = Plan::nothing();
     let stored = cluster.get::<IngressClass>(&key())?;
     let Some(class) = stored
         .or_else(|| is_enabled.then(new_class))
-        .filter(|it| is_built_in(it))
+        .filter(|class| is_built_in(class))
     else {
         return Ok(plan);
     };
-    let addresses = if is_enabled {
-        addresses(cluster)?
-    } else {
-        Vec::new()
-    };
-    let mut statuses = Vec::new();
-    for ingress in cluster.all::<Ingress>(None) {
-        statuses.extend(with_addresses(&*ingress?, &addresses));
-    }
     if !is_enabled {
-        statuses.push(Action::delete(&*class));
-        return Ok(Plan::of(statuses));
+        let ingresses = built_in(cluster).filter_map(|entry| entry.decode::<Ingress>().ok());
+        plan.actions
+            .extend(ingresses.filter_map(|ingress| with_addresses(&ingress, &[])));
+        plan.push(Action::delete(&*class));
+        return Ok(plan);
     }
     let mut wanted = (*class).clone();
     if annotation(&class.metadata, AUTOMATIC) == Some("true") {
-        let mut classes = cluster.list(&IngressClass::row().prefix(None));
-        let is_only = classes.all(|entry| entry.meta.name == CLASS);
+        let is_only = cluster
+            .small::<IngressClass>(None)
+            .all(|class| class.metadata.name.as_deref() == Some(CLASS));
         let annotations = wanted.metadata.annotations.get_or_insert_default();
         annotations.insert(IS_DEFAULT.to_owned(), is_only.to_string());
     }
@@ -84,7 +167,6 @@ fn reconcile(
     } else if wanted != *class {
         plan.push(Action::update(&wanted));
     }
-    plan.actions.extend(statuses);
     Ok(plan)
 }
 
@@ -99,34 +181,25 @@ fn new_class() -> Arc<IngressClass> {
     Arc::new(class)
 }
 
-/// Of the Ready nodes on which no other program has the ports.
-fn addresses(cluster: &Cluster) -> Result<Vec<IngressLoadBalancerIngress>, Undecodable> {
-    let (mut ips, mut nodes) = (BTreeSet::new(), 0);
-    for one in cluster.all::<Node>(None) {
-        let one = one?;
-        let is_blocked = node::ports_in_use(&one).iter().any(|it| PORTS.contains(it));
-        if node::is_ready(&one) && !is_blocked && nodes < MAX_NODES {
-            nodes += 1;
-            let families = Family::BOTH.into_iter();
-            ips.extend(families.filter_map(|family| node::public_address(&one, family)));
-        }
-    }
-    let entry = |ip: std::net::IpAddr| IngressLoadBalancerIngress {
+fn addresses(cluster: &Cluster) -> Vec<IngressLoadBalancerIngress> {
+    let nodes = cluster.view::<Summaries<ProxyAddresses>>();
+    let listed = nodes.values().take(MAX_NODES);
+    let ips: BTreeSet<_> = listed.flat_map(|addresses| &addresses.0).collect();
+    let entry = |ip: &IpAddr| IngressLoadBalancerIngress {
         ip: Some(ip.to_string()),
         ..IngressLoadBalancerIngress::default()
     };
-    Ok(ips.into_iter().map(entry).collect())
+    ips.into_iter().map(entry).collect()
+}
+
+fn reported(ingress: &Ingress) -> &[IngressLoadBalancerIngress] {
+    let status = ingress.status.as_ref();
+    let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_deref());
+    addresses.unwrap_or_default()
 }
 
 fn with_addresses(ingress: &Ingress, addresses: &[IngressLoadBalancerIngress]) -> Option<Action> {
-    let balancer = ingress
-        .status
-        .as_ref()
-        .and_then(|it| it.load_balancer.as_ref());
-    let reported = balancer
-        .and_then(|it| it.ingress.as_deref())
-        .unwrap_or_default();
-    (is_ours(ingress) && reported != addresses).then(|| {
+    (is_ours(ingress) && reported(ingress) != addresses).then(|| {
         let mut ingress = ingress.clone();
         ingress.status.get_or_insert_default().load_balancer = Some(IngressLoadBalancerStatus {
             ingress: (!addresses.is_empty()).then(|| addresses.to_vec()),
@@ -190,8 +263,9 @@ mod tests {
                 ..Settings::default()
             };
             let snapshot = cluster(&objects).await.0.snapshot();
-            let plan = decide(&super::CONTROLLER, &snapshot, "caravel", &settings);
-            assert_eq!(plan.to_string(), expected, "{objects:?}");
+            let plans = ["caravel", "a/caravel", "a/nginx"]
+                .map(|key| decide(&super::CONTROLLER, &snapshot, key, &settings).to_string());
+            assert_eq!(plans.concat(), expected, "{objects:?}");
         }
     }
 }

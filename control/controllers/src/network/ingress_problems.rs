@@ -1,28 +1,39 @@
 //! Reports, as events, the parts of built-in Ingresses that are not served: conflicts, absent backends, unusable certificates.
+//!
+//! A key is one Ingress, or [`SECRET_LIMITS`].
 
-use std::collections::BTreeMap;
+mod conflicts;
+mod secret_limits;
+#[cfg(test)]
+mod tests;
 
-use caravel_api::{Kind, ObjectName, time};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use caravel_api::{ObjectName, time};
 use caravel_ingress_rules::{Backend, Port, Table, certificate, is_ours, secret_names};
 use caravel_net::balancer::granted_ports;
-use caravel_store::Undecodable;
+use caravel_store::{Entry, Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 
+use super::ingress::{PORTS, built_in};
 use crate::action::{Action, Plan, name_of, reference};
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 use crate::events::EventRecord;
+use crate::summary::{differs, versions};
+use secret_limits::NamedSecrets;
 
 pub const CONTROLLER: Controller = Controller {
     name: "ingress-problems",
     identity: "ingress-controller",
     workers: 1,
     wakes: &[
-        on::<Ingress>(|_| vec![key()]),
-        on::<Secret>(if_certificate),
-        on::<Service>(if_backend),
+        on::<Ingress>(of_ingress),
+        on::<Secret>(of_secret),
+        on::<Service>(of_service),
     ],
     reconcile,
 };
@@ -32,33 +43,86 @@ const REPEAT_SECONDS: i64 = 1800;
 /// Of one Ingress.
 const MAX_EVENTS: usize = 8;
 
-fn key() -> ObjectName {
-    ObjectName::cluster("ingresses")
+const INVALID_CERTIFICATE: &str = "InvalidCertificate";
+/// The key that reports the Secrets beyond the limits. Only this needs the table of all Ingresses, and only beyond a limit.
+const SECRET_LIMITS: &str = "secret-limits";
+
+static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
+    let names = secret_names(ingress).filter(|_| is_ours(ingress));
+    names.map(str::to_owned).collect()
+});
+
+static BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
+    let backends = Table::build([ingress]).backends;
+    backends
+        .iter()
+        .map(|backend| backend.service.clone())
+        .collect()
+});
+
+static WITH_PROXY_PORT: Index<Service> =
+    Index::new(|service| Vec::from_iter(proxy_port(service).map(|_| String::new())));
+
+fn names<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> Vec<ObjectName> {
+    entries.map(|entry| entry.key.object()).collect()
 }
 
-fn if_certificate(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let ingresses = versions::<Ingress>(changed);
+    let [before, after] = ingresses.each_ref().map(|ingress| {
+        let ingress = ingress.as_ref().filter(|ingress| is_ours(ingress))?;
+        Some((&ingress.spec, &ingress.metadata.annotations))
+    });
+    if before == after {
+        return Vec::new();
+    }
+    let mut keys = conflicts::affected(changed);
+    keys.push(changed.name());
+    if changed.cluster.view::<NamedSecrets>().exceed_a_limit() {
+        keys.push(ObjectName::cluster(SECRET_LIMITS));
+    }
+    keys
+}
+
+fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
-    let mut ingresses = changed
-        .cluster
-        .all::<Ingress>(Some(&meta.namespace))
-        .flatten();
-    let is_used =
-        ingresses.any(|it| is_ours(&it) && secret_names(&it).any(|name| name == meta.name));
-    Vec::from_iter(is_used.then(key))
+    names(
+        changed
+            .cluster
+            .lookup(&BY_SECRET, Some(&meta.namespace), &meta.name),
+    )
 }
 
-fn if_backend(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let namespace = Ingress::row().prefix(Some(&changed.meta().namespace));
-    let has_ingress = changed.cluster.list(&namespace).next().is_some();
-    Vec::from_iter(has_ingress.then(key))
+fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let [before, after] = versions(changed).map(|service| proxy_port(&*service?));
+    if before != after {
+        return names(built_in(changed.cluster));
+    }
+    let fields = |service: &Service| {
+        let spec = service.spec.as_ref()?;
+        Some((spec.type_.clone(), spec.ports.clone()))
+    };
+    if !differs(changed, fields) {
+        return Vec::new();
+    }
+    let meta = changed.meta();
+    names(
+        changed
+            .cluster
+            .lookup(&BY_SERVICE, Some(&meta.namespace), &meta.name),
+    )
 }
 
 /// A port of the proxy that a LoadBalancer Service had first.
+fn proxy_port(service: &Service) -> Option<caravel_net::Port> {
+    granted_ports(service)
+        .into_iter()
+        .find(|port| PORTS.contains(port))
+}
+
 fn taken_port(cluster: &Cluster) -> Option<String> {
-    let services = cluster.all::<Service>(None).flatten();
-    let port = services
-        .flat_map(|it| granted_ports(&it))
-        .find(|port| super::ingress::PORTS.contains(port))?;
+    let service = cluster.lookup(&WITH_PROXY_PORT, None, "").next()?;
+    let port = proxy_port(&*service.decode().ok()?)?;
     Some(format!(
         "a Service of type LoadBalancer has port {port} on the nodes' addresses, and gets its traffic"
     ))
@@ -66,56 +130,101 @@ fn taken_port(cluster: &Cluster) -> Option<String> {
 
 fn reconcile(
     cluster: &Cluster,
-    _: &ObjectName,
+    key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
-    if !context.settings.ingress || cluster.count(&Ingress::row().prefix(None)) == 0 {
+    if !context.settings.ingress {
         return Ok(plan);
     }
-    let ingresses = cluster
-        .all::<Ingress>(None)
-        .collect::<Result<Vec<_>, _>>()?;
-    let table = Table::build(ingresses.iter().map(AsRef::as_ref));
-    let mut unusable = BTreeMap::new();
-    for name in table.secrets() {
-        let why = certificate_problem(cluster.get::<Secret>(name)?.as_deref(), context.now);
-        unusable.extend(why.map(|why| (name.clone(), why)));
+    let mut may_expire = false;
+    if key.namespace.is_empty() {
+        plan.actions = secrets_beyond_limits(cluster);
+    } else if let Some(ingress) = cluster
+        .get::<Ingress>(key)?
+        .filter(|ingress| is_ours(ingress))
+    {
+        let problems = problems(cluster, key, &ingress, context.now)?;
+        plan.actions.extend(events(&ingress, problems));
+        may_expire = secret_names(&ingress).next().is_some();
     }
-    let mut found = BTreeMap::<ObjectName, Vec<(&str, String)>>::new();
-    for problem in table.problems {
-        found
-            .entry(problem.ingress)
-            .or_default()
-            .push((problem.reason, problem.message));
+    if may_expire || !plan.actions.is_empty() {
+        plan.again(time::after(context.now, REPEAT_SECONDS));
     }
-    for backend in &table.backends {
-        let problem =
-            backend_problem(cluster, backend)?.map(|message| ("BackendNotFound", message));
-        found
-            .entry(backend.ingress.clone())
-            .or_default()
-            .extend(problem);
-    }
-    let taken = taken_port(cluster);
-    for ingress in ingresses.iter().filter(|it| is_ours(it)) {
-        let name = name_of(&**ingress);
-        let mut problems = found.remove(&name).unwrap_or_default();
-        problems.extend(taken.clone().map(|why| ("PortInUse", why)));
-        for secret in secret_names(ingress) {
-            let why = unusable.get(&ObjectName::new(name.namespace.clone(), secret));
-            problems
-                .extend(why.map(|why| ("InvalidCertificate", format!("Secret {secret}: {why}"))));
-        }
-        problems.dedup();
-        for (reason, message) in problems.into_iter().take(MAX_EVENTS) {
-            let event =
-                EventRecord::warning(reference(&**ingress), CONTROLLER.identity, reason, message);
-            plan.push(Action::Emit(event));
-        }
-    }
-    plan.again(time::after(context.now, REPEAT_SECONDS));
     Ok(plan)
+}
+
+/// An event's reason and message.
+type Problem = (&'static str, String);
+
+fn problems(
+    cluster: &Cluster,
+    name: &ObjectName,
+    ingress: &Ingress,
+    now: Timestamp,
+) -> Result<Vec<Problem>, Undecodable> {
+    let winners = conflicts::winners(cluster, name, ingress);
+    let table = Table::build(winners.iter().map(Arc::as_ref).chain([ingress]));
+    let own = table
+        .problems
+        .iter()
+        .filter(|problem| problem.ingress == *name);
+    let mut problems = Vec::from_iter(own.map(|problem| (problem.reason, problem.message.clone())));
+    for backend in table
+        .backends
+        .iter()
+        .filter(|backend| backend.ingress == *name)
+    {
+        problems.extend(backend_problem(cluster, backend)?.map(|why| ("BackendNotFound", why)));
+    }
+    problems.extend(taken_port(cluster).map(|why| ("PortInUse", why)));
+    let mut unchecked = BTreeSet::from_iter(table.secrets());
+    for secret in secret_names(ingress) {
+        let name = ObjectName::new(&name.namespace, secret);
+        if unchecked.remove(&name)
+            && let Some(why) = certificate_problem(cluster.get::<Secret>(&name)?.as_deref(), now)
+        {
+            problems.push((INVALID_CERTIFICATE, format!("Secret {secret}: {why}")));
+        }
+    }
+    Ok(problems)
+}
+
+fn secrets_beyond_limits(cluster: &Cluster) -> Vec<Action> {
+    if !cluster.view::<NamedSecrets>().exceed_a_limit() {
+        return Vec::new();
+    }
+    let ingresses = built_in(cluster).filter_map(|entry| entry.decode::<Ingress>().ok());
+    let ingresses: Vec<_> = ingresses.collect();
+    let mut by_ingress = BTreeMap::<ObjectName, Vec<Problem>>::new();
+    for problem in Table::build(ingresses.iter().map(Arc::as_ref)).problems {
+        if problem.reason == INVALID_CERTIFICATE {
+            let problems = by_ingress.entry(problem.ingress).or_default();
+            problems.push((problem.reason, problem.message));
+        }
+    }
+    let mut actions = Vec::new();
+    for ingress in &ingresses {
+        let problems = by_ingress.remove(&name_of(&**ingress));
+        actions.extend(events(ingress, problems.unwrap_or_default()));
+    }
+    actions
+}
+
+fn events(ingress: &Ingress, mut problems: Vec<Problem>) -> impl Iterator<Item = Action> {
+    problems.dedup();
+    problems
+        .into_iter()
+        .take(MAX_EVENTS)
+        .map(|(reason, message)| {
+            let about = reference(ingress);
+            Action::Emit(EventRecord::warning(
+                about,
+                CONTROLLER.identity,
+                reason,
+                message,
+            ))
+        })
 }
 
 fn backend_problem(cluster: &Cluster, backend: &Backend) -> Result<Option<String>, Undecodable> {
@@ -150,35 +259,5 @@ fn certificate_problem(secret: Option<&Secret>, now: Timestamp) -> Option<String
         Some(Ok(loaded)) => {
             (loaded.expires < now).then(|| format!("the certificate expired at {}", loaded.expires))
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use k8s_openapi::ByteString;
-
-    #[test]
-    fn an_expired_certificate_is_reported() {
-        let mut params = rcgen::CertificateParams::default();
-        params.not_after = rcgen::date_time_ymd(2020, 1, 1);
-        let key = rcgen::KeyPair::generate().unwrap();
-        let pem = [
-            ("tls.crt", params.self_signed(&key).unwrap().pem()),
-            ("tls.key", key.serialize_pem()),
-        ];
-        let secret = Secret {
-            data: Some(
-                pem.map(|(name, pem)| (name.to_owned(), ByteString(pem.into())))
-                    .into(),
-            ),
-            ..Secret::default()
-        };
-        let at = |time: &str| certificate_problem(Some(&secret), time.parse().unwrap());
-        assert_eq!(at("2019-01-01T00:00:00Z"), None);
-        assert_eq!(
-            at("2021-01-01T00:00:00Z").unwrap(),
-            "the certificate expired at 2020-01-01T00:00:00Z"
-        );
     }
 }

@@ -215,7 +215,7 @@ fn slice(
         ..v1::Endpoint::default()
     };
     let wanted = v1::EndpointSlice {
-        metadata: meta("kubernetes.io/service-name", NAME),
+        metadata: meta(caravel_net::SERVICE_NAME_LABEL, NAME),
         endpoints: Some(
             servers
                 .iter()

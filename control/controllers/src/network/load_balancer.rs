@@ -3,6 +3,7 @@
 //! One key for all Services, so that no address or port is given to two. A Service whose status another controller writes is left
 //! to that controller. Events and the finalizer follow upstream's service controller in `k8s.io/cloud-provider`.
 
+mod nodes;
 mod on_nodes;
 mod pool;
 mod request;
@@ -10,32 +11,32 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
-
 use caravel_api::{Kind, ObjectName, time};
 use caravel_net::balancer::{self, CLASS};
-use caravel_net::{Family, node};
-use caravel_store::{Entry, Undecodable};
+use caravel_store::{Index, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
+use super::{ingress, service_slices};
 use crate::action::{Plan, Tried, name_of};
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 use crate::outcomes::Verb;
-use request::{Request, SERVICE_NAME};
+use crate::summary::{Summaries, Summary, versions};
+use nodes::NodeNetwork;
+use request::Request;
 
 pub const CONTROLLER: Controller = Controller {
     name: "load-balancer",
     identity: status::IDENTITY,
     workers: 1,
     wakes: &[
-        on::<Service>(|changed| wake(versions(changed).any(|it| is_relevant(&it)))),
-        on::<Node>(if_node_differs),
+        on::<Service>(if_relevant),
+        on::<Node>(|changed| wake(NodeNetwork::has_changed(changed))),
         on::<EndpointSlice>(if_local),
-        on::<Ingress>(|_| wake(true)),
+        on::<Ingress>(if_first_or_last),
         on::<CustomResourceDefinition>(|changed| wake(changed.meta().name == METALLB)),
     ],
     reconcile,
@@ -48,31 +49,41 @@ fn wake(wanted: bool) -> Vec<ObjectName> {
     Vec::from_iter(wanted.then(|| ObjectName::cluster("load-balancers")))
 }
 
-fn versions<'a>(changed: &Changed<'a>) -> impl Iterator<Item = Arc<Service>> + use<'a> {
-    let entries = std::iter::once(changed.entry).chain(changed.previous);
-    entries.filter_map(|entry| entry.decode().ok())
-}
+static RELEVANT: Index<Service> =
+    Index::new(|service| Vec::from_iter(is_relevant(service).then(String::new)));
 
 fn is_relevant(service: &Service) -> bool {
     balancer::is_balanced(service) || status::is_managed(service)
 }
 
-fn if_node_differs(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let facts = |entry: &Arc<Entry>| {
-        let it = entry.decode::<Node>().ok()?;
-        let addresses = Family::BOTH.map(|family| node::public_address(&it, family));
-        let is_usable = node::is_ready(&it) && !node::is_excluded(&it);
-        Some((is_usable, addresses, node::ports_in_use(&it)))
-    };
-    wake(changed.deleted || changed.previous.and_then(facts) != facts(changed.entry))
+fn if_relevant(changed: &Changed<'_>) -> Vec<ObjectName> {
+    wake(
+        versions(changed)
+            .iter()
+            .flatten()
+            .any(|service| is_relevant(service)),
+    )
 }
 
 fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let meta = changed.meta();
-    let name =
-        (meta.labels.get(SERVICE_NAME)).map(|it| ObjectName::new(meta.namespace.clone(), it));
-    let service = name.and_then(|name| changed.cluster.get::<Service>(&name).ok()?);
-    wake(service.is_some_and(|it| balancer::is_balanced(&it) && balancer::is_local(&it)))
+    let names = service_slices::services(changed, None);
+    let mut services = names
+        .iter()
+        .filter_map(|name| changed.cluster.get::<Service>(name).ok()?);
+    wake(services.any(|service| balancer::is_balanced(&service) && balancer::is_local(&service)))
+}
+
+/// Only whether there is any built-in Ingress matters. Of several that come or go together, the first in key order wakes.
+fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let [before, after] = versions::<Ingress>(changed)
+        .map(|ingress| ingress.is_some_and(|ingress| caravel_ingress_rules::is_ours(&ingress)));
+    let mut ingresses = ingress::built_in(changed.cluster);
+    wake(
+        before != after
+            && ingresses
+                .next()
+                .is_none_or(|first| first.key >= changed.entry.key),
+    )
 }
 
 fn reconcile(
@@ -85,11 +96,8 @@ fn reconcile(
     let has_metallb = cluster.entry(&metallb).is_some();
     let (mut plan, mut writes, mut requests) = (Plan::nothing(), Vec::new(), Vec::new());
     let mut foreign = Vec::new();
-    for service in cluster.all::<Service>(None) {
-        let service = service?;
-        if !is_relevant(&service) {
-            continue;
-        }
+    let relevant = cluster.lookup(&RELEVANT, None, "");
+    for service in relevant.filter_map(|entry| entry.decode::<Service>().ok()) {
         let class = (service.spec.as_ref()).and_then(|it| it.load_balancer_class.as_deref());
         let is_ours = match class {
             Some(class) => class == CLASS,
@@ -107,7 +115,7 @@ fn reconcile(
         } else if let Some(at) = status::contested_until(&service).filter(|at| *at > now) {
             plan.again(time::after(at, 1));
         } else {
-            requests.push(Request::new(cluster, service)?);
+            requests.push(Request::new(cluster, service));
         }
     }
     if let Some(config) = settings
@@ -116,10 +124,9 @@ fn reconcile(
         .filter(|_| !requests.is_empty())
     {
         requests.sort_by_key(|it| it.service.metadata.creation_timestamp.clone());
-        let nodes = cluster.all::<Node>(None).collect::<Result<Vec<_>, _>>()?;
-        let mut ingresses = cluster.all::<Ingress>(None).flatten();
-        let has_ingress =
-            settings.ingress && ingresses.any(|it| caravel_ingress_rules::is_ours(&it));
+        let nodes = cluster.view::<Summaries<NodeNetwork>>();
+        let nodes = Vec::from_iter(nodes.values());
+        let has_ingress = settings.ingress && ingress::built_in(cluster).next().is_some();
         let servers = settings.api.iter().flat_map(|api| (api.servers)());
         foreign.extend(servers.map(|it| it.address.ip()));
         let (from_pool, others): (Vec<_>, Vec<_>) =

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
+use caravel_net::SERVICE_NAME_LABEL;
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
@@ -15,8 +16,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::controller::{Controller, ReconcileContext, itself, on};
 use crate::deferred::BURST;
+use crate::network::service_slices::{self, MANAGED_BY};
 use crate::workload::claim;
 
 pub const CONTROLLER: Controller = Controller {
@@ -26,28 +28,15 @@ pub const CONTROLLER: Controller = Controller {
     wakes: &[
         on::<Endpoints>(itself),
         on::<Service>(itself),
-        on::<EndpointSlice>(its_service),
+        on::<EndpointSlice>(|changed| service_slices::services(changed, Some(MANAGER))),
     ],
     reconcile,
 };
 
-const SERVICE: &str = "kubernetes.io/service-name";
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const MOST: usize = 1000;
-
-fn its_service(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let meta = changed.meta();
-    let ours = meta.labels.get(MANAGED_BY).is_some_and(|by| by == MANAGER);
-    meta.labels
-        .get(SERVICE)
-        .filter(|_| ours)
-        .map(|service| ObjectName::new(meta.namespace.clone(), service.clone()))
-        .into_iter()
-        .collect()
-}
 
 fn reconcile(
     cluster: &Cluster,
@@ -76,22 +65,7 @@ fn reconcile(
     // Taken from the end below.
     wanted.values_mut().for_each(|slices| slices.reverse());
     let mut plan = Plan::nothing();
-    for slice in cluster.all::<EndpointSlice>(Some(&key.namespace)) {
-        let slice = slice?;
-        let label = |name: &str| {
-            slice
-                .metadata
-                .labels
-                .as_ref()
-                .and_then(|labels| labels.get(name))
-                .map(String::as_str)
-        };
-        if label(SERVICE) != Some(&key.name)
-            || label(MANAGED_BY) != Some(MANAGER)
-            || slice.metadata.deletion_timestamp.is_some()
-        {
-            continue;
-        }
+    for slice in service_slices::managed(cluster, key, MANAGER) {
         match wanted.get_mut(&shape(&slice)).and_then(Vec::pop) {
             Some(new)
                 if new.endpoints.as_deref().unwrap_or_default()
@@ -144,7 +118,7 @@ fn create(endpoints: Arc<Endpoints>, slice: EndpointSlice) -> Action {
     Action::create_later(move || {
         let name = endpoints.metadata.name.clone().unwrap_or_default();
         let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
-        labels.insert(SERVICE.to_owned(), name.clone());
+        labels.insert(SERVICE_NAME_LABEL.to_owned(), name.clone());
         labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
         Action::create(&EndpointSlice {
             metadata: ObjectMeta {

@@ -5,12 +5,13 @@
 use std::net::IpAddr;
 
 use caravel_api::{ObjectName, time};
-use caravel_store::Undecodable;
+use caravel_net::{Family, number};
+use caravel_store::{Index, Undecodable};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use crate::action::{Action, Plan};
+use crate::action::{Action, Plan, name_of};
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
 
@@ -27,20 +28,25 @@ const IN_USE: &str = "There are still IPAddresses referencing the ServiceCIDR, p
 
 /// There are few, and one may stand in for another.
 fn all(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let entries = changed
-        .cluster
-        .list(&<ServiceCIDR as caravel_api::Kind>::row().prefix(None));
-    entries
-        .map(|entry| ObjectName::cluster(entry.meta.name.clone()))
-        .collect()
+    let cidrs = changed.cluster.small::<ServiceCIDR>(None);
+    cidrs.map(|cidr| name_of(&*cidr)).collect()
 }
 
+/// A terminating ServiceCIDR may have waited for a deleted address.
 fn given_back(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if changed.deleted {
-        all(changed)
-    } else {
-        Vec::new()
+    if !changed.deleted {
+        return Vec::new();
     }
+    let cidrs = changed.cluster.small::<ServiceCIDR>(None);
+    let terminating = cidrs.filter(|cidr| cidr.metadata.deletion_timestamp.is_some());
+    terminating.map(|cidr| name_of(&*cidr)).collect()
+}
+
+static BY_ADDRESS: Index<IPAddress> =
+    Index::of_meta(|meta| Vec::from_iter(meta.name.parse().ok().map(sortable)));
+
+fn sortable(address: IpAddr) -> String {
+    format!("{} {:032x}", Family::of(address), number(address))
 }
 
 fn networks(cidr: &ServiceCIDR) -> impl Iterator<Item = IpNet> + '_ {
@@ -62,7 +68,7 @@ fn reconcile(
     let mut new = (*cidr).clone();
     let finalizers = new.metadata.finalizers.get_or_insert_default();
     let leaving = cidr.metadata.deletion_timestamp.is_some();
-    if leaving && !is_needed(cluster, &cidr)? {
+    if leaving && !is_needed(cluster, &cidr) {
         finalizers.retain(|finalizer| finalizer != FINALIZER);
         return Ok(Plan::of(vec![Action::update(&new)]));
     }
@@ -99,23 +105,21 @@ fn reconcile(
 }
 
 /// Whether a Service has an address that no other ServiceCIDR holds.
-fn is_needed(cluster: &Cluster, leaving: &ServiceCIDR) -> Result<bool, Undecodable> {
+fn is_needed(cluster: &Cluster, leaving: &ServiceCIDR) -> bool {
     let mut others = Vec::new();
-    for other in cluster.all::<ServiceCIDR>(None) {
-        let other = other?;
-        if other.metadata.name != leaving.metadata.name
-            && other.metadata.deletion_timestamp.is_none()
-        {
+    for other in cluster.small::<ServiceCIDR>(None) {
+        if other.metadata.deletion_timestamp.is_none() {
             others.extend(networks(&other));
         }
     }
-    let addresses = cluster.list(&<IPAddress as caravel_api::Kind>::row().prefix(None));
-    Ok(addresses
-        .filter_map(|entry| entry.meta.name.parse::<IpAddr>().ok())
-        .any(|address| {
-            networks(leaving).any(|network| network.contains(&address))
-                && !others.iter().any(|network| network.contains(&address))
-        }))
+    networks(leaving).any(|network| {
+        let first = sortable(network.network());
+        let after_last = sortable(network.broadcast()) + "0";
+        cluster
+            .lookup_range(&BY_ADDRESS, first.as_str()..after_last.as_str())
+            .filter_map(|entry| entry.meta.name.parse::<IpAddr>().ok())
+            .any(|address| !others.iter().any(|other| other.contains(&address)))
+    })
 }
 
 #[cfg(test)]

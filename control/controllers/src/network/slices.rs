@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::ObjectName;
-use caravel_net::{Family, balancer};
+use caravel_api::{Kind, ObjectName};
+use caravel_net::{Family, SERVICE_NAME_LABEL, balancer};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{
@@ -19,6 +19,8 @@ use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::network::backends::{self, Backend, Port};
+use crate::network::service_slices::{self, MANAGED_BY};
+use crate::summary::entries;
 use crate::workload::claim;
 
 pub const CONTROLLER: Controller = Controller {
@@ -29,24 +31,25 @@ pub const CONTROLLER: Controller = Controller {
         on::<Service>(itself),
         on::<Pod>(backends::of_pod),
         on::<Node>(super::cluster_dns::of_node),
-        on::<EndpointSlice>(its_service),
+        on::<Node>(if_zone_differs),
+        on::<EndpointSlice>(|changed| service_slices::services(changed, Some(MANAGER))),
     ],
     reconcile,
 };
 
-const SERVICE: &str = "kubernetes.io/service-name";
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 const MOST: usize = 100;
+const ZONE: &str = "topology.kubernetes.io/zone";
 
-fn its_service(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let meta = changed.meta();
-    let ours = meta.labels.get(MANAGED_BY).is_some_and(|by| by == MANAGER);
-    meta.labels
-        .get(SERVICE)
-        .filter(|_| ours)
-        .map(|service| ObjectName::new(meta.namespace.clone(), service.clone()))
-        .into_iter()
+/// The Services with an endpoint on the node.
+fn if_zone_differs(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let [before, after] = entries(changed).map(|node| node?.meta.labels.get(ZONE));
+    if before == after {
+        return Vec::new();
+    }
+    let pods = crate::node::pods_on(changed.cluster, &changed.meta().name);
+    pods.flat_map(|pod| backends::selecting(changed.cluster, &pod.meta))
+        .chain(super::cluster_dns::services(changed.cluster))
         .collect()
 }
 
@@ -65,31 +68,14 @@ fn reconcile(
     ) else {
         return Ok(Plan::nothing());
     };
-    let mut existing = Vec::new();
-    for slice in cluster.all::<EndpointSlice>(Some(&key.namespace)) {
-        let slice = slice?;
-        let label = |name: &str| {
-            slice
-                .metadata
-                .labels
-                .as_ref()
-                .and_then(|labels| labels.get(name))
-                .map(String::as_str)
-        };
-        if label(SERVICE) == Some(&key.name)
-            && label(MANAGED_BY) == Some(MANAGER)
-            && slice.metadata.deletion_timestamp.is_none()
-        {
-            existing.push(slice);
-        }
-    }
+    let mut existing = service_slices::managed(cluster, key, MANAGER);
     let publish = backends::publishes_unready(&service);
     let distribution = (service.spec.as_ref()).and_then(|it| it.traffic_distribution.as_deref());
     let mut actions = Vec::new();
     for family in balancer::families(&service) {
         let mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
-        for backend in backends::find(cluster, &service, &selector, family)? {
-            let zone = zone(cluster, backend.node.as_deref())?;
+        for backend in backends::find(cluster, &service, &selector, family) {
+            let zone = zone(cluster, backend.node.as_deref());
             let ports = backend.ports.to_vec();
             let mut endpoint = endpoint(backend, publish, zone);
             endpoint.hints = distribution.and_then(|it| hints(&endpoint, it));
@@ -113,16 +99,9 @@ fn hints(endpoint: &Endpoint, distribution: &str) -> Option<EndpointHints> {
     (is_ready && hints != EndpointHints::default()).then_some(hints)
 }
 
-fn zone(cluster: &Cluster, node: Option<&str>) -> Result<Option<String>, Undecodable> {
-    let Some(node) = node else { return Ok(None) };
-    let node = cluster.get::<Node>(&ObjectName::cluster(node))?;
-    Ok(node.and_then(|node| {
-        node.metadata
-            .labels
-            .as_ref()?
-            .get("topology.kubernetes.io/zone")
-            .cloned()
-    }))
+fn zone(cluster: &Cluster, node: Option<&str>) -> Option<String> {
+    let node = cluster.entry(&Node::row().key("", node?))?;
+    node.meta.labels.get(ZONE).cloned()
 }
 
 fn endpoint(backend: Backend, publish_unready: bool, zone: Option<String>) -> Endpoint {
@@ -236,7 +215,7 @@ fn slice_port(port: Port) -> EndpointPort {
 fn labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = backends::labels(service);
     labels.insert(
-        SERVICE.to_owned(),
+        SERVICE_NAME_LABEL.to_owned(),
         service.metadata.name.clone().unwrap_or_default(),
     );
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());

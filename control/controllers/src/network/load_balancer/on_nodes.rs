@@ -1,12 +1,12 @@
 //! Publishes Services on the addresses of the Ready nodes. A port stays with whatever had it first. Pure.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::net::IpAddr;
 
 use caravel_net::balancer::{Mode, granted_ports};
-use caravel_net::{Family, Port, node};
-use k8s_openapi::api::core::v1::Node;
+use caravel_net::{Family, Port};
 
+use super::nodes::NodeNetwork;
 use super::request::{Outcome, Request};
 use crate::network::ingress;
 use crate::settings::LoadBalancer;
@@ -18,14 +18,11 @@ const ADVICE: &str = "Use another port, or give the servers a --load-balancer-po
 /// The outcomes, in the order of the `requests`, which have the oldest first.
 pub(super) fn assign(
     config: &LoadBalancer,
-    nodes: &[Arc<Node>],
+    nodes: &[&NodeNetwork],
     has_ingress: bool,
     requests: &[&Request],
 ) -> Vec<Outcome> {
-    // A node of an older release would take a port without looking whether it is free.
-    let usable = (nodes.iter())
-        .filter(|it| node::is_ready(it) && !node::is_excluded(it) && node::segments(it).is_some());
-    let usable: Vec<_> = usable.map(|it| (&**it, node::ports_in_use(it))).collect();
+    let usable = Vec::from_iter(nodes.iter().copied().filter(|node| node.is_usable));
     let claims = |request: &Request, port: Port| {
         Vec::from_iter(request.families.iter().map(|it| (*it, port)))
     };
@@ -84,18 +81,16 @@ fn reserved_for(config: &LoadBalancer, request: &Request, port: Port) -> Option<
     reserved.map(|it| it.1)
 }
 
-fn publish(request: &Request, nodes: &[(&Node, BTreeSet<Port>)]) -> Outcome {
-    let name = |node: &Node| node.metadata.name.clone().unwrap_or_default();
-    let addresses = |node: &Node| {
-        let families = request.families.iter();
-        Vec::from_iter(families.filter_map(|family| node::public_address(node, *family)))
-    };
+fn publish(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
+    let is_wanted = |ip: &IpAddr| request.families.contains(&Family::of(*ip));
     let requested = request.requested.as_deref().unwrap_or_default();
-    let mut nodes: Vec<_> = nodes
-        .iter()
-        .filter(|it| !addresses(it.0).is_empty())
-        .collect();
-    nodes.retain(|it| requested.iter().all(|ip| addresses(it.0).contains(ip)));
+    let mut nodes = nodes.to_vec();
+    nodes.retain(|node| {
+        node.public_addresses.iter().any(is_wanted)
+            && requested
+                .iter()
+                .all(|ip| node.public_addresses.contains(ip))
+    });
     if nodes.is_empty() {
         let (reason, why) = match requested.first() {
             Some(ip) => (
@@ -109,28 +104,32 @@ fn publish(request: &Request, nodes: &[(&Node, BTreeSet<Port>)]) -> Outcome {
         };
         return Outcome::pending(Mode::Nodes, reason, why);
     }
-    let blocked: Vec<_> = (nodes.extract_if(.., |it| !it.1.is_disjoint(&request.ports))).collect();
-    let problem = blocked.first().and_then(|(node, in_use)| {
-        let port = in_use.intersection(&request.ports).next()?;
+    let blocked: Vec<_> =
+        (nodes.extract_if(.., |node| !node.ports_in_use.is_disjoint(&request.ports))).collect();
+    let problem = blocked.first().and_then(|node| {
+        let port = node.ports_in_use.intersection(&request.ports).next()?;
         let others = match blocked.len() - 1 {
             0 => String::new(),
             count => format!(" and {count} more"),
         };
-        let node = name(node);
+        let node = &node.name;
         let why = format!(
             "port {port} is used by a program or a host port on node {node}{others}. {ADVICE}"
         );
         Some(("PortInUse", why))
     });
     // A Service without any endpoint keeps its addresses, for those who wait for one.
-    let has_endpoint = |it: &&(&Node, _)| {
-        (request.endpoint_nodes.as_ref()).is_none_or(|all| all.contains(&name(it.0)))
+    let has_endpoint = |node: &&NodeNetwork| {
+        (request.endpoint_nodes.as_ref()).is_none_or(|all| all.contains(&node.name))
     };
     if nodes.iter().any(has_endpoint) {
         nodes.retain(has_endpoint);
     }
     let listed = nodes.iter().take(MAX_NODES);
-    let mut addresses: Vec<_> = listed.flat_map(|it| addresses(it.0)).collect();
+    let mut addresses: Vec<_> = listed
+        .flat_map(|node| node.public_addresses.iter().copied())
+        .filter(is_wanted)
+        .collect();
     addresses.sort_by_key(|it| (!request.families[0].has(*it), *it));
     addresses.dedup();
     Outcome {

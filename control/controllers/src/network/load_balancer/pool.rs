@@ -2,20 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 
+use caravel_net::Family;
 use caravel_net::balancer::{self, Mode};
-use caravel_net::{Family, node};
-use k8s_openapi::api::core::v1::Node;
 
+use super::nodes::NodeNetwork;
 use super::request::{Outcome, Request};
 use crate::settings::LoadBalancer;
 
 /// False for a Service that has no pool in any of its families, or that requests a node's address.
-pub(super) fn serves(config: &LoadBalancer, nodes: &[Arc<Node>], request: &Request) -> bool {
+pub(super) fn serves(config: &LoadBalancer, nodes: &[&NodeNetwork], request: &Request) -> bool {
     let is_of_node = |address: &IpAddr| {
-        let has_it =
-            |it: &Arc<Node>| node::public_address(it, Family::of(*address)) == Some(*address);
+        let has_it = |node: &&NodeNetwork| node.public_addresses.contains(address);
         let is_held = Mode::of(&request.service) == Some(Mode::Pool)
             && balancer::addresses(&request.service).any(|it| it == *address);
         !is_held && nodes.iter().any(has_it)
@@ -34,13 +32,13 @@ struct Allocator<'a> {
 /// The outcomes, in the order of the `requests`, which have the oldest first.
 pub(super) fn assign(
     config: &LoadBalancer,
-    nodes: &[Arc<Node>],
+    nodes: &[&NodeNetwork],
     foreign: Vec<IpAddr>,
     requests: &[&Request],
 ) -> Vec<Outcome> {
     let of_nodes = nodes
         .iter()
-        .flat_map(|it| node::addresses(it, "InternalIP"));
+        .flat_map(|node| node.internal_addresses.iter().copied());
     let mut allocator = Allocator {
         config,
         reserved: config.api_address.into_iter().collect(),
@@ -151,18 +149,20 @@ fn may_share(a: &Request, b: &Request, address: IpAddr) -> bool {
 }
 
 /// With `Local`, only a node that has an endpoint announces the address, and only on the address's own segment.
-fn unannounced(request: &Request, nodes: &[Arc<Node>], address: IpAddr) -> Option<Problem> {
+fn unannounced(request: &Request, nodes: &[&NodeNetwork], address: IpAddr) -> Option<Problem> {
     let with_endpoints = request
         .endpoint_nodes
         .as_ref()
         .filter(|it| !it.is_empty())?;
     let on_segment = || {
-        nodes
-            .iter()
-            .filter(|it| node::is_on_segment_of(it, address))
+        nodes.iter().filter(|node| {
+            node.segments
+                .iter()
+                .any(|segment| segment.contains(&address))
+        })
     };
     on_segment().next()?;
-    let mut names = on_segment().filter_map(|it| it.metadata.name.as_ref());
+    let mut names = on_segment().map(|node| &node.name);
     let why = format!(
         "externalTrafficPolicy is Local, and no node on the network segment of {address} has an endpoint"
     );

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use caravel_api::Kind;
 use caravel_api::storage::annotation;
 use caravel_net::balancer::{self, Mode};
 use caravel_net::{Family, Port};
-use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-pub(super) const SERVICE_NAME: &str = "kubernetes.io/service-name";
+use crate::action::name_of;
+use crate::network::service_slices;
+
 /// Each holds one address, or one for each family. Charts are written for the other load balancers' too.
 const ANNOTATIONS: [&str; 4] = [
     "caravel.io/load-balancer-ips",
@@ -55,18 +55,18 @@ impl Outcome {
 }
 
 impl Request {
-    pub fn new(cluster: &Cluster, service: Arc<Service>) -> Result<Self, Undecodable> {
+    pub fn new(cluster: &Cluster, service: Arc<Service>) -> Self {
         let families = balancer::families(&service);
         let is_local = balancer::is_local(&service);
         let endpoint_nodes = is_local.then(|| endpoint_nodes(cluster, &service));
         let ports = Port::of_service(&service).collect();
-        Ok(Self {
+        Self {
             requested: requested(&service, &families),
             ports,
-            endpoint_nodes: endpoint_nodes.transpose()?,
+            endpoint_nodes,
             families,
             service,
-        })
+        }
     }
 
     pub fn requested(&self, family: Family) -> Option<IpAddr> {
@@ -96,19 +96,16 @@ fn requested(service: &Service, families: &[Family]) -> Result<Vec<IpAddr>, Stri
     Ok(addresses)
 }
 
-fn endpoint_nodes(cluster: &Cluster, service: &Service) -> Result<BTreeSet<String>, Undecodable> {
-    let (meta, mut nodes) = (&service.metadata, BTreeSet::new());
-    let slices = EndpointSlice::row().prefix(meta.namespace.as_deref());
-    for entry in cluster.list(&slices) {
-        if entry.meta.labels.get(SERVICE_NAME) != meta.name.as_ref() {
-            continue;
-        }
-        for endpoint in entry.decode::<EndpointSlice>()?.endpoints.iter().flatten() {
+fn endpoint_nodes(cluster: &Cluster, service: &Service) -> BTreeSet<String> {
+    let mut nodes = BTreeSet::new();
+    let slices = service_slices::all(cluster, &name_of(service));
+    for slice in slices.filter_map(|entry| entry.decode::<EndpointSlice>().ok()) {
+        for endpoint in slice.endpoints.iter().flatten() {
             let conditions = endpoint.conditions.clone().unwrap_or_default();
             if conditions.ready != Some(false) || conditions.serving == Some(true) {
                 nodes.extend(endpoint.node_name.clone());
             }
         }
     }
-    Ok(nodes)
+    nodes
 }

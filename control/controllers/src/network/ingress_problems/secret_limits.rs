@@ -1,0 +1,60 @@
+//! Counts the Secrets that built-in Ingresses name, to tell whether the routing table may have reached a limit.
+
+use std::sync::Arc;
+
+use caravel_ingress_rules::{MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, is_ours, secret_names};
+use caravel_store::{Entry, View};
+use imbl::{OrdMap, OrdSet};
+use k8s_openapi::api::networking::v1::Ingress;
+
+#[derive(Clone, Default)]
+pub(super) struct NamedSecrets {
+    /// How often each Secret is named, by namespace and name.
+    references: OrdMap<String, OrdMap<String, isize>>,
+    total: usize,
+    over_limit: OrdSet<String>,
+}
+
+impl NamedSecrets {
+    pub fn exceed_a_limit(&self) -> bool {
+        self.total > MAX_SECRETS || !self.over_limit.is_empty()
+    }
+
+    fn count(&mut self, entry: &Arc<Entry>, step: isize) {
+        let Some(ingress) = entry
+            .decode::<Ingress>()
+            .ok()
+            .filter(|ingress| is_ours(ingress))
+        else {
+            return;
+        };
+        let namespace = &entry.meta.namespace;
+        let mut references = self.references.remove(namespace).unwrap_or_default();
+        self.total -= references.len();
+        for name in secret_names(&ingress) {
+            let count = references.remove(name).unwrap_or(0) + step;
+            references.extend((count != 0).then(|| (name.to_owned(), count)));
+        }
+        self.total += references.len();
+        if references.len() > MAX_SECRETS_OF_NAMESPACE {
+            self.over_limit.insert(namespace.clone());
+        } else {
+            self.over_limit.remove(namespace);
+        }
+        if !references.is_empty() {
+            self.references.insert(namespace.clone(), references);
+        }
+    }
+}
+
+impl View for NamedSecrets {
+    type Kind = Ingress;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        self.count(entry, 1);
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.count(entry, -1);
+    }
+}

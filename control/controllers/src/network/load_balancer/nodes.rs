@@ -1,0 +1,40 @@
+//! The fields of a Node that the load balancer reads.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use caravel_net::{Family, Port, node};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Node;
+
+use crate::summary::Summary;
+
+#[derive(PartialEq)]
+pub(super) struct NodeNetwork {
+    pub name: String,
+    /// Whether Services may be published on its addresses.
+    pub is_usable: bool,
+    /// At most one of each family.
+    pub public_addresses: Vec<IpAddr>,
+    pub internal_addresses: Vec<IpAddr>,
+    pub segments: Vec<IpNet>,
+    pub ports_in_use: BTreeSet<Port>,
+}
+
+impl Summary for NodeNetwork {
+    type Kind = Node;
+
+    fn of(node: &Node) -> Option<Self> {
+        let segments = node::segments(node);
+        let public = Family::BOTH.map(|family| node::public_address(node, family));
+        Some(Self {
+            name: node.metadata.name.clone()?,
+            // A node of an older release has no segments, and would take a port without checking that it is free.
+            is_usable: node::is_ready(node) && !node::is_excluded(node) && segments.is_some(),
+            public_addresses: public.into_iter().flatten().collect(),
+            internal_addresses: node::addresses(node, "InternalIP"),
+            segments: segments.unwrap_or_default(),
+            ports_in_use: node::ports_in_use(node),
+        })
+    }
+}

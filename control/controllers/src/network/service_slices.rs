@@ -1,0 +1,49 @@
+//! Finds the EndpointSlices of a Service, and the Service of an EndpointSlice, by the label that links them.
+
+use std::sync::Arc;
+
+use caravel_api::{Meta, ObjectName};
+use caravel_net::SERVICE_NAME_LABEL;
+use caravel_store::{Entry, Index};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+
+use crate::cluster::Cluster;
+use crate::controller::Changed;
+use crate::summary::entries;
+
+pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+
+static BY_SERVICE: Index<EndpointSlice> =
+    Index::of_meta(|meta| Vec::from_iter(meta.labels.get(SERVICE_NAME_LABEL).cloned()));
+
+/// Whoever manages them.
+pub fn all<'a>(
+    cluster: &'a Cluster,
+    service: &ObjectName,
+) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
+    cluster.lookup(&BY_SERVICE, Some(&service.namespace), &service.name)
+}
+
+/// The slices of one manager that are not being deleted.
+pub fn managed(cluster: &Cluster, service: &ObjectName, manager: &str) -> Vec<Arc<EndpointSlice>> {
+    all(cluster, service)
+        .filter(|entry| is_managed_by(&entry.meta, manager) && !entry.meta.is_terminating())
+        .filter_map(|entry| entry.decode().ok())
+        .collect()
+}
+
+/// The Service of a changed slice, before and after. With a `manager`, only if that manages the slice.
+pub fn services(changed: &Changed<'_>, manager: Option<&str>) -> Vec<ObjectName> {
+    let versions = entries(changed).into_iter().flatten();
+    let mut names: Vec<_> = versions
+        .filter(|entry| manager.is_none_or(|manager| is_managed_by(&entry.meta, manager)))
+        .filter_map(|entry| entry.meta.labels.get(SERVICE_NAME_LABEL))
+        .map(|service| ObjectName::new(&changed.meta().namespace, service))
+        .collect();
+    names.dedup();
+    names
+}
+
+fn is_managed_by(meta: &Meta, manager: &str) -> bool {
+    meta.labels.get(MANAGED_BY).is_some_and(|by| by == manager)
+}
