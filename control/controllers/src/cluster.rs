@@ -21,6 +21,7 @@ impl Small for flowcontrol::v1::FlowSchema {}
 impl Small for networking::v1::IngressClass {}
 impl Small for networking::v1::ServiceCIDR {}
 impl Small for resource::v1::DeviceClass {}
+impl Small for resource::v1::DeviceTaintRule {}
 impl Small for storage::v1::StorageClass {}
 
 /// The state at one revision.
@@ -91,6 +92,20 @@ impl Cluster {
         terms: Range<&str>,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, K> {
         self.0.lookup_range(index, terms)
+    }
+
+    /// As [`Cluster::lookup`], for a kind that is known only at run time. A `name` always comes with the same `terms`.
+    pub fn search<'a, F>(
+        &'a self,
+        row: &Row,
+        name: &str,
+        terms: &F,
+        term: &str,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, F>
+    where
+        F: Fn(&Arc<Entry>) -> Vec<String> + Clone + Send + Sync + 'static,
+    {
+        self.0.search(&row.prefix(None), name, terms, term)
     }
 
     /// The objects of a namespace that `selector` matches, in key order.

@@ -4,6 +4,7 @@ pub mod attach;
 pub mod binding;
 pub mod claim;
 pub mod ephemeral;
+pub mod indexes;
 pub mod local_path;
 pub mod matching;
 pub mod migration;

@@ -78,6 +78,11 @@ impl PodRules {
         self.near.is_empty() && self.far.is_empty() && self.preferred.is_empty()
     }
 
+    pub fn terms(&self) -> impl Iterator<Item = &PodTerm> {
+        let preferred = self.preferred.iter().map(|(_, term)| term);
+        self.near.iter().chain(&self.far).chain(preferred)
+    }
+
     /// Works out which namespaces are selected by label.
     pub fn resolve(&mut self, selected: impl Fn(&Selector) -> Vec<String>) {
         let preferred = self.preferred.iter_mut().map(|(_, term)| term);
@@ -113,12 +118,21 @@ impl PodTerm {
         }
     }
 
+    /// The namespace, if the term selects in exactly one.
+    pub fn only_namespace(&self) -> Option<&str> {
+        let is_single = self.namespaces.len() == 1 && !self.is_for_all_namespaces();
+        let first = self.namespaces.first().map(String::as_str);
+        first.filter(|_| is_single)
+    }
+
+    fn is_for_all_namespaces(&self) -> bool {
+        let selector = self.namespace_selector.as_ref();
+        selector.is_some_and(Selector::is_empty)
+    }
+
     pub fn selects(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
-        let everywhere = self
-            .namespace_selector
-            .as_ref()
-            .is_some_and(Selector::is_empty);
-        (everywhere || self.namespaces.contains(namespace)) && self.selector.matches(labels)
+        (self.is_for_all_namespaces() || self.namespaces.contains(namespace))
+            && self.selector.matches(labels)
     }
 }
 

@@ -1,75 +1,83 @@
-//! How many more pods each PodDisruptionBudget allows to be preempted.
+//! Counts how many more pods each PodDisruptionBudget allows to be preempted.
 //!
 //! Upstream: `filterPodsWithPDBViolation`. An empty selector selects the whole namespace here, as it does for evictions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use caravel_api::selector::Selector;
+use caravel_api::{Meta, ObjectName};
+use caravel_controllers::cluster::Cluster;
+use caravel_controllers::selectors::selecting;
+use caravel_store::Snapshot;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
-use crate::lookup::Lookup;
 use crate::pod::PodView;
 
-struct Budget {
-    namespace: String,
-    selector: Selector,
-    allowed: i32,
-    /// Pods that `allowed` accounts for already.
-    disrupted: BTreeSet<String>,
-}
-
-impl Budget {
-    fn covers(&self, pod: &PodView) -> bool {
-        !pod.terminating
-            && pod.name.namespace == self.namespace
-            && self.selector.matches(&pod.labels)
-            && !self.disrupted.contains(&pod.name.name)
-    }
-}
-
+/// Only the budgets that select a possible victim are read.
 #[derive(Default)]
-pub struct Budgets(Vec<Budget>);
+pub struct Budgets {
+    cluster: Option<Cluster>,
+    /// By budget, the victims whose deletion is still being written.
+    spent: BTreeMap<ObjectName, BTreeSet<String>>,
+}
 
 impl Budgets {
-    pub fn read(objects: &impl Lookup) -> Budgets {
-        let read = |budget: Arc<PodDisruptionBudget>| {
-            let selector = budget.spec.as_ref()?.selector.as_ref()?;
-            let status = budget.status.clone().unwrap_or_default();
-            Some(Budget {
-                namespace: budget.metadata.namespace.clone()?,
-                selector: Selector::from_label_selector(Some(selector)).ok()?,
-                allowed: status.disruptions_allowed.unwrap_or(0),
-                disrupted: status
-                    .disrupted_pods
-                    .unwrap_or_default()
-                    .into_keys()
-                    .collect(),
-            })
+    pub fn read(snapshot: &Snapshot) -> Budgets {
+        Budgets {
+            cluster: Some(snapshot.clone().into()),
+            spent: BTreeMap::new(),
+        }
+    }
+
+    /// The budgets that deleting the pod would count against, each with the disruptions that its status allows.
+    fn covering(&self, pod: &PodView) -> Vec<(ObjectName, i32)> {
+        let Some(cluster) = self.cluster.as_ref().filter(|_| !pod.terminating) else {
+            return Vec::new();
         };
-        Budgets(objects.all(None).flatten().filter_map(read).collect())
+        let meta = Meta {
+            namespace: pod.name.namespace.clone(),
+            labels: pod.labels.clone(),
+            ..Meta::default()
+        };
+        let covers = |name: ObjectName| {
+            let budget = cluster.get::<PodDisruptionBudget>(&name).ok()??;
+            let status = budget.status.as_ref();
+            let disrupted = status.and_then(|status| status.disrupted_pods.as_ref());
+            let is_counted = disrupted.is_some_and(|pods| pods.contains_key(&pod.name.name))
+                || self
+                    .spent
+                    .get(&name)
+                    .is_some_and(|pods| pods.contains(&pod.name.name));
+            let allowed = status.and_then(|status| status.disruptions_allowed);
+            (!is_counted).then(|| (name, allowed.unwrap_or(0)))
+        };
+        let names = selecting::<PodDisruptionBudget>(cluster, &meta);
+        names.into_iter().filter_map(covers).collect()
     }
 
     /// Accounts for a victim whose deletion is still being written.
     pub fn spend(&mut self, victim: &PodView) {
-        for budget in self.0.iter_mut().filter(|budget| budget.covers(victim)) {
-            budget.allowed = budget.allowed.saturating_sub(1);
-            budget.disrupted.insert(victim.name.name.clone());
+        for (budget, _) in self.covering(victim) {
+            self.spent
+                .entry(budget)
+                .or_default()
+                .insert(victim.name.name.clone());
         }
     }
 
     /// For each pod, whether deleting it after those before it violates a budget.
     pub fn violations(&self, pods: &[Arc<PodView>]) -> Vec<bool> {
-        let mut violates = vec![false; pods.len()];
-        for budget in &self.0 {
-            let covered = pods
-                .iter()
-                .zip(&mut violates)
-                .filter(|(pod, _)| budget.covers(pod));
-            for (_, violates) in covered.skip(usize::try_from(budget.allowed).unwrap_or(0)) {
-                *violates = true;
+        let mut disruptions = BTreeMap::<ObjectName, usize>::new();
+        let violates = |pod: &Arc<PodView>| {
+            let mut violates = false;
+            for (budget, allowed) in self.covering(pod) {
+                let spent = self.spent.get(&budget).map_or(0, BTreeSet::len);
+                let count = disruptions.entry(budget).or_insert(spent);
+                *count += 1;
+                violates |= *count > usize::try_from(allowed).unwrap_or(0);
             }
-        }
-        violates
+            violates
+        };
+        pods.iter().map(violates).collect()
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use caravel_api::{ObjectName, Quantity};
+use caravel_api::{ObjectName, Quantity, Selector};
 use caravel_pod::placement::is_tolerated;
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Node, Taint};
@@ -150,9 +150,7 @@ pub struct Cluster {
     nominated: HashMap<ObjectName, String>,
     /// The same by node.
     nominees: HashMap<String, BTreeMap<ObjectName, Arc<PodView>>>,
-    /// All placed pods, and those with rules about other pods.
     groups: Groups,
-    ruled: Groups,
     pub devices: Inventory,
 }
 
@@ -166,22 +164,29 @@ impl Cluster {
         self.nodes.get(name).filter(|node| node.known)
     }
 
-    /// The nodes of the selected pods, each with a count. A node may appear several times.
-    pub fn selected(
+    /// The nodes of the pods that `selects` accepts, each with a count. A node may appear several times.
+    ///
+    /// Only pods that match `selector` in `namespace` are sure to be offered to `selects`.
+    pub fn selected<F: Fn(&Group) -> bool>(
         &self,
-        selects: impl Fn(&Group) -> bool,
-    ) -> impl Iterator<Item = (&NodeView, i64)> {
-        let groups = self.groups.iter().filter(move |(group, _)| selects(group));
-        groups.flat_map(|(_, nodes)| self.located(nodes))
+        selector: &Selector,
+        namespace: Option<&str>,
+        selects: F,
+    ) -> impl Iterator<Item = (&NodeView, i64)> + use<'_, F> {
+        self.groups
+            .candidates(selector, namespace)
+            .filter(move |placed| selects(&placed.group))
+            .flat_map(|placed| self.located(&placed.nodes))
     }
 
-    /// Placed pods that have rules about other pods, with their nodes.
-    pub fn ruled(
+    /// Placed pods with an affinity term that may select this pod, with their nodes.
+    pub fn with_terms_for(
         &self,
+        pod: &PodView,
     ) -> impl Iterator<Item = (&Group, impl Iterator<Item = (&NodeView, i64)> + Clone)> {
-        self.ruled
-            .iter()
-            .map(|(group, nodes)| (group, self.located(nodes)))
+        self.groups
+            .with_terms_for(&pod.name.namespace, &pod.labels)
+            .map(|placed| (&*placed.group, self.located(&placed.nodes)))
     }
 
     fn located<'a>(
@@ -317,9 +322,6 @@ impl Cluster {
     fn put(&mut self, pod: PodView, node: String) {
         let pod = Arc::new(pod);
         self.places.insert(pod.name.clone(), node.clone());
-        if !pod.pods.is_empty() {
-            self.ruled.add(pod.group(), &node);
-        }
         self.groups.add(pod.group(), &node);
         let view = self.nodes.entry(node.clone()).or_insert_with(|| NodeView {
             name: node,
@@ -332,9 +334,7 @@ impl Cluster {
         let node = self.places.remove(name)?;
         let view = self.nodes.get_mut(&node)?;
         let pod = view.take(name)?;
-        let group = pod.group();
-        self.groups.remove(&group, &node);
-        self.ruled.remove(&group, &node);
+        self.groups.remove(&pod.group(), &node);
         if !view.known && view.pods.is_empty() {
             self.nodes.swap_remove(&node);
         }

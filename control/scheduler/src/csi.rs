@@ -3,130 +3,216 @@
 //! Follows `plugins/nodevolumelimits/csi.go` and `hasEnoughCapacity` of `plugins/volumebinding`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use caravel_api::selector::Selector;
 use caravel_api::storage::claim_class;
 use caravel_api::{ObjectName, Quantity};
 use caravel_controllers::action::name_of;
+use caravel_controllers::cluster::decoded;
 use caravel_controllers::storage::binding;
-use caravel_store::Undecodable;
+use caravel_controllers::summary::{Summaries, Summary};
+use caravel_store::{Entry, Index, Snapshot, Undecodable, View};
+use imbl::OrdMap;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
 
-use crate::lookup::Lookup;
+static NODES_BY_LIMITED_DRIVER: Index<CSINode> = Index::new(|node| {
+    let limits = NodeLimits::of(node).into_iter();
+    limits.flat_map(|limits| limits.0.into_keys()).collect()
+});
 
-/// A driver, and a volume's handle or, before it has one, its claim.
-type Volume = (String, String);
+static CAPACITIES_BY_CLASS: Index<CSIStorageCapacity> =
+    Index::new(|capacity| vec![capacity.storage_class_name.clone()]);
 
-/// Empty for a pod whose drivers have no limit on any node.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Limits {
-    own: BTreeSet<Volume>,
-    /// By node and driver.
-    most: BTreeMap<String, BTreeMap<String, usize>>,
-    of_claims: BTreeMap<ObjectName, Volume>,
-    /// By node. These count until they are detached, also without a pod.
-    attached: BTreeMap<String, Vec<Volume>>,
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Volume {
+    driver: String,
+    /// Before the volume is provisioned, its claim.
+    handle: String,
 }
 
-impl Limits {
-    pub fn read(
-        claims: &[impl AsRef<PersistentVolumeClaim>],
-        cluster: &impl Lookup,
-    ) -> Result<Self, Undecodable> {
-        let mut it = Self::default();
-        for claim in claims {
-            it.own.extend(of_claim(claim.as_ref(), cluster)?);
-        }
-        if it.own.is_empty() {
-            return Ok(it);
-        }
-        for node in cluster.all::<CSINode>(None) {
-            let node = node?;
-            for driver in &node.spec.drivers {
-                let count = driver.allocatable.as_ref().and_then(|it| it.count);
-                if let Some(count) = count.filter(|_| it.own.iter().any(|it| it.0 == driver.name)) {
-                    let limits = it.most.entry(name_of(&*node).name).or_default();
-                    limits.insert(driver.name.clone(), usize::try_from(count).unwrap_or(0));
-                }
-            }
-        }
-        if it.most.is_empty() {
-            return Ok(Self::default());
-        }
-        for claim in cluster.all::<PersistentVolumeClaim>(None) {
-            let claim = claim?;
-            (it.of_claims).extend(of_claim(&claim, cluster)?.map(|it| (name_of(&*claim), it)));
-        }
-        for attachment in cluster.all::<VolumeAttachment>(None) {
-            let spec = &attachment?.spec;
-            let name = spec.source.persistent_volume_name.as_deref();
-            let volumes = it.attached.entry(spec.node_name.clone()).or_default();
-            volumes.extend(of_volume(name.unwrap_or_default(), cluster)?);
-        }
-        Ok(it)
-    }
+impl Summary for Volume {
+    type Kind = PersistentVolume;
 
-    pub fn is_empty(&self) -> bool {
-        self.most.is_empty()
-    }
-
-    /// `claims` are those of the pods on the node.
-    pub fn allow(&self, node: &str, claims: impl Iterator<Item = ObjectName>) -> bool {
-        let Some(most) = self.most.get(node) else {
-            return true;
-        };
-        let mut used = BTreeSet::from_iter(claims.filter_map(|it| self.of_claims.get(&it)));
-        used.extend(self.attached.get(node).into_iter().flatten());
-        most.iter().all(|(driver, most)| {
-            let new = self.own.iter().filter(|it| !used.contains(it));
-            let new = new.filter(|it| it.0 == *driver).count();
-            new == 0 || new + used.iter().filter(|it| it.0 == *driver).count() <= *most
+    fn of(volume: &PersistentVolume) -> Option<Self> {
+        let source = volume.spec.as_ref()?.csi.as_ref()?;
+        Some(Volume {
+            driver: source.driver.clone(),
+            handle: source.volume_handle.clone(),
         })
     }
 }
 
-fn of_volume(name: &str, cluster: &impl Lookup) -> Result<Option<Volume>, Undecodable> {
-    let volume = cluster.get::<PersistentVolume>(&ObjectName::cluster(name))?;
-    let source = volume
-        .as_ref()
-        .and_then(|it| it.spec.as_ref()?.csi.as_ref());
-    Ok(source.map(|it| (it.driver.clone(), it.volume_handle.clone())))
+/// By driver.
+#[derive(Debug, PartialEq)]
+struct NodeLimits(BTreeMap<String, usize>);
+
+impl Summary for NodeLimits {
+    type Kind = CSINode;
+
+    fn of(node: &CSINode) -> Option<Self> {
+        let limits = node.spec.drivers.iter().filter_map(|driver| {
+            let count = driver.allocatable.as_ref()?.count?;
+            Some((driver.name.clone(), usize::try_from(count).unwrap_or(0)))
+        });
+        Some(NodeLimits(limits.collect()))
+    }
 }
 
-fn of_claim(
-    claim: &PersistentVolumeClaim,
-    cluster: &impl Lookup,
-) -> Result<Option<Volume>, Undecodable> {
-    if let Some(name) = binding::volume_of(claim) {
-        return of_volume(name, cluster);
+#[derive(Debug, PartialEq)]
+enum ClaimSource {
+    Volume(ObjectName),
+    Class(ObjectName),
+}
+
+impl Summary for ClaimSource {
+    type Kind = PersistentVolumeClaim;
+
+    fn of(claim: &PersistentVolumeClaim) -> Option<Self> {
+        Some(match binding::volume_of(claim) {
+            Some(volume) => Self::Volume(ObjectName::cluster(volume)),
+            None => Self::Class(ObjectName::cluster(claim_class(claim))),
+        })
     }
-    let class = cluster.get::<StorageClass>(&ObjectName::cluster(claim_class(claim)))?;
-    Ok(class.map(|it| (it.provisioner.clone(), name_of(claim).to_string())))
+}
+
+#[derive(Debug, PartialEq)]
+struct Provisioner(String);
+
+impl Summary for Provisioner {
+    type Kind = StorageClass;
+
+    fn of(class: &StorageClass) -> Option<Self> {
+        Some(Provisioner(class.provisioner.clone()))
+    }
+}
+
+/// The PersistentVolume of each VolumeAttachment, by node and attachment. These count until they are detached, also without a pod.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Attached(OrdMap<(String, String), ObjectName>);
+
+impl Attached {
+    fn key(attachment: &Entry) -> (String, String) {
+        let meta = &attachment.meta;
+        (meta.node.clone().unwrap_or_default(), meta.name.clone())
+    }
+
+    fn on<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a ObjectName> {
+        let from_node = self.0.range((node.to_owned(), String::new())..);
+        from_node.map_while(move |((on, _), volume)| (on == node).then_some(volume))
+    }
+}
+
+impl View for Attached {
+    type Kind = VolumeAttachment;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        if let Ok(attachment) = entry.decode::<VolumeAttachment>()
+            && let Some(volume) = &attachment.spec.source.persistent_volume_name
+        {
+            self.0.insert(Self::key(entry), ObjectName::cluster(volume));
+        }
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.0.remove(&Self::key(entry));
+    }
+}
+
+/// The attach limits for one pod. It shares the store's views, and reads them only for the nodes that are tested.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Limits {
+    own: BTreeSet<Volume>,
+    nodes: Arc<Summaries<NodeLimits>>,
+    claims: Arc<Summaries<ClaimSource>>,
+    volumes: Arc<Summaries<Volume>>,
+    classes: Arc<Summaries<Provisioner>>,
+    attached: Arc<Attached>,
+}
+
+impl Limits {
+    /// `None` for a pod whose drivers have no limit on any node.
+    pub fn read(claims: &[ObjectName], snapshot: &Snapshot) -> Option<Self> {
+        let any_limit = || {
+            snapshot
+                .lookup_range(&NODES_BY_LIMITED_DRIVER, "".."~")
+                .next()
+        };
+        if claims.is_empty() || any_limit().is_none() {
+            return None;
+        }
+        let mut limits = Limits {
+            own: BTreeSet::new(),
+            nodes: snapshot.view(),
+            claims: snapshot.view(),
+            volumes: snapshot.view(),
+            classes: snapshot.view(),
+            attached: snapshot.view(),
+        };
+        let is_limited = |volume: &Volume| {
+            let mut nodes = snapshot.lookup(&NODES_BY_LIMITED_DRIVER, None, &volume.driver);
+            nodes.next().is_some()
+        };
+        let own = claims.iter().filter_map(|claim| limits.volume_of(claim));
+        limits.own = own.filter(is_limited).collect();
+        (!limits.own.is_empty()).then_some(limits)
+    }
+
+    fn volume_of(&self, claim: &ObjectName) -> Option<Volume> {
+        match self.claims.get(claim)? {
+            ClaimSource::Volume(name) => self.volumes.get(name).cloned(),
+            ClaimSource::Class(name) => Some(Volume {
+                driver: self.classes.get(name)?.0.clone(),
+                handle: claim.to_string(),
+            }),
+        }
+    }
+
+    /// `claims` are those of the pods on the node.
+    pub fn allow(&self, node: &str, claims: impl Iterator<Item = ObjectName>) -> bool {
+        let Some(limits) = self.nodes.get(&ObjectName::cluster(node)) else {
+            return true;
+        };
+        let mut used = BTreeSet::from_iter(claims.filter_map(|claim| self.volume_of(&claim)));
+        used.extend(
+            self.attached
+                .on(node)
+                .filter_map(|name| self.volumes.get(name).cloned()),
+        );
+        limits.0.iter().all(|(driver, most)| {
+            let is_of_driver = |volume: &&Volume| volume.driver == *driver;
+            let new = self.own.difference(&used).filter(is_of_driver).count();
+            new == 0 || new + used.iter().filter(is_of_driver).count() <= *most
+        })
+    }
 }
 
 /// The nodes that have room for the claim's volume. `None` if its driver does not publish that.
 pub fn room(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
-    cluster: &impl Lookup,
+    snapshot: &Snapshot,
 ) -> Result<Option<Vec<Selector>>, Undecodable> {
-    let driver = cluster.get::<CSIDriver>(&ObjectName::cluster(&class.provisioner))?;
-    if driver.is_none_or(|it| it.spec.storage_capacity != Some(true)) {
+    let driver = snapshot.get::<CSIDriver>(&ObjectName::cluster(&class.provisioner))?;
+    if driver.is_none_or(|driver| driver.spec.storage_capacity != Some(true)) {
         return Ok(None);
     }
-    let requests = claim.spec.as_ref().and_then(|it| it.resources.as_ref());
-    let size = requests.and_then(|it| it.requests.as_ref()?.get("storage"));
-    let size = size.and_then(|it| Quantity::try_from(it).ok());
+    let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    let size = resources.and_then(|resources| resources.requests.as_ref()?.get("storage"));
+    let size = size.and_then(|size| Quantity::try_from(size).ok());
     let mut places = Vec::new();
-    for it in cluster.all::<CSIStorageCapacity>(None) {
-        let it = it?;
-        let most = it.maximum_volume_size.as_ref().or(it.capacity.as_ref());
-        let most = most.and_then(|it| Quantity::try_from(it).ok());
-        if it.storage_class_name == claim_class(claim) && most.is_some() && most >= size {
-            places.extend(Selector::from_label_selector(it.node_topology.as_ref()).ok());
+    let of_class = snapshot.lookup(&CAPACITIES_BY_CLASS, None, &name_of(class).name);
+    for capacity in decoded::<CSIStorageCapacity, _>(of_class) {
+        let most = capacity
+            .maximum_volume_size
+            .as_ref()
+            .or(capacity.capacity.as_ref());
+        let most = most.and_then(|most| Quantity::try_from(most).ok());
+        if most.is_some() && most >= size {
+            places.extend(Selector::from_label_selector(capacity.node_topology.as_ref()).ok());
         }
     }
     Ok(Some(places))

@@ -10,11 +10,11 @@ use caravel_api::{ObjectName, time};
 use caravel_controllers::action::name_of;
 use caravel_controllers::devices::claims::{self, MAX_CLAIMS, MAX_CONSUMERS};
 use caravel_pod::placement::NodeTerm;
+use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{DeviceTaintRule, ResourceClaim};
 use parking_lot::Mutex;
 
-use crate::lookup::Lookup;
 use crate::resources::Amounts;
 use crate::volumes::Location;
 
@@ -98,7 +98,7 @@ impl Devices {
         pod: &Arc<Pod>,
         requests: &Amounts,
         binding_timeout: Duration,
-        objects: &impl Lookup,
+        objects: &Snapshot,
         is_pending: &dyn Fn(&ObjectName) -> bool,
     ) -> Devices {
         let requested = requests.extended.iter();
@@ -133,7 +133,7 @@ impl Demand {
         pod: &Arc<Pod>,
         binding_timeout: Duration,
         classes: extended::Classes,
-        objects: &impl Lookup,
+        objects: &Snapshot,
         is_pending: &dyn Fn(&ObjectName) -> bool,
     ) -> Result<Demand, String> {
         let (mut allocated, mut wanted) = (Vec::new(), Vec::new());
@@ -304,7 +304,7 @@ impl Demand {
 }
 
 /// In the pod's order, and each once.
-fn claims_of(pod: &Pod, objects: &impl Lookup) -> Result<Vec<Arc<ResourceClaim>>, String> {
+fn claims_of(pod: &Pod, objects: &Snapshot) -> Result<Vec<Arc<ResourceClaim>>, String> {
     let (own, generated) = (name_of(pod), claims::generated_names(pod));
     let mut all = BTreeMap::new();
     for (index, entry) in claims::entries(pod).iter().enumerate() {

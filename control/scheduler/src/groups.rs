@@ -1,14 +1,24 @@
-//! Placed pods that no selector can tell apart, counted by node.
+//! Placed pods that no selector can tell apart, counted by node and indexed by label.
 //!
-//! A selector is then tested once for each ReplicaSet instead of once for each pod.
+//! Affinity and topology spread test a selector once for each group, and only for the groups that the index offers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 
+use caravel_api::selector::{Operator, Requirement, Selector};
 use indexmap::IndexMap;
 
-use crate::affinity::PodRules;
+use crate::affinity::{PodRules, PodTerm};
 
-/// What affinity and spreading can see of a pod.
+/// In the index, the place of a label or a namespace that is not given.
+const ANY: u64 = 0;
+/// A requirement with more values is not used to index an affinity term.
+const MAX_INDEXED_VALUES: usize = 16;
+/// Entries of the index that are counted to find the rarest label of an affinity term.
+const MAX_COUNTED: usize = 16;
+
+/// The fields of a pod that affinity and topology spread can see.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Group {
     pub namespace: String,
@@ -17,35 +27,272 @@ pub struct Group {
     pub rules: PodRules,
 }
 
+#[derive(Clone, Debug)]
+pub struct Placed {
+    pub group: Arc<Group>,
+    /// The number of the group's pods on each node.
+    pub nodes: IndexMap<String, i64>,
+    /// Its keys in `Groups::by_term`.
+    anchors: Vec<(u64, u64)>,
+}
+
+/// The hash of a label, the hash of a namespace, and a group's id. A collision only adds a candidate.
 #[derive(Clone, Debug, Default)]
-pub struct Groups(IndexMap<Group, IndexMap<String, i64>>);
+struct Postings(BTreeSet<(u64, u64, u64)>);
+
+impl Postings {
+    fn get(&self, label: u64, namespace: Option<u64>) -> impl Iterator<Item = u64> {
+        let first = (label, namespace.unwrap_or(u64::MIN), u64::MIN);
+        let last = (label, namespace.unwrap_or(u64::MAX), u64::MAX);
+        self.0.range(first..=last).map(|(_, _, id)| *id)
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Groups {
+    ids: HashMap<Arc<Group>, u64>,
+    placed: HashMap<u64, Placed>,
+    next_id: u64,
+    /// By the labels that a group has.
+    by_label: Postings,
+    /// By one label that each of a group's affinity terms requires.
+    by_term: Postings,
+    hasher: RandomState,
+}
 
 impl Groups {
     pub fn add(&mut self, group: Group, node: &str) {
-        *self
-            .0
-            .entry(group)
-            .or_default()
-            .entry(node.to_owned())
-            .or_default() += 1;
+        let known = self.ids.get(&group).copied();
+        let id = known.unwrap_or_else(|| self.insert(group));
+        if let Some(placed) = self.placed.get_mut(&id) {
+            *placed.nodes.entry(node.to_owned()).or_default() += 1;
+        }
+    }
+
+    fn insert(&mut self, group: Group) -> u64 {
+        let id = self.next_id;
+        self.next_id += 1;
+        let namespace = self.hasher.hash_one(&group.namespace);
+        for label in self.labels(&group.labels) {
+            self.by_label.0.insert((label, namespace, id));
+        }
+        let terms = group.rules.terms();
+        let anchors: Vec<_> = terms.flat_map(|term| self.anchors(term)).collect();
+        for &(label, namespace) in &anchors {
+            self.by_term.0.insert((label, namespace, id));
+        }
+        let group = Arc::new(group);
+        self.ids.insert(group.clone(), id);
+        let placed = Placed {
+            group,
+            nodes: IndexMap::new(),
+            anchors,
+        };
+        self.placed.insert(id, placed);
+        id
     }
 
     pub fn remove(&mut self, group: &Group, node: &str) {
-        let Some(nodes) = self.0.get_mut(group) else {
+        let Some(&id) = self.ids.get(group) else {
             return;
         };
-        match nodes.get_mut(node) {
+        let Some(placed) = self.placed.get_mut(&id) else {
+            return;
+        };
+        match placed.nodes.get_mut(node) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => {
-                nodes.swap_remove(node);
-            }
+            _ => drop(placed.nodes.swap_remove(node)),
         }
-        if nodes.is_empty() {
-            self.0.swap_remove(group);
+        if !placed.nodes.is_empty() {
+            return;
+        }
+        for &(label, namespace) in &placed.anchors {
+            self.by_term.0.remove(&(label, namespace, id));
+        }
+        let namespace = self.hasher.hash_one(&group.namespace);
+        for label in self.labels(&group.labels) {
+            self.by_label.0.remove(&(label, namespace, id));
+        }
+        self.placed.remove(&id);
+        self.ids.remove(group);
+    }
+
+    /// A superset of the groups that the selector matches, in one namespace or in all.
+    pub fn candidates(
+        &self,
+        selector: &Selector,
+        namespace: Option<&str>,
+    ) -> impl Iterator<Item = &Placed> + use<'_> {
+        let namespace = namespace.map(|name| self.hasher.hash_one(name));
+        let mut choices: Vec<_> = equalities(selector)
+            .map(|requirement| self.values(requirement))
+            .collect();
+        if choices.is_empty() {
+            choices.push(vec![ANY]);
+        }
+        // The requirement with the fewest groups decides. The limit grows, so that no long list is read to its end.
+        let mut limit = 8;
+        loop {
+            for labels in &choices {
+                let ids = labels
+                    .iter()
+                    .flat_map(|label| self.by_label.get(*label, namespace));
+                let ids: Vec<u64> = ids.take(limit).collect();
+                if ids.len() < limit {
+                    return self.resolve(ids);
+                }
+            }
+            limit *= 4;
         }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&Group, &IndexMap<String, i64>)> {
-        self.0.iter()
+    /// A superset of the groups that have an affinity term which selects such a pod.
+    pub fn with_terms_for(
+        &self,
+        namespace: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> impl Iterator<Item = &Placed> + use<'_> {
+        let mut ids = Vec::new();
+        for label in self.labels(labels) {
+            for namespace in [self.hasher.hash_one(namespace), ANY] {
+                ids.extend(self.by_term.get(label, Some(namespace)));
+            }
+        }
+        self.resolve(ids)
+    }
+
+    fn resolve(&self, mut ids: Vec<u64>) -> impl Iterator<Item = &Placed> + use<'_> {
+        ids.sort_unstable();
+        ids.dedup();
+        ids.into_iter().filter_map(|id| self.placed.get(&id))
+    }
+
+    /// Every pod that the term selects has one of these labels, in that namespace.
+    fn anchors(&self, term: &PodTerm) -> Vec<(u64, u64)> {
+        let namespace = term.only_namespace();
+        let namespace = namespace.map_or(ANY, |name| self.hasher.hash_one(name));
+        let users = |labels: &Vec<u64>| {
+            let labels = labels.iter();
+            let ids = labels.flat_map(|label| self.by_term.get(*label, Some(namespace)));
+            ids.take(MAX_COUNTED).count()
+        };
+        let rarest = equalities(&term.selector)
+            .filter(|requirement| requirement.values.len() <= MAX_INDEXED_VALUES)
+            .map(|requirement| self.values(requirement))
+            .min_by_key(users);
+        let labels = rarest.unwrap_or_else(|| vec![ANY]).into_iter();
+        labels.map(|label| (label, namespace)).collect()
+    }
+
+    fn labels(&self, labels: &BTreeMap<String, String>) -> Vec<u64> {
+        let hashes = labels.iter().map(|label| self.hasher.hash_one(label));
+        hashes.chain([ANY]).collect()
+    }
+
+    fn values(&self, requirement: &Requirement) -> Vec<u64> {
+        let values = requirement.values.iter();
+        values
+            .map(|value| self.hasher.hash_one((&requirement.key, value)))
+            .collect()
+    }
+}
+
+fn equalities(selector: &Selector) -> impl Iterator<Item = &Requirement> {
+    let requirements = selector.requirements.iter();
+    requirements
+        .filter(|requirement| matches!(requirement.operator, Operator::Equals | Operator::In))
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::seq::IndexedRandom;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    fn term(selector: &str, namespaces: &[&str]) -> PodTerm {
+        PodTerm {
+            selector: Selector::parse(selector).unwrap(),
+            topology_key: "host".to_owned(),
+            namespaces: namespaces.iter().map(|name| (*name).to_owned()).collect(),
+            namespace_selector: namespaces.is_empty().then(Selector::everything),
+        }
+    }
+
+    fn group(namespace: &str, app: &str, tier: &str, far: PodTerm) -> Group {
+        let labels = [("app", app), ("tier", tier)];
+        Group {
+            namespace: namespace.to_owned(),
+            labels: labels.map(|(key, value)| (key.into(), value.into())).into(),
+            terminating: false,
+            rules: PodRules {
+                far: vec![far],
+                ..PodRules::default()
+            },
+        }
+    }
+
+    fn random_group(random: &mut StdRng) -> Group {
+        let selectors = ["", "app=a", "app in (a,b),tier=b", "app!=a", "tier", "x=y"];
+        let namespaces: [&[&str]; 4] = [&[], &["a"], &["b"], &["a", "c"]];
+        let far = term(
+            selectors.choose(random).unwrap(),
+            namespaces.choose(random).unwrap(),
+        );
+        let [namespace, app, tier] = [(); 3].map(|()| *["a", "b", "c"].choose(random).unwrap());
+        group(namespace, app, tier, far)
+    }
+
+    #[test]
+    fn the_index_finds_what_a_scan_finds() {
+        let random = &mut StdRng::seed_from_u64(1);
+        let mut groups = Groups::default();
+        let mut pods = Vec::new();
+        for _ in 0..600 {
+            if !pods.is_empty() && random.random_bool(0.4) {
+                let gone = pods.swap_remove(random.random_range(0..pods.len()));
+                groups.remove(&gone, "n");
+            } else {
+                pods.push(random_group(random));
+                groups.add(pods[pods.len() - 1].clone(), "n");
+            }
+            let asked = random_group(random);
+            let term = &asked.rules.far[0];
+            let selects = |a: &Group, b: &Group| a.rules.far[0].selects(&b.namespace, &b.labels);
+            let selected = groups
+                .candidates(&term.selector, term.only_namespace())
+                .filter(|placed| selects(&asked, &placed.group));
+            assert_eq!(
+                selected.map(|placed| placed.nodes["n"]).sum::<i64>(),
+                pods.iter().filter(|pod| selects(&asked, pod)).count() as i64
+            );
+            let selecting = groups
+                .with_terms_for(&asked.namespace, &asked.labels)
+                .filter(|placed| selects(&placed.group, &asked));
+            assert_eq!(
+                selecting.map(|placed| placed.nodes["n"]).sum::<i64>(),
+                pods.iter().filter(|pod| selects(pod, &asked)).count() as i64
+            );
+        }
+        pods.iter().for_each(|pod| groups.remove(pod, "n"));
+        assert!(groups.by_label.0.is_empty() && groups.by_term.0.is_empty());
+    }
+
+    #[test]
+    fn unrelated_groups_are_not_candidates() {
+        let mut groups = Groups::default();
+        let own = |namespace: &str, tier: &str| {
+            let far = term(&format!("app=web,tier={tier}"), &[namespace]);
+            group(namespace, "web", tier, far)
+        };
+        for number in 0..500 {
+            groups.add(own("a", &format!("t{number}")), "n");
+            groups.add(own(&format!("n{number}"), "t7"), "n");
+        }
+        let asked = own("a", "t7");
+        let selector = &asked.rules.far[0].selector;
+        assert_eq!(groups.candidates(selector, Some("a")).count(), 1);
+        assert!(groups.with_terms_for("a", &asked.labels).count() <= 2);
     }
 }

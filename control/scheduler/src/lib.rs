@@ -15,7 +15,7 @@ pub mod devices;
 pub mod explain;
 pub mod extender;
 pub mod groups;
-pub mod lookup;
+pub mod listed;
 mod parked;
 pub mod peers;
 pub mod pending;

@@ -23,6 +23,7 @@ pub struct Parked {
 impl Parked {
     pub fn add(&mut self, mut pod: PodView, refusal: &Refusal) {
         pod.devices.demand = None;
+        pod.volumes.release_views();
         let refused = |plugin: &&Plugin| {
             refusal
                 .verdicts

@@ -6,17 +6,18 @@
 
 use std::collections::BTreeMap;
 
-use caravel_api::ObjectName;
 use caravel_api::selector::Selector;
+use caravel_api::{Kind, Meta, ObjectName};
+use caravel_controllers::selectors::selecting;
+use caravel_store::Snapshot;
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Namespace, Pod, ReplicationController, Service};
 
 use crate::affinity::SpreadRule;
-use crate::lookup::Lookup;
 use crate::pod::PodView;
 
 /// Fills in what a pod's own spec does not say.
-pub fn complete(view: &mut PodView, pod: &Pod, cluster: &impl Lookup) {
+pub fn complete(view: &mut PodView, pod: &Pod, cluster: &Snapshot) {
     if view.spread.is_empty() {
         view.peers = peers(pod, cluster);
         if let Some(rules) = &view.args.default_spread
@@ -33,35 +34,23 @@ pub fn complete(view: &mut PodView, pod: &Pod, cluster: &impl Lookup) {
 }
 
 /// The namespaces that a selector selects by their labels.
-pub fn namespaces(selector: &Selector, cluster: &impl Lookup) -> Vec<String> {
-    let nothing = BTreeMap::new();
-    let all = cluster.all::<Namespace>(None).flatten();
-    all.filter(|one| selector.matches(one.metadata.labels.as_ref().unwrap_or(&nothing)))
-        .filter_map(|one| one.metadata.name.clone())
-        .collect()
+pub fn namespaces(selector: &Selector, cluster: &Snapshot) -> Vec<String> {
+    let selected = cluster.select(&Namespace::row().prefix(None), selector);
+    selected.map(|entry| entry.meta.name.clone()).collect()
 }
 
 /// The pods that do the same work as this one; none where nothing says so.
-fn peers(pod: &Pod, cluster: &impl Lookup) -> Option<Selector> {
-    let nothing = BTreeMap::new();
-    let labels = pod.metadata.labels.as_ref().unwrap_or(&nothing);
+fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
+    let meta = Meta {
+        namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+        labels: pod.metadata.labels.clone().unwrap_or_default(),
+        ..Meta::default()
+    };
     let mut together = BTreeMap::new();
-    for service in cluster
-        .all::<Service>(pod.metadata.namespace.as_deref())
-        .flatten()
-    {
-        let selector = service
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.selector.as_ref())
-            .filter(|selector| !selector.is_empty());
-        if let Some(selector) = selector.filter(|selector| {
-            selector
-                .iter()
-                .all(|(key, value)| labels.get(key) == Some(value))
-        }) {
-            together.extend(selector.clone());
-        }
+    for name in selecting::<Service>(&cluster.clone().into(), &meta) {
+        let service = cluster.get::<Service>(&name).ok().flatten();
+        let selector = service.and_then(|service| service.spec.as_ref()?.selector.clone());
+        together.extend(selector.unwrap_or_default());
     }
     let mut all = Selector::from_map(&together);
     if let Some(owned) = owners(pod, cluster) {
@@ -71,7 +60,7 @@ fn peers(pod: &Pod, cluster: &impl Lookup) -> Option<Selector> {
 }
 
 /// The selector of the pod's controller, if it is of a kind that keeps like pods.
-fn owners(pod: &Pod, cluster: &impl Lookup) -> Option<Selector> {
+fn owners(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     let owner = pod
         .metadata
         .owner_references

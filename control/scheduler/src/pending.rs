@@ -3,7 +3,7 @@
 use caravel_controllers::action::name_of;
 use caravel_controllers::devices::claims;
 use caravel_pod::status::{condition, is_terminal, phase};
-use caravel_store::Undecodable;
+use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use serde::Serialize;
@@ -12,7 +12,6 @@ use crate::cluster::{Cluster, NodeView};
 use crate::config::Config;
 use crate::decide::Filters;
 use crate::devices::{self, Devices};
-use crate::lookup::Lookup;
 use crate::peers;
 use crate::pod::{self, PodView};
 use crate::volumes::Volumes;
@@ -39,7 +38,7 @@ pub struct Finding {
     pub advice: Vec<String>,
 }
 
-pub fn explain(pod: &Pod, config: &Config, objects: &impl Lookup) -> Result<Report, Undecodable> {
+pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report, Undecodable> {
     let mut report = Report {
         pod: name_of(pod).to_string(),
         notes: Vec::new(),
@@ -140,7 +139,7 @@ fn notes(pod: &Pod, config: &Config) -> Vec<String> {
     notes
 }
 
-fn cluster(objects: &impl Lookup) -> Result<Cluster, Undecodable> {
+fn cluster(objects: &Snapshot) -> Result<Cluster, Undecodable> {
     let mut cluster = Cluster::default();
     for node in objects.all::<Node>(None) {
         cluster.set_node(&*node?);

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::args::{self, Args};
-use crate::lookup::Lookup;
 use crate::peers;
 use crate::plugins::{PLUGINS, Plugin};
 use crate::pod::{PodView, SCHEDULER};
@@ -45,7 +45,7 @@ impl Profile {
     }
 
     /// The pod with all that a search for its node needs, except its volumes.
-    pub fn view(&self, pod: &Pod, objects: &impl Lookup) -> PodView {
+    pub fn view(&self, pod: &Pod, objects: &Snapshot) -> PodView {
         let mut view = PodView::read(pod);
         view.args = self.args.clone();
         peers::complete(&mut view, pod, objects);

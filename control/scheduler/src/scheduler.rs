@@ -230,4 +230,6 @@ impl Scheduler {
 }
 
 #[cfg(test)]
+mod growth_tests;
+#[cfg(test)]
 mod tests;

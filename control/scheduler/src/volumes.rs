@@ -6,21 +6,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use caravel_api::ObjectName;
 use caravel_api::selector::Selector;
 use caravel_api::storage::{
     SELECTED_NODE, annotation, claim_class, claim_of, volume_class, waits_for_consumer,
 };
-use caravel_api::{Kind, ObjectName};
 use caravel_controllers::Action;
+use caravel_controllers::action::name_of;
+use caravel_controllers::cluster::Cluster;
 use caravel_controllers::storage::local_path::{Fit, Ledger, Request};
-use caravel_controllers::storage::{binding, local_path, matching};
+use caravel_controllers::storage::{binding, indexes, local_path, matching};
 use caravel_pod::placement::NodeTerm;
-use caravel_store::Undecodable;
+use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::csi;
-use crate::lookup::Lookup;
 
 const ELSEWHERE: &str = "node(s) had volume node affinity conflict";
 const NONE_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";
@@ -41,7 +42,7 @@ pub struct Volumes {
     open: Vec<Open>,
     /// Claims that no other pod may use beside this one.
     pub alone: Vec<String>,
-    pub(crate) limits: csi::Limits,
+    pub(crate) limits: Option<csi::Limits>,
     /// Present if an open claim is of the built-in provisioner.
     ledger: Option<Arc<Ledger>>,
 }
@@ -80,7 +81,7 @@ impl Volumes {
     /// Reads what the pod's claims are now. Volumes that `is_taken` were promised to other pods.
     pub fn read(
         pod: &Pod,
-        cluster: &impl Lookup,
+        cluster: &Snapshot,
         is_taken: &dyn Fn(&str) -> bool,
     ) -> Result<Volumes, Undecodable> {
         let (mut found, mut claims) = (Volumes::default(), Vec::new());
@@ -110,12 +111,12 @@ impl Volumes {
             {
                 found.alone.push(name);
             }
-            claims.push(claim.clone());
+            claims.push(name_of(&*claim));
             found.add(claim, cluster, is_taken)?;
         }
-        found.limits = csi::Limits::read(&claims, cluster)?;
+        found.limits = csi::Limits::read(&claims, cluster);
         if found.open.iter().any(|open| open.request.is_some()) {
-            found.ledger = Some(Arc::new(ledger(cluster)?));
+            found.ledger = Some(Arc::new(Ledger::read(&cluster.clone().into(), |_| true)));
         }
         found
             .open
@@ -126,7 +127,7 @@ impl Volumes {
     fn add(
         &mut self,
         claim: Arc<PersistentVolumeClaim>,
-        cluster: &impl Lookup,
+        cluster: &Snapshot,
         is_taken: &dyn Fn(&str) -> bool,
     ) -> Result<(), Undecodable> {
         if binding::is_bound(&claim) {
@@ -143,14 +144,12 @@ impl Volumes {
             self.refusal = Some("pod has unbound immediate PersistentVolumeClaims".to_owned());
             return Ok(());
         }
-        let mut volumes = Vec::new();
-        for volume in cluster.all::<PersistentVolume>(None) {
-            let volume = volume?;
-            let name = volume.metadata.name.as_deref().unwrap_or_default();
-            if volume_class(&volume) == claim_class(&claim) && !is_taken(name) {
-                volumes.push(volume);
-            }
-        }
+        let indexed = Cluster::from(cluster.clone());
+        let reserved = indexes::volumes_of(&indexed, &name_of(&*claim))
+            .filter(|volume| volume_class(volume) == claim_class(&claim));
+        let volumes = reserved
+            .chain(indexes::free_volumes(&indexed, claim_class(&claim)))
+            .filter(|volume| !is_taken(volume.metadata.name.as_deref().unwrap_or_default()));
         let volumes = matching::candidates(volumes, &claim, false);
         let room = class.as_ref().map(|it| csi::room(&claim, it, cluster));
         let request = class.as_ref().and_then(|it| Request::of(&claim, it));
@@ -166,6 +165,12 @@ impl Volumes {
             class,
         });
         Ok(())
+    }
+
+    /// Lets go of the store's views, which keep old objects in memory. For a pod that is parked.
+    pub fn release_views(&mut self) {
+        self.limits = None;
+        self.ledger = None;
     }
 
     /// Have the claims nothing to ask?
@@ -282,16 +287,6 @@ impl Volumes {
     }
 }
 
-fn ledger(cluster: &impl Lookup) -> Result<Ledger, Undecodable> {
-    fn list<K: Kind>(cluster: &impl Lookup) -> Result<Vec<Arc<K>>, Undecodable> {
-        cluster.all(None).collect()
-    }
-    let volumes = list(cluster)?;
-    let mut ledger = Ledger::new(&list(cluster)?, &volumes);
-    ledger.add_pending(list(cluster)?.iter(), &list(cluster)?, &volumes);
-    Ok(ledger)
-}
-
 /// The claim, if pods may have it at all.
 fn usable(
     pod: &Pod,
@@ -365,7 +360,7 @@ fn makes(class: &StorageClass, node: Location<'_>) -> bool {
 }
 
 /// How far the claims of a pod are that was promised `node`: `None` where some are still to be bound.
-pub fn settled(pod: &Pod, node: Location<'_>, cluster: &impl Lookup) -> Option<Result<(), String>> {
+pub fn settled(pod: &Pod, node: Location<'_>, cluster: &Snapshot) -> Option<Result<(), String>> {
     let volumes = match Volumes::read(pod, cluster, &|_| false) {
         Ok(volumes) => volumes,
         Err(error) => return Some(Err(error.to_string())),

@@ -9,11 +9,12 @@ use std::sync::Arc;
 
 use caravel_api::definition::DEFINITIONS;
 use caravel_api::key::ROOT;
-use caravel_api::{Catalog, Key, KeyRange, Kind, ObjectName, Revision, Uid};
+use caravel_api::{Catalog, Encoded, Key, KeyRange, Kind, ObjectName, Revision, Uid};
 use parking_lot::Mutex;
 
 use crate::entry::{Entry, Undecodable};
 use crate::state::{State, single_kind};
+use crate::txn::Txn;
 use crate::{view, visits};
 
 mod indexed;
@@ -50,6 +51,16 @@ impl Snapshot {
             Some(definitions) if !definitions.is_empty() => self.state().catalogs.of(definitions),
             _ => Catalog::built_in(),
         }
+    }
+
+    /// A snapshot of these objects that belongs to no store.
+    pub fn detached(objects: impl IntoIterator<Item = (Key, Encoded)>) -> Self {
+        let mut state = State::default();
+        for (key, object) in objects {
+            // A key that comes twice keeps its first object.
+            drop(state.apply(&Txn::create(key, object), &mut Vec::new()));
+        }
+        Snapshot::new(Arc::new(state))
     }
 
     pub(crate) fn new(state: Arc<State>) -> Self {
@@ -171,8 +182,7 @@ impl Snapshot {
 mod tests {
     use super::*;
     use crate::state::NotDone;
-    use crate::txn::{Change, Committed, Conflict, Expect, Txn};
-    use caravel_api::Encoded;
+    use crate::txn::{Change, Committed, Conflict, Expect};
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 

@@ -8,7 +8,7 @@ use caravel_api::{Kind, ObjectName};
 use caravel_client::Api;
 use caravel_client::connect::connect;
 use caravel_scheduler::Config;
-use caravel_scheduler::lookup::{Listed, Lookup as _};
+use caravel_scheduler::listed::Listed;
 use caravel_scheduler::pending::{Report, explain};
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{
@@ -33,7 +33,9 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
     let mut objects = Listed::default();
     list::<Pod>(&client, &mut objects).await?;
     let (namespace, name) = (&args.namespace, args.pod.trim_start_matches("pod/"));
-    let pod = objects.get::<Pod>(&ObjectName::new(namespace, name))?;
+    let pod = objects
+        .snapshot()
+        .get::<Pod>(&ObjectName::new(namespace, name))?;
     let pod = pod.with_context(|| {
         format!("pod {name:?} not found in namespace {namespace:?}; name another with -n")
     })?;
@@ -63,7 +65,7 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
         list::<StatefulSet>(&client, &mut objects).await?;
         list::<ReplicationController>(&client, &mut objects).await?;
     }
-    let report = explain(&pod, &config, &objects)?;
+    let report = explain(&pod, &config, &objects.snapshot())?;
     let text = match args.output {
         Output::Table => text(&report),
         Output::Json => serde_json::to_string_pretty(&report)?,
@@ -86,7 +88,7 @@ async fn list<K: Kind>(client: &kube::Client, objects: &mut Listed) -> Result<()
         let page = page.with_context(|| format!("list {}", K::row().plural))?;
         for mut object in page.items {
             object.metadata_mut().managed_fields = None;
-            objects.add(object);
+            objects.add(&object)?;
         }
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {

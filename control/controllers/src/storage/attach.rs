@@ -13,7 +13,7 @@ use std::time::Duration;
 use caravel_api::csi::{attachment_name, split_unique_name, unique_name};
 use caravel_api::storage::claims_of;
 use caravel_api::{Kind, ObjectName, time};
-use caravel_store::Undecodable;
+use caravel_store::{Index, Undecodable};
 use k8s_openapi::api::core::v1::{
     AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
 };
@@ -21,7 +21,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
 use super::binding;
 use crate::action::{Action, Plan, reference};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
 use crate::controller::{Controller, ReconcileContext};
 use crate::events::EventRecord;
 
@@ -37,6 +37,34 @@ pub const CONTROLLER: Controller = Controller {
     wakes: wakes::ALL,
     reconcile,
 };
+
+static ATTACHMENTS_BY_NODE: Index<VolumeAttachment> =
+    Index::of_meta(|meta| Vec::from_iter(meta.node.clone()));
+
+static ATTACHMENTS_BY_VOLUME: Index<VolumeAttachment> =
+    Index::new(|attachment| Vec::from_iter(attachment.spec.source.persistent_volume_name.clone()));
+
+/// Several PersistentVolumes may stand for one volume of a driver.
+static VOLUMES_BY_UNIQUE_NAME: Index<PersistentVolume> = Index::new(|volume| {
+    Vec::from_iter(source(volume).map(|csi| unique_name(&csi.driver, &csi.volume_handle)))
+});
+
+static NODES_BY_UNIQUE_NAME: Index<Node> = Index::new(|node| {
+    let status = node.status.iter();
+    let in_use = status
+        .clone()
+        .flat_map(|status| &status.volumes_in_use)
+        .flatten();
+    let attached = status.flat_map(|status| &status.volumes_attached).flatten();
+    in_use
+        .chain(attached.map(|volume| &volume.name))
+        .cloned()
+        .collect()
+});
+
+fn source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
+    volume.spec.as_ref()?.csi.as_ref()
+}
 
 struct Wanted {
     volume: Arc<PersistentVolume>,
@@ -55,10 +83,10 @@ fn reconcile(
         Some(_) => wanted_on(cluster, name)?,
         None => BTreeMap::new(),
     };
-    let all = cluster.all::<VolumeAttachment>(None);
-    let all = all.collect::<Result<Vec<_>, _>>()?;
-    let here = all.iter().filter(|it| it.spec.node_name == *name);
-    let here = BTreeMap::from_iter(here.filter_map(|it| Some((it.metadata.name.clone()?, it))));
+    let here = decoded::<VolumeAttachment, _>(cluster.lookup(&ATTACHMENTS_BY_NODE, None, name));
+    let here = BTreeMap::from_iter(
+        here.filter_map(|attachment| Some((attachment.metadata.name.clone()?, attachment))),
+    );
     let status = node.as_ref().and_then(|it| it.status.as_ref());
     let attachment_of = |unique: &String| {
         split_unique_name(unique).map(|(driver, handle)| attachment_name(driver, handle, name))
@@ -88,7 +116,7 @@ fn reconcile(
         }
         let waited = context.last.waited.get(id);
         if !is_held || plan.waits.contains(id) && waited.is_some_and(|it| *it >= FORCE_AFTER) {
-            writes.push(Action::delete(&***attachment));
+            writes.push(Action::delete(&**attachment));
         } else if let Some(unique) = in_use.get(id).filter(|_| is_attached(attachment)) {
             list((*unique).clone());
         }
@@ -115,7 +143,7 @@ fn reconcile(
                     ))
                 })
             }
-            None if is_taken(it, &all) => {
+            None if is_taken(cluster, it) => {
                 plan.again(time::after(context.now, RECHECK_SECONDS));
                 Some(Err(format!(
                     "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to one node and can't be attached to another"
@@ -150,17 +178,17 @@ fn reconcile(
     Ok(plan)
 }
 
-/// By the name of the VolumeAttachment.
+/// By the name of the VolumeAttachment. An object that cannot be decoded is an error here, or its volume would be detached.
 fn wanted_on(cluster: &Cluster, node: &str) -> Result<BTreeMap<String, Wanted>, Undecodable> {
-    let (pods, mut wanted) = (Pod::row().prefix(None), BTreeMap::new());
-    for entry in cluster.on_node(node).filter(|it| pods.contains(&it.key)) {
+    let mut wanted = BTreeMap::new();
+    for entry in crate::node::pods_on(cluster, node) {
         let pod = entry.decode::<Pod>()?;
         for claim in claims_of(&pod).filter(|_| !caravel_pod::status::is_terminal(&pod)) {
             let claim = ObjectName::new(entry.meta.namespace.clone(), claim);
             let Some(volume) = bound_volume(cluster, &claim)? else {
                 continue;
             };
-            let Some(source) = volume.spec.as_ref().and_then(|it| it.csi.clone()) else {
+            let Some(source) = source(&volume).cloned() else {
                 continue;
             };
             let driver = cluster.get::<CSIDriver>(&ObjectName::cluster(&source.driver))?;
@@ -210,18 +238,30 @@ fn is_out_of_service(node: &Node) -> bool {
 }
 
 /// Whether a volume for one node may be attached to another. Until a VolumeAttachment is gone, it may.
-fn is_taken(wanted: &Wanted, all: &[Arc<VolumeAttachment>]) -> bool {
+fn is_taken(cluster: &Cluster, wanted: &Wanted) -> bool {
     let mut modes = wanted
         .volume
         .spec
         .iter()
         .flat_map(|it| &it.access_modes)
         .flatten();
-    let (driver, handle) = (&wanted.source.driver, &wanted.source.volume_handle);
-    let mut of_driver = all.iter().filter(|it| it.spec.attacher == *driver);
-    !modes.any(|it| it.ends_with("Many"))
-        && of_driver
-            .any(|it| it.metadata.name == Some(attachment_name(driver, handle, &it.spec.node_name)))
+    if modes.any(|mode| mode.ends_with("Many")) {
+        return false;
+    }
+    let driver = &wanted.source.driver;
+    let handle = &wanted.source.volume_handle;
+    let unique = unique_name(driver, handle);
+    let by_volumes = cluster
+        .lookup(&VOLUMES_BY_UNIQUE_NAME, None, &unique)
+        .flat_map(|volume| cluster.lookup(&ATTACHMENTS_BY_VOLUME, None, &volume.meta.name))
+        .filter_map(|attachment| attachment.meta.node.as_ref());
+    // The PersistentVolume of an attachment may have been deleted.
+    let by_status = cluster.lookup(&NODES_BY_UNIQUE_NAME, None, &unique);
+    let mut nodes = by_volumes.chain(by_status.map(|node| &node.meta.name));
+    nodes.any(|node| {
+        let key = VolumeAttachment::row().key("", &attachment_name(driver, handle, node));
+        cluster.entry(&key).is_some()
+    })
 }
 
 fn attachment(name: &str, wanted: &Wanted, node: &str) -> VolumeAttachment {

@@ -3,8 +3,6 @@
 //! Follows `syncClaim` of `pkg/controller/volume/persistentvolume/pv_controller.go`. Volumes that appear later look for their
 //! claims themselves (`volume.rs`); claims of a class that waits for its first consumer are the scheduler's to place.
 
-use std::sync::Arc;
-
 use caravel_api::storage::{
     BIND_COMPLETED, LOCAL_PATH, OLD_PROVISIONER, PROVISIONED_BY, PROVISIONER, SELECTED_NODE,
     annotation, claim_class, claims_of, default_class, has_class, waits_for_consumer,
@@ -15,11 +13,12 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::action::{Action, Plan, name_of, reference};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
 use crate::storage::binding::{self, annotate};
-use crate::storage::{local_path, matching};
+use crate::storage::{indexes, local_path, matching};
+use crate::summary::versions;
 use crate::workload::pods;
 
 pub const CONTROLLER: Controller = Controller {
@@ -42,36 +41,17 @@ const TELL_AGAIN: i64 = 1800;
 
 /// The claim of a volume, now and before.
 fn whose(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let entries = [Some(changed.entry), changed.previous];
-    let mut names = Vec::new();
-    for entry in entries.into_iter().flatten() {
-        let volume = entry.decode::<PersistentVolume>().ok();
-        let claim = volume.and_then(|volume| volume.spec.as_ref()?.claim_ref.clone());
-        if let Some(claim) = claim {
-            let name = ObjectName::new(
-                claim.namespace.unwrap_or_default(),
-                claim.name.unwrap_or_default(),
-            );
-            if !names.contains(&name) {
-                names.push(name);
-            }
-        }
-    }
-    names
+    let volumes = versions::<PersistentVolume>(changed).into_iter().flatten();
+    volumes
+        .filter_map(|volume| indexes::claim_name(&volume))
+        .collect()
 }
 
 /// Claims without a volume that ask for this class, or for none.
 fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if changed.deleted {
-        return Vec::new();
-    }
-    let claims = changed
-        .cluster
-        .all::<PersistentVolumeClaim>(None)
-        .filter_map(Result::ok);
-    claims
-        .filter(|claim| binding::volume_of(claim).is_none())
-        .filter(|claim| claim_class(claim) == changed.meta().name || !has_class(claim))
+    let classless = indexes::unbound_claims(changed.cluster, "").filter(|claim| !has_class(claim));
+    indexes::unbound_claims(changed.cluster, &changed.meta().name)
+        .chain(classless)
         .map(|claim| name_of(&*claim))
         .collect()
 }
@@ -277,16 +257,13 @@ fn unbound(
     let name = claim_class(claim);
     let class = cluster.get::<StorageClass>(&ObjectName::cluster(name))?;
     let waits = class.as_deref().is_some_and(waits_for_consumer);
-    let volumes: Vec<Arc<PersistentVolume>> = cluster
-        .all::<PersistentVolume>(None)
-        .collect::<Result<_, _>>()?;
+    let free = (!waits).then(|| indexes::free_volumes(cluster, name));
+    let volumes = indexes::volumes_of(cluster, &name_of(claim)).chain(free.into_iter().flatten());
     if let Some(volume) = matching::candidates(volumes, claim, waits).first() {
         return Ok(bind(claim, volume));
     }
     if !has_class(claim) {
-        let classes: Vec<Arc<StorageClass>> = cluster
-            .all::<StorageClass>(None)
-            .collect::<Result<_, _>>()?;
+        let classes: Vec<_> = cluster.small::<StorageClass>(None).collect();
         // A class became the default after the claim was made.
         if let Some(class) = default_class(classes.iter().map(|class| &**class)) {
             let mut classed = claim.clone();
@@ -296,7 +273,7 @@ fn unbound(
         }
     }
     let mut plan = if waits && annotation(&claim.metadata, SELECTED_NODE).is_none() {
-        let (reason, message) = waiting(cluster, claim)?;
+        let (reason, message) = waiting(cluster, claim);
         Plan::of(vec![event(claim, reason, message)])
     } else if name.is_empty() {
         let message = "no persistent volumes available for this claim and no storage class is set";
@@ -309,24 +286,14 @@ fn unbound(
 }
 
 /// What a claim waits for whose class wants to know its first pod.
-fn waiting(
-    cluster: &Cluster,
-    claim: &PersistentVolumeClaim,
-) -> Result<(&'static str, String), Undecodable> {
-    let name = claim.metadata.name.as_deref().unwrap_or_default();
-    let mut waiting = Vec::new();
-    for pod in cluster.all::<Pod>(claim.metadata.namespace.as_deref()) {
-        let pod = pod?;
-        let placed = pod.spec.as_ref().is_some_and(|spec| {
-            spec.node_name
-                .as_deref()
-                .is_some_and(|node| !node.is_empty())
-        });
-        if !placed && !pods::is_terminal(&pod) && claims_of(&pod).any(|claim| claim == name) {
-            waiting.push(pod.metadata.name.clone().unwrap_or_default());
-        }
-    }
-    Ok(match waiting.as_slice() {
+fn waiting(cluster: &Cluster, claim: &PersistentVolumeClaim) -> (&'static str, String) {
+    let unscheduled = indexes::pods_of(cluster, &name_of(claim))
+        .filter(|pod| pod.meta.node.as_deref().is_none_or(str::is_empty));
+    let waiting: Vec<String> = decoded::<Pod, _>(unscheduled)
+        .filter(|pod| !pods::is_terminal(pod))
+        .map(|pod| name_of(&*pod).name)
+        .collect();
+    match waiting.as_slice() {
         [] => (
             "WaitForFirstConsumer",
             "waiting for first consumer to be created before binding".to_owned(),
@@ -339,7 +306,7 @@ fn waiting(
             "WaitForPodScheduled",
             format!("waiting for pods {} to be scheduled", pods.join(",")),
         ),
-    })
+    }
 }
 
 fn provision(

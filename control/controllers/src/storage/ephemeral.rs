@@ -19,10 +19,19 @@ pub const CONTROLLER: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<Pod>(with_ephemeral),
-        on::<PersistentVolumeClaim>(crate::controller::its_controller::<Pod>),
+        on::<PersistentVolumeClaim>(if_deleted),
     ],
     reconcile,
 };
+
+/// The pods that need a claim of this name again, or for the first time if it was another's.
+fn if_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if !changed.deleted {
+        return Vec::new();
+    }
+    let pods = super::indexes::pods_of(changed.cluster, &changed.name());
+    pods.map(|pod| pod.key.object()).collect()
+}
 
 fn with_ephemeral(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.deleted || changed.meta().is_terminating() {

@@ -12,7 +12,7 @@ use caravel_api::storage::{
     LOCAL_PATH, NODE_PATH, PROVISIONED_BY, SELECTED_NODE, SIZE_ENFORCED, annotation, claim_bytes,
     local_path_parameters, volume_bytes, volume_class,
 };
-use caravel_api::{Kind, ObjectName, time};
+use caravel_api::{ObjectName, time};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{
     LocalVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
@@ -28,6 +28,7 @@ use crate::outcomes::Verb;
 use crate::storage::binding::{annotate, unannotate};
 use crate::storage::claim::{event, warning};
 use crate::storage::matching::{self, claim_spec};
+use crate::summary::{Summaries, Summary};
 
 pub use ledger::{Fit, Ledger, ON_NODE, Request};
 
@@ -58,7 +59,7 @@ pub fn provision(
     let Some(request) = Request::of(claim, class) else {
         return Ok(Plan::nothing());
     };
-    let ledger = ledger(cluster, claim)?;
+    let ledger = ledger(cluster, claim);
     let selected = annotation(&claim.metadata, SELECTED_NODE);
     let node = match selected {
         Some(node) => cluster.get::<Node>(&ObjectName::cluster(node))?,
@@ -67,7 +68,7 @@ pub fn provision(
     let node = match (selected, node) {
         (Some(_), Some(node)) => Ok(node),
         (Some(node), None) => Err(format!("node {node:?} not found")),
-        (None, _) => emptiest(cluster, class, |node| ledger.fit(node, &request))?
+        (None, _) => emptiest(cluster, class, &ledger, &request)?
             .ok_or_else(|| "no node is ready to hold the volume".to_owned()),
     };
     let refused = context.last.refusal(Verb::Provision);
@@ -116,7 +117,7 @@ pub fn expand(
     let shortage = match context.last.refusal(Verb::Provision) {
         Some(error) => Err(error.to_string()),
         None if request.bytes == 0 => Ok(None),
-        None => shortage(&ledger(cluster, claim)?, node, &request),
+        None => shortage(&ledger(cluster, claim), node, &request),
     };
     let overcommitted = match shortage {
         Ok(overcommitted) => overcommitted,
@@ -153,17 +154,9 @@ pub fn expand(
     Ok(plan)
 }
 
-fn list<K: Kind>(cluster: &Cluster) -> Result<Vec<Arc<K>>, Undecodable> {
-    cluster.all(None).collect()
-}
-
 /// Of the claims that wait for a volume, those with a lower UID come first, so that two cannot refuse each other.
-fn ledger(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Result<Ledger, Undecodable> {
-    let (volumes, claims) = (list(cluster)?, list::<PersistentVolumeClaim>(cluster)?);
-    let mut ledger = Ledger::new(&list(cluster)?, &volumes);
-    let earlier = (claims.iter()).filter(|other| other.metadata.uid < claim.metadata.uid);
-    ledger.add_pending(earlier, &list(cluster)?, &volumes);
-    Ok(ledger)
+fn ledger(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Ledger {
+    Ledger::read(cluster, |other| other.metadata.uid < claim.metadata.uid)
 }
 
 /// Why the request does not fit on the node: an error, or a warning if its class allows overcommitting.
@@ -240,45 +233,47 @@ fn unsupported(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<St
 fn emptiest(
     cluster: &Cluster,
     class: &StorageClass,
-    fit: impl Fn(&str) -> Fit,
+    ledger: &Ledger,
+    request: &Request,
 ) -> Result<Option<Arc<Node>>, Undecodable> {
-    let mut volumes: BTreeMap<String, usize> = BTreeMap::new();
-    for volume in cluster.all::<PersistentVolume>(None) {
-        if let Some(node) = annotation(&volume?.metadata, ON_NODE) {
-            *volumes.entry(node.to_owned()).or_default() += 1;
-        }
-    }
-    let nodes: Vec<_> = cluster.all::<Node>(None).collect::<Result<_, _>>()?;
-    let none = BTreeMap::new();
-    let count = |node: &Node| {
-        let name = node.metadata.name.clone().unwrap_or_default();
-        (
-            fit(&name),
-            volumes.get(&name).copied().unwrap_or_default(),
-            name,
-        )
-    };
-    Ok(nodes
-        .into_iter()
-        .filter(|node| {
-            takes_pods(node) && allowed(class, node.metadata.labels.as_ref().unwrap_or(&none))
+    let nodes = cluster.view::<Summaries<Schedulable>>();
+    let best = nodes
+        .iter()
+        .filter(|(_, node)| allowed(class, &node.labels))
+        .map(|(name, _)| name)
+        .min_by_key(|node| {
+            (
+                ledger.fit(&node.name, request),
+                ledger.volumes_on(&node.name),
+            )
+        });
+    best.map_or(Ok(None), |name| cluster.get(name))
+}
+
+/// A node that takes new pods.
+#[derive(PartialEq)]
+struct Schedulable {
+    labels: BTreeMap<String, String>,
+}
+
+impl Summary for Schedulable {
+    type Kind = Node;
+
+    fn of(node: &Node) -> Option<Self> {
+        takes_pods(node).then(|| Schedulable {
+            labels: node.metadata.labels.clone().unwrap_or_default(),
         })
-        .min_by_key(|node| count(node)))
+    }
 }
 
 fn takes_pods(node: &Node) -> bool {
-    let ready = node
-        .status
-        .iter()
-        .flat_map(|status| status.conditions.iter().flatten())
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
     let spec = node.spec.clone().unwrap_or_default();
     let repels = spec
         .taints
         .iter()
         .flatten()
         .any(|taint| taint.effect != "PreferNoSchedule");
-    ready && !repels && spec.unschedulable != Some(true)
+    caravel_net::node::is_ready(node) && !repels && spec.unschedulable != Some(true)
 }
 
 /// May volumes of the class be on a node with these labels? (`allowedTopologies`: one term, all of it.)

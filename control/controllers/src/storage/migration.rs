@@ -3,6 +3,8 @@
 //!
 //! Follows `pkg/controller/storageversionmigrator`.
 
+use std::sync::Arc;
+
 use caravel_api::{ObjectName, RowRef, time};
 use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
@@ -89,13 +91,16 @@ fn reconcile(
 
 fn rewrites(cluster: &Cluster, row: &RowRef, version: &str) -> Vec<Action> {
     let current = format!("{}/{version}", row.group);
-    let is_old = |entry: &Entry| {
-        caravel_registry::stored_api_version(&entry.json).is_some_and(|stored| stored != current)
+    let index = format!("not stored as {current}");
+    let terms = move |entry: &Arc<Entry>| {
+        let stored = caravel_registry::stored_api_version(&entry.json);
+        Vec::from_iter(
+            stored
+                .filter(|stored| *stored != current)
+                .map(|_| String::new()),
+        )
     };
-    let old = cluster
-        .list(&row.prefix(None))
-        .filter(|entry| is_old(entry))
-        .take(BATCH);
+    let old = cluster.search(row, &index, &terms, "").take(BATCH);
     old.map(|entry| Action::Rewrite {
         row: row.clone(),
         name: entry.key.object(),

@@ -8,8 +8,9 @@ use caravel_api::{Kind, ObjectName};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
+use super::indexes::pods_of;
 use crate::action::{Action, Plan};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 
 pub const CLAIMS: Controller = Controller {
@@ -53,7 +54,7 @@ fn claim(
     Ok(guard(
         &*claim,
         CLAIM_PROTECTION,
-        deleted && !is_used(cluster, key, &claim)?,
+        deleted && !is_used(cluster, key, &claim),
     ))
 }
 
@@ -94,18 +95,9 @@ fn guard<K: Kind>(object: &K, finalizer: &str, free: bool) -> Plan {
 }
 
 /// Does a pod on some node have the claim? One without a node will get none while the claim is being deleted.
-fn is_used(
-    cluster: &Cluster,
-    key: &ObjectName,
-    claim: &PersistentVolumeClaim,
-) -> Result<bool, Undecodable> {
-    let pods = cluster.list(&Pod::row().prefix(Some(&key.namespace)));
-    for entry in pods.filter(|entry| entry.meta.node.is_some()) {
-        if uses(&*entry.decode::<Pod>()?, claim) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+fn is_used(cluster: &Cluster, key: &ObjectName, claim: &PersistentVolumeClaim) -> bool {
+    let scheduled = pods_of(cluster, key).filter(|pod| pod.meta.node.is_some());
+    decoded::<Pod, _>(scheduled).any(|pod| uses(&pod, claim))
 }
 
 /// An ephemeral volume uses only a claim that its pod owns, and only until the pod has shut down: a pod that is deleted in the

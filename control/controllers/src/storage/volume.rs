@@ -3,11 +3,9 @@
 //! Follows `syncVolume` of `pkg/controller/volume/persistentvolume/pv_controller.go`. What becomes of a volume whose claim is
 //! gone is decided in `reclaim.rs`.
 
-use std::sync::Arc;
-
 use caravel_api::ObjectName;
 use caravel_api::storage::{
-    BIND_COMPLETED, PROVISIONED_BY, annotation, claim_class, waits_for_consumer,
+    BIND_COMPLETED, PROVISIONED_BY, annotation, volume_class, waits_for_consumer,
 };
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -18,6 +16,7 @@ use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
 use crate::storage::claim::{COMPONENT, warning};
+use crate::storage::indexes::{claim_name, unbound_claims, volumes_of};
 use crate::storage::{binding, matching, reclaim, recycler};
 
 pub const CONTROLLER: Controller = Controller {
@@ -45,24 +44,11 @@ fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
         }
     }
     if changed.deleted && names.is_empty() {
-        let volumes = changed
-            .cluster
-            .all::<PersistentVolume>(None)
-            .filter_map(Result::ok);
-        let claim = changed.name();
-        let promised = volumes.filter(|volume| claim_name(volume).as_ref() == Some(&claim));
+        let promised = volumes_of(changed.cluster, &changed.name());
         names.extend(promised.map(|volume| name_of(&*volume)));
     }
     names.dedup();
     names
-}
-
-fn claim_name(volume: &PersistentVolume) -> Option<ObjectName> {
-    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
-    Some(ObjectName::new(
-        claim.namespace.clone().unwrap_or_default(),
-        claim.name.clone().unwrap_or_default(),
-    ))
 }
 
 fn reconcile(
@@ -152,33 +138,21 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Plan {
 
 /// A free volume goes to the claim that has waited longest for one like it.
 fn find_claim(cluster: &Cluster, volume: &PersistentVolume) -> Result<Plan, Undecodable> {
-    let mut oldest: Option<Arc<PersistentVolumeClaim>> = None;
-    for claim in cluster.all::<PersistentVolumeClaim>(None) {
-        let claim = claim?;
-        let waits = claim.metadata.deletion_timestamp.is_none()
-            && binding::volume_of(&claim).is_none()
-            && annotation(&claim.metadata, BIND_COMPLETED).is_none()
-            && matching::fits(volume, &claim);
-        let age = |claim: &PersistentVolumeClaim| {
-            let created = claim.metadata.creation_timestamp.as_ref();
-            (created.map(|time| time.0), name_of(claim))
-        };
-        if waits
-            && oldest
-                .as_deref()
-                .is_none_or(|oldest| age(&claim) < age(oldest))
-        {
-            oldest = Some(claim);
-        }
-    }
-    let Some(claim) = oldest else {
-        return Ok(Plan::nothing());
-    };
-    // All that fit are of this volume's class. Where its pods are awaited, the scheduler chooses.
-    let class = cluster.get::<StorageClass>(&ObjectName::cluster(claim_class(&claim)))?;
+    // Where the class waits for the first consumer, the scheduler chooses.
+    let class = cluster.get::<StorageClass>(&ObjectName::cluster(volume_class(volume)))?;
     if class.as_deref().is_some_and(waits_for_consumer) {
         return Ok(Plan::nothing());
     }
+    let waiting = unbound_claims(cluster, volume_class(volume)).filter(|claim| {
+        claim.metadata.deletion_timestamp.is_none()
+            && annotation(&claim.metadata, BIND_COMPLETED).is_none()
+            && matching::fits(volume, claim)
+    });
+    let oldest =
+        waiting.min_by_key(|claim| (claim.metadata.creation_timestamp.clone(), name_of(&**claim)));
+    let Some(claim) = oldest else {
+        return Ok(Plan::nothing());
+    };
     let tied = binding::volume_to_claim(volume, &claim);
     Ok(Plan::of(tied.iter().map(Action::update).collect()))
 }

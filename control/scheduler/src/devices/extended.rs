@@ -8,19 +8,19 @@ use caravel_api::ObjectName;
 use caravel_controllers::devices::claims::{FINALIZER, generated};
 use caravel_pod::spec::is_sidecar;
 use caravel_registry::policy::extended_usage::{ANNOTATION, IMPLICIT};
+use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::{Container, ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{
     DeviceClaim, DeviceClass, DeviceRequest, ExactDeviceRequest, ResourceClaim, ResourceClaimSpec,
 };
 
 use super::capacity::amount;
-use crate::lookup::Lookup;
 
 /// By resource name.
 pub type Classes = BTreeMap<String, Arc<DeviceClass>>;
 
 /// Of several classes with one `extendedResourceName`, the newest counts, then the first by name.
-pub fn class_of(resource: &str, objects: &impl Lookup) -> Option<Arc<DeviceClass>> {
+pub fn class_of(resource: &str, objects: &Snapshot) -> Option<Arc<DeviceClass>> {
     if let Some(name) = resource.strip_prefix(IMPLICIT) {
         return objects.get(&ObjectName::cluster(name)).ok().flatten();
     }

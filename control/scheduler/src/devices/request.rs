@@ -8,7 +8,7 @@ use k8s_openapi::api::resource::v1::{
     DeviceClaim, DeviceClass, DeviceConstraint, DeviceRequest, DeviceSubRequest, ResourceClaim,
 };
 
-use crate::lookup::Lookup;
+use caravel_store::Snapshot;
 
 /// The most devices in one allocation.
 pub const MAX_DEVICES: usize = 32;
@@ -47,7 +47,7 @@ impl Request {
 
 impl Wanted {
     /// The error says why no node can satisfy the claim.
-    pub fn read(claim: Arc<ResourceClaim>, objects: &impl Lookup) -> Result<Wanted, String> {
+    pub fn read(claim: Arc<ResourceClaim>, objects: &Snapshot) -> Result<Wanted, String> {
         let class = |name: &str| objects.get(&ObjectName::cluster(name)).ok().flatten();
         Wanted::with_classes(claim, &class)
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::cluster::NodeView;
-use crate::lookup::Listed;
+use crate::listed::Listed;
 
 /// `base` with `spec` added to its spec.
 fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, spec: &str) -> K {
@@ -30,7 +30,9 @@ fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, sp
 fn play(script: &str) -> Vec<AllocationResult> {
     let (mut objects, mut inventory, mut all) =
         (Listed::default(), Inventory::default(), Vec::new());
-    objects.add::<DeviceClass>(object("any", json!({}), ""));
+    objects
+        .add::<DeviceClass>(&object("any", json!({}), ""))
+        .unwrap();
     for (number, line) in script.lines().enumerate() {
         let (verb, rest) = line.trim().split_once(' ').unwrap();
         let name = format!("o{number}");
@@ -48,10 +50,14 @@ fn play(script: &str) -> Vec<AllocationResult> {
                     Some(Arc::new(object::<ResourceSlice>(&name, base, rest))),
                 );
             }
-            "rule" => objects.add::<DeviceTaintRule>(object(&name, json!({}), rest)),
+            "rule" => objects
+                .add::<DeviceTaintRule>(&object(&name, json!({}), rest))
+                .unwrap(),
             "class" => {
                 let (name, spec) = rest.split_once(' ').unwrap();
-                objects.add::<DeviceClass>(object(name, json!({}), spec));
+                objects
+                    .add::<DeviceClass>(&object(name, json!({}), spec))
+                    .unwrap();
             }
             node => {
                 let (claims, expected) = rest.split_once(" => ").unwrap();
@@ -88,7 +94,13 @@ fn allocate(
     let mut entries = Vec::new();
     for (index, devices) in claims.split(" & ").enumerate() {
         let name = format!("c{index}");
-        objects.add::<ResourceClaim>(object(&name, json!({}), &format!("devices: {{{devices}}}")));
+        objects
+            .add::<ResourceClaim>(&object(
+                &name,
+                json!({}),
+                &format!("devices: {{{devices}}}"),
+            ))
+            .unwrap();
         entries.push(json!({"name": name, "resourceClaimName": name}));
     }
     let pod: Arc<Pod> = Arc::new(object(
@@ -96,9 +108,13 @@ fn allocate(
         json!({"containers": [], "resourceClaims": entries}),
         "",
     ));
-    let devices = Devices::read(&pod, &Amounts::default(), Duration::ZERO, objects, &|_| {
-        false
-    });
+    let devices = Devices::read(
+        &pod,
+        &Amounts::default(),
+        Duration::ZERO,
+        &objects.snapshot(),
+        &|_| false,
+    );
     let demand = devices.demand.ok_or(devices.refusal.unwrap_or_default())?;
     let node = NodeView {
         name: node.to_owned(),

@@ -47,6 +47,12 @@ fn selects(term: &PodTerm, group: &Group) -> bool {
     term.selects(&group.namespace, &group.labels)
 }
 
+fn selected<'a>(term: &PodTerm, cluster: &'a Cluster) -> impl Iterator<Item = (&'a NodeView, i64)> {
+    cluster.selected(&term.selector, term.only_namespace(), |group| {
+        selects(term, group)
+    })
+}
+
 /// How many of the keys are labels of the node.
 fn present<'a>(node: &NodeView, keys: impl Iterator<Item = &'a str>) -> i64 {
     keys.filter(|key| node.labels.contains_key(*key)).count() as i64
@@ -54,13 +60,13 @@ fn present<'a>(node: &NodeView, keys: impl Iterator<Item = &'a str>) -> i64 {
 
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
     let [mut wanted, mut unwanted, mut repelled] = <[Places<'a>; 3]>::default();
-    for (group, nodes) in cluster.ruled() {
+    for (group, nodes) in cluster.with_terms_for(pod) {
         for term in group.rules.far.iter().filter(|term| pod.matches(term)) {
             repelled.add(term, 1, nodes.clone());
         }
     }
     for term in &pod.pods.far {
-        unwanted.add(term, 1, cluster.selected(|group| selects(term, group)));
+        unwanted.add(term, 1, selected(term, cluster));
     }
     let near = &pod.pods.near;
     for term in near {
@@ -69,7 +75,9 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             wanted.add(
                 term,
                 1,
-                cluster.selected(|group| near.iter().all(|term| selects(term, group))),
+                cluster.selected(&term.selector, term.only_namespace(), |group| {
+                    near.iter().all(|term| selects(term, group))
+                }),
             );
         }
     }
@@ -101,13 +109,9 @@ pub fn score<'a>(pod: &'a PodView, cluster: &'a Cluster, _: &[&'a NodeView]) -> 
     }
     let mut places = Places::default();
     for (weight, term) in &pod.pods.preferred {
-        places.add(
-            term,
-            *weight,
-            cluster.selected(|group| selects(term, group)),
-        );
+        places.add(term, *weight, selected(term, cluster));
     }
-    for (group, nodes) in cluster.ruled() {
+    for (group, nodes) in cluster.with_terms_for(pod) {
         let preferred = group
             .rules
             .preferred

@@ -21,7 +21,7 @@ fn peers<'a>(
     pod: &PodView,
     cluster: &'a Cluster,
 ) -> impl Iterator<Item = (&'a NodeView, i64)> {
-    cluster.selected(|group| {
+    cluster.selected(&rule.selector, Some(&pod.name.namespace), |group| {
         group.namespace == pod.name.namespace
             && !group.terminating
             && rule.selector.matches(&group.labels)

@@ -7,7 +7,7 @@ use crate::cluster::{Change, Cluster};
 use crate::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
-    let limits = Some(&pod.volumes.limits).filter(|it| !it.is_empty())?;
+    let limits = pod.volumes.limits.as_ref()?;
     Some(Box::new(|node| {
         let claims = node.pods.values().flat_map(|pod| {
             let claims = pod.claims.iter();

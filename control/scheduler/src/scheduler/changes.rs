@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName};
 use caravel_controllers::devices::claims;
+use caravel_controllers::storage::indexes::claim_name;
 use caravel_pod::status::is_terminal;
 use caravel_store::{Entry, Snapshot};
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::{CSINode, CSIStorageCapacity, VolumeAttachment};
 use tokio::time::Instant;
 
 use super::Scheduler;
@@ -20,12 +22,29 @@ impl Scheduler {
         let claims = PersistentVolumeClaim::row().prefix(None);
         let claim = claims.contains(&entry.key).then(|| entry.key.object());
         self.wake(Change::Storage(claim.as_ref()), now);
+        // A volume with a `claimRef` concerns only that claim's pods and the pod that it was promised to.
+        let is_volume = PersistentVolume::row().prefix(None).contains(&entry.key);
+        let volume = is_volume
+            .then(|| entry.decode::<PersistentVolume>().ok())
+            .flatten();
+        let claim = claim.or_else(|| claim_name(&*volume?));
+        let is_unrelated = [
+            VolumeAttachment::row(),
+            CSINode::row(),
+            CSIStorageCapacity::row(),
+        ]
+        .iter()
+        .any(|row| row.prefix(None).contains(&entry.key));
+        if is_unrelated {
+            return;
+        }
         for name in self.reservations.waiting() {
-            if self
+            let is_used = self
                 .waiting
                 .get(&name)
-                .is_some_and(|view| view.uses(claim.as_ref()))
-            {
+                .is_some_and(|view| view.uses(claim.as_ref()));
+            let reservation = self.reservations.get(&name).filter(|_| is_volume);
+            if is_used || reservation.is_some_and(|held| held.volumes.contains(&entry.meta.name)) {
                 self.look_at_volumes(&name, snapshot, now);
             }
         }

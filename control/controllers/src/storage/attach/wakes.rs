@@ -1,88 +1,132 @@
-//! Which nodes a change concerns.
+//! The nodes whose VolumeAttachments a change can affect.
 
-use std::sync::Arc;
-
+use caravel_api::ObjectName;
 use caravel_api::storage::claims_of;
-use caravel_api::{Kind, ObjectName};
-use caravel_store::{Entry, Snapshot};
+use caravel_store::Index;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
+use crate::cluster::{Cluster, decoded};
 use crate::controller::{Changed, Wake, itself, on};
 use crate::storage::binding;
+use crate::storage::indexes::{claim_name, pods_of};
+use crate::summary::{differs, versions};
 
 pub(super) const ALL: &[Wake] = &[
     on::<Pod>(of_pod),
     on::<Node>(of_node),
     on::<VolumeAttachment>(of_attachment),
     on::<PersistentVolumeClaim>(of_claim),
-    on::<CSIDriver>(|changed| {
-        let nodes = changed.cluster.list(&Node::row().prefix(None));
-        nodes.map(|it| it.key.object()).collect()
-    }),
+    on::<PersistentVolume>(of_volume),
+    on::<CSIDriver>(of_driver),
 ];
 
-/// `facts` before and after differ, or the object is new or gone.
-fn differs<K: Kind, T: PartialEq>(changed: &Changed<'_>, facts: impl Fn(&K) -> T) -> bool {
-    let of = |entry: &Arc<Entry>| entry.decode::<K>().ok().map(|it| facts(&it));
-    changed.deleted || changed.previous.and_then(of) != of(changed.entry)
-}
+static VOLUMES_BY_DRIVER: Index<PersistentVolume> =
+    Index::new(|volume| Vec::from_iter(super::source(volume).map(|csi| csi.driver.clone())));
 
 fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let pod = changed.meta().node.as_ref();
-    let pod = pod.and_then(|_| changed.entry.decode::<Pod>().ok());
-    let facts = |it: &Pod| (node_of(it), caravel_pod::status::is_terminal(it));
-    let pod = pod.filter(|it| claims_of(it).next().is_some() && differs(changed, facts));
-    Vec::from_iter(pod.and_then(|it| node_of(&it)))
-}
-
-fn node_of(pod: &Pod) -> Option<ObjectName> {
-    Some(ObjectName::cluster(pod.spec.as_ref()?.node_name.as_ref()?))
+    let Some(node) = &changed.meta().node else {
+        return Vec::new();
+    };
+    let has_claims = |pod: &Pod| claims_of(pod).next().is_some();
+    let fields = |pod: &Pod| {
+        let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+        (node, caravel_pod::status::is_terminal(pod))
+    };
+    let matters = changed
+        .entry
+        .decode::<Pod>()
+        .is_ok_and(|pod| has_claims(&pod))
+        && differs(changed, fields);
+    Vec::from_iter(matters.then(|| ObjectName::cluster(node)))
 }
 
 fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let facts = |it: &Node| {
-        let volumes = it.status.as_ref();
-        let volumes = volumes.map(|it| (it.volumes_attached.clone(), it.volumes_in_use.clone()));
-        let is_ready = caravel_net::node::is_ready(it);
-        (volumes, is_ready, super::is_out_of_service(it))
+    let fields = |node: &Node| {
+        let volumes = node.status.as_ref().map(|status| {
+            (
+                status.volumes_attached.clone(),
+                status.volumes_in_use.clone(),
+            )
+        });
+        let is_ready = caravel_net::node::is_ready(node);
+        (volumes, is_ready, super::is_out_of_service(node))
     };
-    match differs(changed, facts) {
-        true => itself(changed),
-        false => Vec::new(),
+    if differs(changed, fields) {
+        itself(changed)
+    } else {
+        Vec::new()
     }
 }
 
-/// Its own node and, once it is gone, those that wait for its volume.
+/// Its own node and, once it is deleted, those that wait for its volume.
 fn of_attachment(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let Ok(it) = changed.entry.decode::<VolumeAttachment>() else {
+    let Ok(attachment) = changed.entry.decode::<VolumeAttachment>() else {
         return Vec::new();
     };
-    let claim = || {
-        let name = ObjectName::cluster(it.spec.source.persistent_volume_name.as_ref()?);
-        let volume = changed.cluster.get::<PersistentVolume>(&name).ok()??;
-        let claim = volume.spec.as_ref()?.claim_ref.clone()?;
-        Some(ObjectName::new(claim.namespace?, claim.name?))
-    };
-    let mut nodes = vec![ObjectName::cluster(&it.spec.node_name)];
-    if let Some(claim) = changed.deleted.then(claim).flatten() {
-        nodes.extend(users(changed.cluster, &claim));
+    let mut nodes = vec![ObjectName::cluster(&attachment.spec.node_name)];
+    if changed.deleted
+        && let Some(name) = &attachment.spec.source.persistent_volume_name
+        && let Ok(Some(volume)) = changed
+            .cluster
+            .get::<PersistentVolume>(&ObjectName::cluster(name))
+    {
+        nodes.extend(users_of_volume(changed.cluster, &volume));
     }
     nodes
 }
 
 /// A pod with `nodeName` may be older than its claim's binding.
 fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let volume = super::bound_volume(changed.cluster, &changed.name());
-    let is_csi = (volume.iter().flatten().flat_map(|it| &it.spec)).any(|it| it.csi.is_some());
-    match is_csi && changed.previous.is_some() && differs(changed, binding::is_bound) {
-        true => users(changed.cluster, &changed.name()),
-        false => Vec::new(),
+    let [before, after] = versions::<PersistentVolumeClaim>(changed)
+        .map(|claim| binding::volume_of(&*claim?).map(ObjectName::cluster));
+    let is_csi = |name: &ObjectName| {
+        let volume = changed.cluster.get::<PersistentVolume>(name).ok().flatten();
+        volume.is_some_and(|volume| super::source(&volume).is_some())
+    };
+    if before != after && before.iter().chain(&after).any(is_csi) {
+        users(changed.cluster, &changed.name())
+    } else {
+        Vec::new()
     }
 }
 
-fn users(cluster: &Snapshot, claim: &ObjectName) -> Vec<ObjectName> {
-    let pods = cluster.all::<Pod>(Some(&claim.namespace)).flatten();
-    let pods = pods.filter(|pod| claims_of(pod).any(|it| it == claim.name));
-    pods.filter_map(|it| node_of(&it)).collect()
+fn of_volume(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let fields = |volume: &PersistentVolume| {
+        let spec = volume.spec.as_ref()?;
+        Some((spec.claim_ref.clone(), spec.access_modes.clone()))
+    };
+    if !differs(changed, fields) {
+        return Vec::new();
+    }
+    let volumes = versions::<PersistentVolume>(changed).into_iter().flatten();
+    volumes
+        .flat_map(|volume| users_of_volume(changed.cluster, &volume))
+        .collect()
+}
+
+/// Without a CSIDriver, volumes are attached.
+fn of_driver(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let [before, after] = versions::<CSIDriver>(changed)
+        .map(|driver| driver.is_none_or(|driver| driver.spec.attach_required != Some(false)));
+    if before == after {
+        return Vec::new();
+    }
+    let volumes = changed
+        .cluster
+        .lookup(&VOLUMES_BY_DRIVER, None, &changed.meta().name);
+    decoded::<PersistentVolume, _>(volumes)
+        .flat_map(|volume| users_of_volume(changed.cluster, &volume))
+        .collect()
+}
+
+fn users_of_volume(cluster: &Cluster, volume: &PersistentVolume) -> Vec<ObjectName> {
+    let claim = super::source(volume).and_then(|_| claim_name(volume));
+    claim.map_or_else(Vec::new, |claim| users(cluster, &claim))
+}
+
+/// The nodes of the claim's pods.
+fn users(cluster: &Cluster, claim: &ObjectName) -> Vec<ObjectName> {
+    let nodes = pods_of(cluster, claim).filter_map(|pod| pod.meta.node.as_ref());
+    nodes.map(ObjectName::cluster).collect()
 }

@@ -2,17 +2,23 @@
 //!
 //! Used by the scheduler and the provisioner. Directories on one file system share its space.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use caravel_api::ObjectName;
 use caravel_api::storage::{
     Disk, Disks, FREE_SPACE, LOCAL_PATH, NODE_PATH, SELECTED_NODE, annotation, claim_bytes,
     claim_class, local_path_parameters, volume_bytes,
 };
+use caravel_store::{Entry, Index, View};
+use imbl::OrdMap;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use crate::storage::binding;
+use crate::action::name_of;
+use crate::cluster::{Cluster, decoded};
+use crate::storage::{binding, indexes};
+use crate::summary::{Summaries, Summary};
 
 /// The node that has the directory.
 pub const ON_NODE: &str = "local.path.provisioner/selected-node";
@@ -53,68 +59,125 @@ pub enum Fit {
     NoDirectory,
 }
 
+#[derive(Debug, PartialEq)]
+struct ReportedDisks(Disks);
+
+impl Summary for ReportedDisks {
+    type Kind = Node;
+
+    fn of(node: &Node) -> Option<Self> {
+        serde_json::from_str(annotation(&node.metadata, FREE_SPACE)?)
+            .ok()
+            .map(Self)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Usage {
+    volumes: i64,
+    bytes: i128,
+}
+
+/// The local-path volumes, by node and directory.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Provisioned(OrdMap<String, BTreeMap<String, Usage>>);
+
+impl Provisioned {
+    fn count(&mut self, node: &str, path: &str, bytes: u64, step: i64) {
+        let mut paths = self.0.remove(node).unwrap_or_default();
+        let mut usage = paths.remove(path).unwrap_or_default();
+        usage.volumes += step;
+        usage.bytes += i128::from(bytes) * i128::from(step);
+        paths.extend((usage.volumes != 0).then(|| (path.to_owned(), usage)));
+        self.0
+            .extend((!paths.is_empty()).then(|| (node.to_owned(), paths)));
+    }
+
+    fn count_volume(&mut self, entry: &Arc<Entry>, step: i64) {
+        if let Ok(volume) = entry.decode::<PersistentVolume>()
+            && let Some(node) = annotation(&volume.metadata, ON_NODE)
+        {
+            let path = annotation(&volume.metadata, NODE_PATH).unwrap_or_default();
+            self.count(node, path, volume_bytes(&volume), step);
+        }
+    }
+
+    fn on(&self, node: &str) -> impl Iterator<Item = (&String, &Usage)> + use<'_> {
+        self.0.get(node).into_iter().flatten()
+    }
+}
+
+impl View for Provisioned {
+    type Kind = PersistentVolume;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        self.count_volume(entry, 1);
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.count_volume(entry, -1);
+    }
+}
+
+/// The claims that have a node but no volume yet, by class.
+static PENDING: Index<PersistentVolumeClaim> = Index::new(|claim| {
+    let is_pending =
+        binding::volume_of(claim).is_none() && annotation(&claim.metadata, SELECTED_NODE).is_some();
+    Vec::from_iter(is_pending.then(|| claim_class(claim).to_owned()))
+});
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ledger {
-    disks: BTreeMap<String, Disks>,
-    /// By node and device.
-    committed: BTreeMap<String, BTreeMap<u64, u64>>,
+    disks: Arc<Summaries<ReportedDisks>>,
+    provisioned: Arc<Provisioned>,
+    pending: Provisioned,
 }
 
 impl Ledger {
-    pub fn new(nodes: &[Arc<Node>], volumes: &[Arc<PersistentVolume>]) -> Ledger {
-        let reported = |node: &Arc<Node>| {
-            let disks = serde_json::from_str(annotation(&node.metadata, FREE_SPACE)?).ok()?;
-            Some((node.metadata.name.clone()?, disks))
-        };
-        let mut ledger = Ledger {
-            disks: nodes.iter().filter_map(reported).collect(),
-            committed: BTreeMap::new(),
-        };
-        for volume in volumes {
-            if let Some(node) = annotation(&volume.metadata, ON_NODE) {
-                let path = annotation(&volume.metadata, NODE_PATH).unwrap_or_default();
-                ledger.commit(node, path, volume_bytes(volume));
+    /// Also counts the claims that have a node but no volume yet, if `is_counted`.
+    pub fn read(cluster: &Cluster, is_counted: impl Fn(&PersistentVolumeClaim) -> bool) -> Ledger {
+        let mut pending = Provisioned::default();
+        let classes = cluster.small::<StorageClass>(None);
+        for class in classes.filter(|class| class.provisioner == LOCAL_PATH) {
+            let claims = cluster.lookup(&PENDING, None, &name_of(&*class).name);
+            for claim in decoded::<PersistentVolumeClaim, _>(claims) {
+                if is_counted(&claim)
+                    && !has_volume(cluster, &claim)
+                    && let Some(node) = annotation(&claim.metadata, SELECTED_NODE)
+                    && let Some(request) = Request::of(&claim, &class)
+                {
+                    pending.count(node, &request.node_path, request.bytes, 1);
+                }
             }
         }
-        ledger
+        Ledger {
+            disks: cluster.view(),
+            provisioned: cluster.view(),
+            pending,
+        }
     }
 
-    /// Also counts the claims that have a node but no volume yet.
-    pub fn add_pending<'a>(
-        &mut self,
-        claims: impl Iterator<Item = &'a Arc<PersistentVolumeClaim>>,
-        classes: &[Arc<StorageClass>],
-        volumes: &[Arc<PersistentVolume>],
-    ) {
-        let owners = volumes.iter().filter_map(|volume| {
-            let owner = volume.spec.as_ref()?.claim_ref.as_ref()?;
-            owner.uid.as_deref()
+    pub(super) fn volumes_on(&self, node: &str) -> i64 {
+        self.provisioned
+            .on(node)
+            .map(|(_, usage)| usage.volumes)
+            .sum()
+    }
+
+    /// The bytes of the volumes that are or will be on one file system.
+    fn committed(&self, node: &str, device: u64) -> u64 {
+        let paths = self.provisioned.on(node).chain(self.pending.on(node));
+        let on_device = paths.filter(|(path, _)| {
+            self.disk(node, path)
+                .is_ok_and(|disk| disk.device == device)
         });
-        let provisioned = BTreeSet::from_iter(owners);
-        for claim in claims.filter(|claim| binding::volume_of(claim).is_none()) {
-            let is_own = |class: &&Arc<StorageClass>| {
-                class.metadata.name.as_deref() == Some(claim_class(claim))
-            };
-            if let Some(node) = annotation(&claim.metadata, SELECTED_NODE)
-                && !provisioned.contains(claim.metadata.uid.as_deref().unwrap_or_default())
-                && let Some(class) = classes.iter().find(is_own)
-                && let Some(request) = Request::of(claim, class)
-            {
-                self.commit(node, &request.node_path, request.bytes);
-            }
-        }
-    }
-
-    fn commit(&mut self, node: &str, path: &str, bytes: u64) {
-        if let Ok(disk) = self.disk(node, path) {
-            let devices = self.committed.entry(node.to_owned()).or_default();
-            let sum = devices.entry(disk.device).or_default();
-            *sum = sum.saturating_add(bytes);
-        }
+        let bytes: i128 = on_device.map(|(_, usage)| usage.bytes).sum();
+        u64::try_from(bytes).unwrap_or(u64::MAX)
     }
 
     fn disk(&self, node: &str, path: &str) -> Result<Disk, Fit> {
-        let reported = self.disks.get(node).and_then(|disks| disks.get(path));
+        let disks = self.disks.get(&ObjectName::cluster(node));
+        let reported = disks.and_then(|disks| disks.0.get(path));
         reported.ok_or(Fit::Unknown)?.ok_or(Fit::NoDirectory)
     }
 
@@ -129,8 +192,7 @@ impl Ledger {
             let beside = requests.iter();
             let beside = beside.filter(|other| disk(other).is_ok_and(|it| it.device == own.device));
             let wanted = beside.fold(0u64, |sum, other| sum.saturating_add(other.bytes));
-            let committed = self.committed.get(node).and_then(|it| it.get(&own.device));
-            if wanted.saturating_add(committed.copied().unwrap_or(0)) > own.capacity {
+            if wanted.saturating_add(self.committed(node, own.device)) > own.capacity {
                 Fit::Overcommitted
             } else if wanted > own.available {
                 Fit::NotFree
@@ -146,25 +208,32 @@ impl Ledger {
     }
 }
 
+fn has_volume(cluster: &Cluster, claim: &PersistentVolumeClaim) -> bool {
+    indexes::volumes_of(cluster, &name_of(claim)).any(|volume| {
+        let owner = volume
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.claim_ref.as_ref());
+        owner.is_some_and(|owner| owner.uid == claim.metadata.uid)
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
 
     use super::*;
 
-    #[test]
-    fn directories_of_one_file_system_share_its_space() {
+    #[tokio::test]
+    async fn directories_of_one_file_system_share_its_space() {
         let disk =
             |device, available| json!({"device": device, "capacity": 100, "available": available});
         let disks =
             json!({"": disk(1, 90), "/same": disk(1, 90), "/used": disk(2, 10), "/none": null});
-        let node =
-            json!({"metadata": {"name": "n", "annotations": {FREE_SPACE: disks.to_string()}}});
-        let volume = json!({"metadata": {"annotations": {ON_NODE: "n"}}, "spec": {"capacity": {"storage": "60"}}});
-        let ledger = Ledger::new(
-            &[Arc::new(from_value(node).unwrap())],
-            &[Arc::new(from_value(volume).unwrap())],
-        );
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n", "annotations": {FREE_SPACE: disks.to_string()}}});
+        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v", "annotations": {ON_NODE: "n"}}, "spec": {"capacity": {"storage": "60"}}});
+        let (store, _) = crate::testing::cluster(&[node.to_string(), volume.to_string()]).await;
+        let ledger = Ledger::read(&store.snapshot().into(), |_| true);
         for (requests, expected) in [
             (vec![("", 40)], Fit::Fits),
             (vec![("/same", 41)], Fit::Overcommitted),

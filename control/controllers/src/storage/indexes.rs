@@ -1,0 +1,70 @@
+//! Indexes between pods, PersistentVolumeClaims and PersistentVolumes, shared by the storage controllers and the scheduler.
+
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use caravel_api::storage::{claim_class, claims_of, volume_class};
+use caravel_store::{Entry, Index};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+
+use super::binding;
+use crate::cluster::{Cluster, decoded};
+
+static PODS_BY_CLAIM: Index<Pod> = Index::new(|pod| claims_of(pod).collect());
+
+static VOLUMES_BY_CLAIM: Index<PersistentVolume> =
+    Index::new(|volume| Vec::from_iter(claim_name(volume).map(|claim| claim.to_string())));
+
+static FREE_VOLUMES_BY_CLASS: Index<PersistentVolume> = Index::new(|volume| {
+    let is_free = claim_name(volume).is_none();
+    Vec::from_iter(is_free.then(|| volume_class(volume).to_owned()))
+});
+
+static UNBOUND_CLAIMS_BY_CLASS: Index<PersistentVolumeClaim> = Index::new(|claim| {
+    let is_unbound = binding::volume_of(claim).is_none();
+    Vec::from_iter(is_unbound.then(|| claim_class(claim).to_owned()))
+});
+
+/// The claim in a volume's `claimRef`.
+pub fn claim_name(volume: &PersistentVolume) -> Option<ObjectName> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    Some(ObjectName::new(
+        claim.namespace.clone().unwrap_or_default(),
+        claim.name.clone().unwrap_or_default(),
+    ))
+}
+
+/// The pods that name the claim, or whose ephemeral volume has its name.
+pub fn pods_of<'a>(
+    cluster: &'a Cluster,
+    claim: &ObjectName,
+) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
+    cluster.lookup(&PODS_BY_CLAIM, Some(&claim.namespace), &claim.name)
+}
+
+/// The volumes whose `claimRef` has this name, whatever its UID.
+pub fn volumes_of<'a>(
+    cluster: &'a Cluster,
+    claim: &ObjectName,
+) -> impl Iterator<Item = Arc<PersistentVolume>> + use<'a> {
+    let entries = cluster.lookup(&VOLUMES_BY_CLAIM, None, &claim.to_string());
+    decoded(entries)
+}
+
+/// The volumes of a class that have no `claimRef`.
+pub fn free_volumes<'a>(
+    cluster: &'a Cluster,
+    class: &str,
+) -> impl Iterator<Item = Arc<PersistentVolume>> + use<'a> {
+    let entries = cluster.lookup(&FREE_VOLUMES_BY_CLASS, None, class);
+    decoded(entries)
+}
+
+/// The claims of a class that name no volume. The empty class includes those that name no class.
+pub fn unbound_claims<'a>(
+    cluster: &'a Cluster,
+    class: &str,
+) -> impl Iterator<Item = Arc<PersistentVolumeClaim>> + use<'a> {
+    let entries = cluster.lookup(&UNBOUND_CLAIMS_BY_CLASS, None, class);
+    decoded(entries)
+}

@@ -1,0 +1,25 @@
+//! Objects that `explain-pending` has listed from the API, as a snapshot like the one that the scheduler reads on a server.
+
+use std::collections::BTreeMap;
+
+use caravel_api::meta::MetaError;
+use caravel_api::{Encoded, Key, Kind};
+use caravel_controllers::action::name_of;
+use caravel_store::Snapshot;
+
+#[derive(Default)]
+pub struct Listed(BTreeMap<Key, Encoded>);
+
+impl Listed {
+    pub fn add<K: Kind>(&mut self, object: &K) -> Result<(), MetaError> {
+        let name = name_of(object);
+        let encoded = Encoded::new(caravel_codec::to_value(object).to_string())?;
+        self.0
+            .insert(K::row().key(&name.namespace, &name.name), encoded);
+        Ok(())
+    }
+
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot::detached(self.0.clone())
+    }
+}
