@@ -3,7 +3,6 @@
 use std::collections::{BTreeSet, HashMap};
 
 use caravel_api::{Kind, ObjectName};
-use caravel_store::Entry;
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
@@ -74,15 +73,18 @@ pub fn is_bound(pod: &Pod) -> bool {
     node.is_some_and(|node| !node.is_empty())
 }
 
-/// Spares pods without claims a decoding. It matches `resourceClaims` and `extendedResourceClaimStatus`.
-pub(super) fn mentions_claims(pod: &Entry) -> bool {
-    memchr::memmem::find(&pod.json, b"esourceClaim").is_some()
+pub(super) fn has_claims(pod: &Pod) -> bool {
+    !entries(pod).is_empty() || extended_name(pod).is_some()
 }
 
 /// The claims that a changed pod uses or owns.
 pub(super) fn of_changed_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let pod = mentions_claims(changed.entry).then(|| changed.entry.decode::<Pod>());
-    let Some(Ok(pod)) = pod else {
+    let Some(pod) = changed
+        .entry
+        .decode::<Pod>()
+        .ok()
+        .filter(|pod| has_claims(pod))
+    else {
         return Vec::new();
     };
     let claims = ResourceClaim::row().prefix(None);

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, time};
+use caravel_api::{ObjectName, time};
 use caravel_pod::status::disrupted;
-use caravel_store::{Entry, Undecodable};
+use caravel_store::{Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
@@ -16,8 +16,9 @@ use k8s_openapi::api::resource::v1::{
 
 use super::{claims, taints};
 use crate::action::{Action, Note, Plan, reference};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::summary::versions;
 use crate::workload::pods;
 
 pub const CONTROLLER: Controller = Controller {
@@ -33,8 +34,46 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-fn evicts(entry: &Entry) -> bool {
-    memchr::memmem::find(&entry.json, b"\"NoExecute\"").is_some()
+/// A claim has a term for each way in which a DeviceTaintRule can select one of its devices.
+static CLAIMS_BY_DEVICE: Index<ResourceClaim> = Index::new(|claim| {
+    let results = claims::allocation(claim)
+        .into_iter()
+        .flat_map(claims::results);
+    let terms = |result: &DeviceRequestAllocationResult| {
+        [
+            String::new(),
+            format!("driver {}", result.driver),
+            format!("pool {}", result.pool),
+            format!("device {}", result.device),
+        ]
+    };
+    results.flat_map(terms).collect()
+});
+
+static SLICES_BY_POOL: Index<ResourceSlice> = Index::new(|slice| vec![pool_of(slice)]);
+
+static TAINTED_SLICES_BY_POOL: Index<ResourceSlice> =
+    Index::new(|slice| Vec::from_iter(evicts(slice).then(|| pool_of(slice))));
+
+fn pool_term(driver: &str, pool: &str) -> String {
+    format!("{driver} {pool}")
+}
+
+fn pool_of(slice: &ResourceSlice) -> String {
+    pool_term(&slice.spec.driver, &slice.spec.pool.name)
+}
+
+fn evicts(slice: &ResourceSlice) -> bool {
+    let devices = slice.spec.devices.iter().flatten();
+    let mut taints = devices.flat_map(|device| &device.taints).flatten();
+    taints.any(|taint| taint.effect == "NoExecute")
+}
+
+fn is_tainted(cluster: &Cluster, pool: &str) -> bool {
+    cluster
+        .lookup(&TAINTED_SLICES_BY_POOL, None, pool)
+        .next()
+        .is_some()
 }
 
 /// The claims of a pod that has just got its node.
@@ -46,30 +85,52 @@ fn of_new_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
+/// Any slice of a pool can decide which generation, and so which taints, are current.
 fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
-    match evicts(changed.entry).then(|| changed.entry.decode::<ResourceSlice>()) {
-        Some(Ok(slice)) => allocated(changed.cluster, |it| is_from(it, &slice)),
-        _ => Vec::new(),
-    }
+    let slices = versions::<ResourceSlice>(changed).into_iter().flatten();
+    let tainted =
+        slices.filter(|slice| evicts(slice) || is_tainted(changed.cluster, &pool_of(slice)));
+    tainted
+        .flat_map(|slice| {
+            let term = format!("pool {}", slice.spec.pool.name);
+            allocated(changed.cluster, &term, |result| is_from(result, &slice))
+        })
+        .collect()
 }
 
 fn of_rule(changed: &Changed<'_>) -> Vec<ObjectName> {
-    match evicts(changed.entry).then(|| changed.entry.decode::<DeviceTaintRule>()) {
-        Some(Ok(rule)) => allocated(changed.cluster, |it| taints::selects(&rule, name(it))),
-        _ => Vec::new(),
+    let mut names = Vec::new();
+    for rule in versions::<DeviceTaintRule>(changed).into_iter().flatten() {
+        let selector = rule.spec.device_selector.as_ref();
+        let Some(selector) = selector.filter(|_| rule.spec.taint.effect == "NoExecute") else {
+            continue;
+        };
+        let term = match (&selector.pool, &selector.device, &selector.driver) {
+            (Some(pool), ..) => format!("pool {pool}"),
+            (_, Some(device), _) => format!("device {device}"),
+            (.., Some(driver)) => format!("driver {driver}"),
+            _ => String::new(),
+        };
+        names.extend(allocated(changed.cluster, &term, |result| {
+            taints::selects(&rule, name(result))
+        }));
     }
+    names
 }
 
 fn allocated(
     cluster: &Cluster,
+    term: &str,
     wanted: impl Fn(&DeviceRequestAllocationResult) -> bool,
 ) -> Vec<ObjectName> {
     let has = |claim: Arc<ResourceClaim>| {
-        claims::allocation(&claim).is_some_and(|it| claims::results(it).iter().any(&wanted))
+        claims::allocation(&claim)
+            .is_some_and(|allocation| claims::results(allocation).iter().any(&wanted))
     };
-    let all = cluster.list(&ResourceClaim::row().prefix(None));
-    all.filter(|it| it.decode().is_ok_and(has))
-        .map(|it| it.key.object())
+    let candidates = cluster.lookup(&CLAIMS_BY_DEVICE, None, term);
+    candidates
+        .filter(|entry| entry.decode().is_ok_and(has))
+        .map(|entry| entry.key.object())
         .collect()
 }
 
@@ -106,7 +167,7 @@ fn reconcile(
         return Ok(plan);
     };
     let node = first.spec.as_ref().and_then(|it| it.node_name.as_deref());
-    match eviction_time(cluster, allocation, node, context.now)? {
+    match eviction_time(cluster, allocation, node, context.now) {
         Some(at) if at > context.now => plan.again(at),
         Some(_) => running
             .iter()
@@ -122,23 +183,17 @@ fn eviction_time(
     allocation: &AllocationResult,
     node: Option<&str>,
     now: Timestamp,
-) -> Result<Option<Timestamp>, Undecodable> {
-    let rules: Vec<_> = cluster
-        .all::<DeviceTaintRule>(None)
-        .collect::<Result<_, _>>()?;
-    let slices = cluster.list(&ResourceSlice::row().prefix(None));
-    let mut slices: Vec<_> = slices
-        .filter(|it| it.meta.node.is_none() || it.meta.node.as_deref() == node)
-        .collect();
-    if !slices.iter().any(|it| evicts(it)) {
-        slices.clear();
-    }
-    let slices: Vec<Arc<ResourceSlice>> = slices
-        .into_iter()
-        .map(Entry::decode)
-        .collect::<Result<_, _>>()?;
+) -> Option<Timestamp> {
+    let rules: Vec<_> = cluster.small::<DeviceTaintRule>(None).collect();
     let times = claims::results(allocation).iter().filter_map(|result| {
-        let pool = slices.iter().filter(|it| is_from(result, it));
+        let term = pool_term(&result.driver, &result.pool);
+        let slices =
+            is_tainted(cluster, &term).then(|| cluster.lookup(&SLICES_BY_POOL, None, &term));
+        let slices = slices.into_iter().flatten();
+        let reachable =
+            slices.filter(|slice| slice.meta.node.is_none() || slice.meta.node.as_deref() == node);
+        let slices: Vec<Arc<ResourceSlice>> = decoded(reachable).collect();
+        let pool = slices.iter();
         let newest = pool.clone().map(|it| it.spec.pool.generation).max();
         let current = pool.filter(|it| Some(it.spec.pool.generation) == newest);
         let device = current
@@ -150,7 +205,7 @@ fn eviction_time(
             .filter_map(|it| tolerated_until(it, result, now))
             .min()
     });
-    Ok(times.min())
+    times.min()
 }
 
 /// `None` for ever.

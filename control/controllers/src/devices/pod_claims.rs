@@ -6,13 +6,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName};
-use caravel_store::Undecodable;
+use caravel_store::{Index, Undecodable};
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 
 use super::claims::{self, MAX_CONSUMERS};
 use crate::action::{Action, Note, Plan, name_of, reference};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
 use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
 use crate::events::EventRecord;
 
@@ -23,7 +23,7 @@ pub const CONTROLLER: Controller = Controller {
     wakes: &[
         on::<Pod>(with_claims),
         on::<ResourceClaim>(users),
-        on::<ResourceClaimTemplate>(|changed| in_namespace(changed, false, claims::awaits_claims)),
+        on::<ResourceClaimTemplate>(of_template),
     ],
     reconcile,
 };
@@ -34,11 +34,42 @@ const FAILED: &str = "FailedResourceClaimCreation";
 /// Each is a copy of its template, so a plan holds few.
 const CREATES: usize = 8;
 
+static BOUND_BY_CLAIM: Index<Pod> = Index::of_entry(|entry| {
+    let pod = entry
+        .meta
+        .node
+        .as_ref()
+        .and_then(|_| entry.decode::<Pod>().ok());
+    let names = pod.iter().flat_map(|pod| claims::names(pod));
+    names.map(str::to_owned).collect()
+});
+
+static BY_TEMPLATE: Index<Pod> = Index::new(|pod| {
+    let entries = claims::entries(pod).iter();
+    entries
+        .filter_map(|entry| entry.resource_claim_template_name.clone())
+        .collect()
+});
+
 fn with_claims(changed: &Changed<'_>) -> Vec<ObjectName> {
-    match !changed.deleted && claims::mentions_claims(changed.entry) {
-        true => itself(changed),
-        false => Vec::new(),
+    if !changed.deleted
+        && changed
+            .entry
+            .decode::<Pod>()
+            .is_ok_and(|pod| claims::has_claims(&pod))
+    {
+        itself(changed)
+    } else {
+        Vec::new()
     }
+}
+
+/// The pods that may have waited for a new template. The spec of a template is immutable.
+fn of_template(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if changed.deleted || changed.previous.is_some() {
+        return Vec::new();
+    }
+    pods_in(&BY_TEMPLATE, changed)
 }
 
 /// A generated claim's pod, or else the bound pods that may be waiting for a reservation.
@@ -59,24 +90,16 @@ fn users(changed: &Changed<'_>) -> Vec<ObjectName> {
     if is_reserved && !owners.is_empty() {
         return owners;
     }
-    let waiting = in_namespace(changed, true, |pod| {
-        claims::names(pod).contains(&*changed.meta().name)
-    });
-    [owners, waiting].concat()
+    [owners, pods_in(&BOUND_BY_CLAIM, changed)].concat()
 }
 
-fn in_namespace(
-    changed: &Changed<'_>,
-    only_bound: bool,
-    wanted: impl Fn(&Pod) -> bool,
-) -> Vec<ObjectName> {
+/// The pods that name the changed object.
+fn pods_in(index: &'static Index<Pod>, changed: &Changed<'_>) -> Vec<ObjectName> {
+    let meta = changed.meta();
     let pods = changed
         .cluster
-        .list(&Pod::row().prefix(Some(&changed.meta().namespace)));
-    pods.filter(|it| (!only_bound || it.meta.node.is_some()) && claims::mentions_claims(it))
-        .filter(|it| it.decode::<Pod>().is_ok_and(|pod| wanted(&pod)))
-        .map(|it| it.key.object())
-        .collect()
+        .lookup(index, Some(&meta.namespace), &meta.name);
+    pods.map(|pod| pod.key.object()).collect()
 }
 
 fn reconcile(
@@ -113,7 +136,7 @@ fn reconcile(
 fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
     let namespace = name_of(pod).namespace;
     let in_namespace = |name: &str| ObjectName::new(namespace.clone(), name);
-    let (recorded, owned) = (claims::generated_names(pod), owned(cluster, pod)?);
+    let (recorded, owned) = (claims::generated_names(pod), owned(cluster, pod));
     let (mut plan, mut found) = (Plan::nothing(), HashMap::new());
     let failed = |message| {
         let event =
@@ -177,22 +200,22 @@ fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
 }
 
 /// The names of the pod's generated claims, by entry.
-fn owned(cluster: &Cluster, pod: &Pod) -> Result<HashMap<String, String>, Undecodable> {
+fn owned(cluster: &Cluster, pod: &Pod) -> HashMap<String, String> {
     let range = ResourceClaim::row().prefix(pod.metadata.namespace.as_deref());
     let dependents = cluster.owned_by(pod.metadata.uid.as_deref().unwrap_or_default());
     let mut all = HashMap::new();
-    for stored in dependents.filter(|it| range.contains(&it.key)) {
-        let claim = stored.decode::<ResourceClaim>()?;
+    for claim in decoded::<ResourceClaim, _>(dependents.filter(|entry| range.contains(&entry.key)))
+    {
         let entry = claim
             .metadata
             .annotations
             .as_ref()
             .and_then(|it| it.get(ENTRY));
         if let Some(entry) = entry.filter(|_| claims::is_owned_by(&claim, pod)) {
-            all.insert(entry.clone(), stored.meta.name.clone());
+            all.insert(entry.clone(), name_of(&*claim).name);
         }
     }
-    Ok(all)
+    all
 }
 
 fn create(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> Action {

@@ -4,15 +4,17 @@
 //! Follows `pkg/controller/serviceaccount/tokens_controller.go`. The token has no end of its own: it is bound to its Secret, and is
 //! refused once that is gone.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName};
 use caravel_auth::token::MAX_TTL;
 use caravel_auth::{Bound, TokenSpec};
-use caravel_store::Undecodable;
+use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
+use serde::Deserialize;
 
 use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
@@ -22,7 +24,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "serviceaccount-token",
     identity: "tokens-controller",
     workers: 2,
-    wakes: &[on::<Secret>(itself), on::<ServiceAccount>(its_tokens)],
+    wakes: &[on::<Secret>(if_token), on::<ServiceAccount>(its_tokens)],
     reconcile,
 };
 
@@ -42,24 +44,37 @@ impl fmt::Debug for Signer {
     }
 }
 
+/// The part of a Secret that is parsed to tell whether it holds a token. Other Secrets can be large, and are never decoded.
+#[derive(Deserialize)]
+struct Outline {
+    r#type: String,
+    metadata: Annotated,
+}
+
+#[derive(Deserialize)]
+struct Annotated {
+    annotations: BTreeMap<String, String>,
+}
+
+static BY_ACCOUNT: Index<Secret> = Index::of_entry(|secret| Vec::from_iter(account_of(secret)));
+
 /// The account that a Secret is to hold a token of.
-fn account_of(secret: &Secret) -> Option<&str> {
-    if secret.type_.as_deref() != Some(TYPE) {
-        return None;
-    }
-    let annotations = secret.metadata.annotations.as_ref()?;
-    annotations.get(ACCOUNT).map(String::as_str)
+fn account_of(secret: &Entry) -> Option<String> {
+    let mut outline: Outline = serde_json::from_slice(&secret.json).ok()?;
+    let account = outline.metadata.annotations.remove(ACCOUNT);
+    account.filter(|_| outline.r#type == TYPE)
+}
+
+fn if_token(changed: &Changed<'_>) -> Vec<ObjectName> {
+    account_of(changed.entry).map_or_else(Vec::new, |_| itself(changed))
 }
 
 fn its_tokens(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
-    let secrets = changed.cluster.all::<Secret>(Some(&meta.namespace));
-    secrets
-        .filter_map(Result::ok)
-        .filter(|secret| account_of(secret) == Some(&*meta.name))
-        .filter_map(|secret| secret.metadata.name.clone())
-        .map(|name| ObjectName::new(meta.namespace.clone(), name))
-        .collect()
+    let secrets = changed
+        .cluster
+        .lookup(&BY_ACCOUNT, Some(&meta.namespace), &meta.name);
+    secrets.map(|secret| secret.key.object()).collect()
 }
 
 fn reconcile(
@@ -67,13 +82,14 @@ fn reconcile(
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let (Some(secret), Some(signer)) = (cluster.get::<Secret>(key)?, &context.settings.signer)
-    else {
+    let entry = cluster.entry(&Secret::row().key(&key.namespace, &key.name));
+    let (Some(entry), Some(signer)) = (entry, &context.settings.signer) else {
         return Ok(Plan::nothing());
     };
-    let Some(name) = account_of(&secret) else {
+    let Some(name) = &account_of(&entry) else {
         return Ok(Plan::nothing());
     };
+    let secret = entry.decode::<Secret>()?;
     let account = cluster.entry(&ServiceAccount::row().key(&key.namespace, name));
     let account = account.map(|entry| entry.meta.uid.to_string());
     let annotations = secret.metadata.annotations.as_ref();

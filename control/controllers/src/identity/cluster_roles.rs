@@ -2,14 +2,17 @@
 //!
 //! Follows `pkg/controller/clusterroleaggregation`; which rules those are is [`caravel_auth::policy::aggregate`]'s to say.
 
-use caravel_api::ObjectName;
+use std::collections::BTreeMap;
+
+use caravel_api::{ObjectName, Selector};
 use caravel_auth::policy::aggregate;
-use caravel_store::Undecodable;
+use caravel_store::{Index, Undecodable};
 use k8s_openapi::api::rbac::v1::ClusterRole;
 
 use crate::action::{Action, Plan, name_of};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
 use crate::controller::{Changed, Controller, ReconcileContext, on};
+use crate::summary::entries;
 
 pub const CONTROLLER: Controller = Controller {
     name: "clusterrole-aggregation",
@@ -19,14 +22,23 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Every role that aggregates: the changed one may have entered or left any of them.
+static AGGREGATING: Index<ClusterRole> =
+    Index::new(|role| Vec::from_iter(role.aggregation_rule.as_ref().map(|_| String::new())));
+
+fn selectors(role: &ClusterRole) -> impl Iterator<Item = Selector> {
+    let rule = role.aggregation_rule.iter();
+    let written = rule.flat_map(|rule| &rule.cluster_role_selectors).flatten();
+    written.filter_map(|selector| Selector::from_label_selector(Some(selector)).ok())
+}
+
+/// The changed role if it aggregates, and those that it has entered or left or is part of.
 fn aggregating(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let roles = changed
-        .cluster
-        .all::<ClusterRole>(None)
-        .filter_map(Result::ok);
-    roles
-        .filter(|role| role.aggregation_rule.is_some())
+    let selects = |selector: Selector| {
+        let mut versions = entries(changed).into_iter().flatten();
+        versions.any(|role| selector.matches(&role.meta.labels))
+    };
+    decoded::<ClusterRole, _>(changed.cluster.lookup(&AGGREGATING, None, ""))
+        .filter(|role| name_of(&**role) == changed.name() || selectors(role).any(selects))
         .map(|role| name_of(&*role))
         .collect()
 }
@@ -39,10 +51,12 @@ fn reconcile(
     let Some(role) = cluster.get::<ClusterRole>(key)? else {
         return Ok(Plan::nothing());
     };
-    let all = cluster
-        .all::<ClusterRole>(None)
-        .collect::<Result<Vec<_>, _>>()?;
-    let Some(rules) = aggregate(&role, all.iter().map(|role| &**role)) else {
+    let mut parts = BTreeMap::new();
+    for selector in selectors(&role) {
+        let selected = decoded::<ClusterRole, _>(cluster.select::<ClusterRole>("", &selector));
+        parts.extend(selected.map(|part| (name_of(&*part), part)));
+    }
+    let Some(rules) = aggregate(&role, parts.values().map(|part| &**part)) else {
         return Ok(Plan::nothing());
     };
     if role.rules.as_deref().unwrap_or_default() == rules {
