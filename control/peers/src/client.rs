@@ -20,6 +20,7 @@ use caravel_store::{
     Appended, Assembly, Batch, ForwardError, Identity, Image, LogId, Outcomes, Received, Target,
     TransferError, Transport, TypeConfig,
 };
+use caravel_threads::{DedicatedThread, blocking};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
 use openraft::alias::{SnapshotOf, VoteOf};
@@ -33,6 +34,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::runtime::{EnterGuard, Handle};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -62,12 +64,28 @@ pub struct GrpcTransport {
     me: Mutex<Option<Arc<Me>>>,
     ways: Ways,
     heard: Arc<Heard>,
+    /// Runs the connections to and from peers. Without one, each runs where it is first used.
+    runtime: Option<Handle>,
 }
 
 impl GrpcTransport {
     #[must_use]
     pub fn new() -> Arc<Self> {
         Arc::default()
+    }
+
+    /// A transport whose connections run on Raft's thread, whichever thread makes a call. So does the port that is served with it.
+    #[must_use]
+    pub fn on(thread: &DedicatedThread) -> Arc<Self> {
+        Arc::new(Self {
+            runtime: Some(thread.handle().clone()),
+            ..Self::default()
+        })
+    }
+
+    /// Tasks and sockets that are created while the guard lives belong to this transport's thread.
+    pub(crate) fn enter(&self) -> Option<EnterGuard<'_>> {
+        self.runtime.as_ref().map(Handle::enter)
     }
 
     /// Who this server is, from now on.
@@ -116,6 +134,7 @@ impl GrpcTransport {
             to: to.id,
             ..me.caller
         };
+        let _runtime = self.enter();
         let way = self.ways.to(to, lane, &me.tls)?;
         let client = PeerClient::new(way.channel.clone())
             .max_decoding_message_size(MESSAGE)
@@ -290,14 +309,14 @@ impl GrpcTransport {
                     meta = Some(head.meta);
                 }
                 Some(snapshot_part::Part::Frame(frame)) => {
-                    assembly.push(&frame).map_err(damaged)?;
+                    blocking(|| assembly.push(&frame)).map_err(damaged)?;
                 }
                 Some(snapshot_part::Part::End(_)) => break,
                 None => return Err(Status::aborted("the state broke off")),
             }
         }
         let meta = meta.ok_or_else(|| Status::data_loss("the state has no head"))?;
-        let image = assembly.finish().map_err(damaged)?;
+        let image = blocking(|| assembly.finish()).map_err(damaged)?;
         Ok(Received { meta, image })
     }
 
@@ -378,7 +397,7 @@ pub(crate) fn parts(
     let mut ended = false;
     let rest = std::iter::from_fn(move || {
         loop {
-            match frames.next() {
+            match blocking(|| frames.next()) {
                 Some(frame) => {
                     count += 1;
                     if count > from {

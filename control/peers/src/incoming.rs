@@ -3,6 +3,7 @@
 //! One at a time: a newer transfer drops an older one. What nobody continued within [`KEEP`] is let go.
 
 use caravel_store::{Assembly, Image, TransferError};
+use caravel_threads::blocking;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -81,7 +82,7 @@ impl Incoming {
 
 impl Transfer {
     pub fn push(&mut self, frame: &[u8]) -> Result<(), PartError> {
-        self.assembly.push(frame)?;
+        blocking(|| self.assembly.push(frame))?;
         self.frames += 1;
         Ok(())
     }
@@ -94,7 +95,7 @@ impl Transfer {
                 have: self.frames,
             });
         }
-        Ok(self.assembly.finish()?)
+        Ok(blocking(|| self.assembly.finish())?)
     }
 }
 

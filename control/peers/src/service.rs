@@ -52,7 +52,7 @@ impl PeerService {
     /// Reads a message of a caller that may speak.
     fn read<T: Wire>(&self, request: Request<Frame>) -> Result<T, Status> {
         self.check(&request)?;
-        wire::decode(&request.into_inner().body).map_err(|error| malformed(&error))
+        decode(&request.into_inner().body).map_err(|error| malformed(&error))
     }
 
     fn frame<T: Wire>(&self, message: &T) -> Response<Frame> {
@@ -94,10 +94,14 @@ impl PeerService {
     }
 }
 
+fn decode<T: Wire>(body: &[u8]) -> Result<T, RecordError> {
+    caravel_threads::blocking_if_large(body.len(), || wire::decode(body))
+}
+
 /// What whoever leads says must be in this server's log or state. What this release does not know of it is never left out:
 /// it stops this server.
 fn followed<T: Wire>(peer: &Peer, body: &[u8]) -> Result<T, RecordError> {
-    wire::decode(body).inspect_err(|error: &RecordError| {
+    decode(body).inspect_err(|error: &RecordError| {
         if error.is_newer() {
             peer.halt(error);
         }

@@ -105,12 +105,13 @@ pub fn serve(
     store: &Store,
     transport: Arc<GrpcTransport>,
 ) -> Result<Served, TlsError> {
+    let _runtime = transport.enter();
     let (certificate, acceptor) = watch::channel(Acceptor::new(tls)?);
     let incoming = Arc::new(Incoming::default());
     let stop = CancellationToken::new();
     let looks = Looks::new(stop.clone());
     let service = PeerService {
-        membership: Membership::new(store.clone(), transport),
+        membership: Membership::new(store.clone(), transport.clone()),
         peer: store.peer(),
         incoming: incoming.clone(),
         lines: Lines::new(store.peer(), looks.clone()),
@@ -124,6 +125,11 @@ pub fn serve(
     let mut tasks = JoinSet::new();
     let ended = stop.clone();
     tasks.spawn(async move {
+        // The socket was registered with the runtime that bound it.
+        let listener = match listener.into_std().and_then(TcpListener::from_std) {
+            Ok(listener) => listener,
+            Err(error) => return tracing::error!(%error, "the peers' port cannot be served"),
+        };
         let connections = acceptor::connections(listener, acceptor);
         let served = router
             .serve_with_incoming_shutdown(connections, ended.cancelled_owned())

@@ -7,6 +7,7 @@ use caravel_peers::membership::Membership;
 use caravel_peers::{GrpcTransport, Member, PeerTls, Served, roster, serve};
 use caravel_rpc::peer::v1::AdmitRequest;
 use caravel_store::{Level, Store, StoreConfig, Target, Transport as _, Txn};
+use caravel_threads::DedicatedThread;
 use openraft::alias::SnapshotOf;
 use openraft::network::RPCOption;
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ struct Server {
     address: String,
     served: Served,
     tls: PeerTls,
+    raft: DedicatedThread,
     _dir: tempfile::TempDir,
 }
 
@@ -44,7 +46,8 @@ impl Server {
         let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let transport = GrpcTransport::new();
+        let raft = DedicatedThread::start("raft").unwrap();
+        let transport = GrpcTransport::on(&raft);
         let config = StoreConfig {
             supports,
             node_id: id,
@@ -53,7 +56,10 @@ impl Server {
             address: address.clone(),
             ..StoreConfig::single(dir.path().join("data"), dir.path().join("keys"))
         };
-        let store = Store::open_with(config, transport.clone()).await.unwrap();
+        let store = raft
+            .run(Store::open_with(config, transport.clone()))
+            .await
+            .unwrap();
         let issued = authority.issue_peer(id).unwrap();
         let tls = PeerTls {
             ca: authority.ca_pem(),
@@ -68,6 +74,7 @@ impl Server {
             address,
             served,
             tls,
+            raft,
             _dir: dir,
         }
     }
@@ -444,4 +451,34 @@ async fn a_connection_that_was_half_made_when_the_way_broke_is_left() {
     assert!(first.message().contains("in time"), "{first}");
     let answered = timeout(WITHIN, transport.observe(&to)).await.unwrap();
     answered.unwrap();
+}
+
+/// This test's runtime has one thread, which bound the ports and made the first calls. It is blocked throughout the election.
+#[tokio::test]
+async fn a_leader_is_elected_while_all_workers_are_blocked() {
+    let authority = Authority::create(DEFAULT_ISSUER).unwrap();
+    let mut servers = three(&authority).await;
+    let leader = servers
+        .iter()
+        .position(|server| server.store.status().leads);
+    let gone = servers.remove(leader.unwrap_or(0));
+    gone.store.shutdown().await;
+    drop(gone);
+    let (done, finished) = std::sync::mpsc::channel();
+    let writers = servers.iter().map(|server| {
+        let (store, done) = (server.store.clone(), done.clone());
+        server.raft.run(async move {
+            let write = |name: u64| {
+                let object = Encoded::new(format!(r#"{{"metadata":{{"name":"{name}"}}}}"#));
+                let key = Key::from(format!("/registry/core/configmaps/a/{name}"));
+                store.commit(Txn::create(key, object.unwrap()))
+            };
+            while write(rand::random()).await.is_err() {}
+            done.send(()).unwrap();
+        })
+    });
+    let writers = Vec::from_iter(writers);
+    for _ in &writers {
+        finished.recv_timeout(WITHIN).unwrap();
+    }
 }

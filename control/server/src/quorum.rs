@@ -16,6 +16,8 @@ use caravel_peers::{GrpcTransport, Member, PeerTls, PortCertificate, RosterError
 use caravel_rpc::cluster::v1::SignServerRequest;
 use caravel_rpc::peer::v1::AdmitRequest;
 use caravel_store::{CommitError, Identity, Lost, OpenError, Store, StoreConfig, Target};
+use caravel_threads::DedicatedThread;
+use futures::FutureExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,6 +74,8 @@ pub(crate) struct Quorum {
     pub authority: Arc<Authority>,
     transport: Arc<GrpcTransport>,
     served: Served,
+    /// Runs Raft, its heartbeats and all connections between servers.
+    _raft: DedicatedThread,
 }
 
 /// Opens the store and takes this server's place. Returns once a majority agrees that it has one.
@@ -86,14 +90,17 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         Enrollment::load(etc)?,
         config.join.is_some(),
     )?;
-    let transport = GrpcTransport::new();
+    let raft = DedicatedThread::start("raft").context("start Raft's thread")?;
+    let transport = GrpcTransport::on(&raft);
     let place = match start {
         Start::Found => None,
         Start::Return(place) => place,
         Start::Join(place) => Some(place),
         Start::Ask => Some(ask(config, &transport).await?),
     };
-    let store = open_store(config, place.as_ref(), transport.clone()).await?;
+    // The store's tasks stay on the thread that opens it.
+    let opening = open_store(config.clone(), place.clone(), transport.clone());
+    let store = raft.run(opening.boxed()).await?;
     let tls = credentials(&config.etc_dir, &store, place.as_ref()).await?;
     transport.speak_as(store.identity(), tls.clone());
     let served = caravel_peers::serve(listener, &tls, &store, transport.clone())
@@ -136,6 +143,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         authority: Arc::new(authority),
         transport,
         served,
+        _raft: raft,
     })
 }
 
@@ -194,10 +202,11 @@ fn member(config: &ServerConfig, store: &Store) -> Member {
 }
 
 async fn open_store(
-    config: &ServerConfig,
-    place: Option<&Enrollment>,
+    config: ServerConfig,
+    place: Option<Enrollment>,
     transport: Arc<GrpcTransport>,
 ) -> Result<Store> {
+    let place = place.as_ref();
     let dir = config.data_dir.join("db");
     let mut store = StoreConfig::single(&dir, config.etc_dir.join("keys"));
     store.address = config.peer_address();
@@ -209,7 +218,7 @@ async fn open_store(
     }
     let opened = match Store::open_with(store.clone(), transport.clone()).await {
         Err(OpenError::Lost(lost)) => {
-            Box::pin(mended(config, store, &lost, place, transport)).await
+            Box::pin(mended(&config, store, &lost, place, transport)).await
         }
         opened => opened.map_err(anyhow::Error::from),
     };

@@ -4,6 +4,7 @@
 mod cluster;
 mod faulty_executor;
 mod nodes;
+mod overload;
 mod workloads;
 
 use cluster::Cluster;

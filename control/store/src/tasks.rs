@@ -108,7 +108,7 @@ pub(crate) fn start_disk(writer: Writer) -> io::Result<(IoHandle, oneshot::Recei
 
 /// The disk thread's work as a task, in simulated time.
 pub(crate) fn start_simulated_disk(owned: &Owned, writer: Writer, latency: Latency) -> IoHandle {
-    // Bounded as the thread's queue is, by what may be under way.
+    // Only the simulator uses this. As in the thread's queue, `Limits::proposals` bounds what is in flight.
     let (jobs, queue) = mpsc::unbounded_channel();
     owned.spawn(simulated::run(writer, queue, latency));
     IoHandle::Task(jobs)

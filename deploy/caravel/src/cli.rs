@@ -45,6 +45,10 @@ pub struct Cli {
     /// Write logs as JSON, one object per line.
     #[arg(long, global = true, env = "CARAVEL_LOG_JSON")]
     pub log_json: bool,
+    /// Async worker threads of a daemon, and of the daemons that a node starts. Default, or 0: one for each CPU that the affinity
+    /// and the cgroup's limit allow, at least 2, and at most 8 except in a server and the Ingress proxy.
+    #[arg(long, global = true, env = "CARAVEL_WORKER_THREADS", value_name = "COUNT", value_parser = clap::value_parser!(u16).range(..=1024))]
+    pub worker_threads: Option<u16>,
     /// Configuration file. Its keys are flag names. Flags and environment variables take precedence over the file.
     #[arg(
         long,

@@ -48,15 +48,13 @@ mod ui;
 mod uninstall;
 mod up;
 mod upgrade;
+mod workers;
 
 use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
-
-/// Small machines run this beside their work; blocking work has threads of its own.
-const WORKERS: usize = 2;
 
 /// glibc's takes a sixth of the processor time of a write.
 #[global_allocator]
@@ -98,18 +96,7 @@ fn main() -> ExitCode {
     }
     file::hazards::warn(&cli.command, &cli.config, &file);
     caravel_client::connect::install_crypto();
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(WORKERS)
-        // Reading the most deeply nested schema that a request can hold takes more than the default.
-        .thread_stack_size(if cfg!(debug_assertions) {
-            32 << 20
-        } else {
-            8 << 20
-        })
-        .max_blocking_threads(32)
-        .enable_all()
-        .build()
-    {
+    let runtime = match workers::runtime(&cli) {
         Ok(runtime) => runtime,
         Err(error) => return fail(&anyhow::Error::from(error).context("start the runtime")),
     };

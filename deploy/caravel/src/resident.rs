@@ -225,6 +225,7 @@ impl Resident {
         let kubeconfig = format!("--kubeconfig={}", self.file("kubeconfig").display());
         let mut arguments = vec![self.command.to_owned(), kubeconfig];
         arguments.extend((self.arguments)());
+        arguments.extend(crate::workers::inherited_flag());
         arguments
     }
 

@@ -222,7 +222,17 @@ pub async fn run_with(
             recorder.record(&world.api, &world.config.name, told).await;
         }
     });
-    tasks.start(lease::keep(world.clone()));
+    let renewer = lease::Renewer {
+        node: world.config.name.clone(),
+        client: world.config.client.clone(),
+        period: world.config.lease_renew,
+        heartbeat: world.heartbeat.clone(),
+    };
+    tasks.start(
+        renewer
+            .start(shutdown.clone())
+            .context("start the Lease's thread")?,
+    );
     let following = world.clone();
     tasks.start(async move {
         let follow = following.policy_feed.follow(&following.api);

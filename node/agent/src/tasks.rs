@@ -1,5 +1,6 @@
 //! The only place of this crate where tasks begin. Each has an owner: a `JoinSet` or `Tasks` that ends it.
 
+pub(crate) use caravel_threads::spawn_blocking as blocking;
 use tokio::task::JoinSet;
 
 /// Tasks of the daemon itself: they end with it.
@@ -23,16 +24,4 @@ pub(crate) fn step<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> tokio::task::AbortHandle {
     set.spawn(work)
-}
-
-/// Work that reads or writes disks.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(value) => value,
-        Err(error) => match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            // Only at the end of the runtime, when nobody waits for the answer any more.
-            Err(_) => std::future::pending().await,
-        },
-    }
 }

@@ -56,7 +56,7 @@ pub(crate) struct World {
     pub reported_health: watch::Sender<Health>,
     /// What the Node's annotations are to be. `None` removes one.
     pub annotations: watch::Sender<BTreeMap<&'static str, Option<String>>>,
-    pub heartbeat: parking_lot::Mutex<crate::machine::heartbeat::Heartbeat>,
+    pub heartbeat: Arc<parking_lot::Mutex<crate::machine::heartbeat::Heartbeat>>,
     pub exclusive_claims: crate::sources::claims::exclusive::ExclusiveClaims,
     /// A container did not start: the node checks whether any can.
     pub start_failed: tokio::sync::Notify,

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use caravel_api::{Key, Revision};
+use caravel_threads::{blocking, blocking_if_large};
 use futures::{Stream, StreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -112,6 +113,77 @@ impl Machine {
         }
     }
 
+    /// Applies the entries and publishes their result as one new state.
+    fn apply_chunk(&mut self, chunk: Vec<EntryResponder<TypeConfig>>) -> Result<(), io::Error> {
+        let mut state = State::clone(&self.served.state.read());
+        let mut changed = Vec::new();
+        let mut skipped = Vec::new();
+        let mut answers = Vec::with_capacity(chunk.len());
+        for (entry, responder) in chunk {
+            let under = epoch(&entry.log_id);
+            needs::applicable(&entry, state.level(), self.supports)?;
+            let outcomes = match &entry.payload {
+                EntryPayload::Blank => Outcomes::default(),
+                EntryPayload::Normal(Command::Batch(batch)) => {
+                    let judged = batch.0.iter();
+                    let judged = judged
+                        .map(|proposal| judge(&mut state, proposal, under, &mut changed))
+                        .collect::<Result<_, _>>();
+                    let outcomes = Outcomes(judged.map_err(io::Error::other)?);
+                    skipped.extend(without_effect(entry.log_id.index, batch, &outcomes));
+                    self.served.forwarded.judged(batch, &outcomes);
+                    outcomes
+                }
+                EntryPayload::Normal(Command::Raise(raise)) => {
+                    if raise.epoch == under {
+                        state.raise(raise.to);
+                        tracing::info!(level = %state.level(), "the level of the cluster");
+                    }
+                    Outcomes::default()
+                }
+                EntryPayload::Membership(membership) => {
+                    self.membership = Membership::new(Some(entry.log_id), membership.clone());
+                    Outcomes::default()
+                }
+            };
+            self.applied = Some(entry.log_id);
+            if let Some(digests) = &self.digests {
+                digests.add(entry.log_id.index, state.digest());
+            }
+            answers.extend(responder.map(|responder| (responder, outcomes)));
+        }
+        let to_disk: Vec<(Key, Option<Arc<Entry>>)> = changed
+            .iter()
+            .map(|changed| {
+                (
+                    changed.entry.key.clone(),
+                    (!changed.deleted).then(|| changed.entry.clone()),
+                )
+            })
+            .collect();
+        self.io.send(Job::State {
+            changed: to_disk,
+            skipped,
+            applied: self.record(&state),
+        })?;
+        let seen = Instant::now();
+        let events = changed
+            .into_iter()
+            .map(|changed| event(changed, seen))
+            .collect();
+        let revision: Revision = state.revision();
+        self.served.hub.publish(events, revision, || {
+            *self.served.state.write() = Arc::new(state)
+        });
+        if let Some(applied) = self.applied {
+            self.served.passed(applied);
+        }
+        for (responder, outcomes) in answers {
+            responder.send(outcomes);
+        }
+        Ok(())
+    }
+
     fn record(&self, state: &State) -> Applied {
         Applied {
             log_id: self.applied,
@@ -120,6 +192,16 @@ impl Machine {
             level: state.level(),
             count: state.count() as u64,
         }
+    }
+}
+
+/// About how many bytes applying the entry handles.
+fn cost(entry: &super::LogEntry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(Command::Batch(batch)) => {
+            batch.0.iter().map(|proposal| proposal.txn.cost()).sum()
+        }
+        _ => 0,
     }
 }
 
@@ -195,73 +277,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
     {
         let mut chunks = entries.ready_chunks(TOGETHER);
         while let Some(chunk) = chunks.next().await {
-            let mut state = State::clone(&self.served.state.read());
-            let mut changed = Vec::new();
-            let mut skipped = Vec::new();
-            let mut answers = Vec::with_capacity(chunk.len());
-            for item in chunk {
-                let (entry, responder) = item?;
-                let under = epoch(&entry.log_id);
-                needs::applicable(&entry, state.level(), self.supports)?;
-                let outcomes = match &entry.payload {
-                    EntryPayload::Blank => Outcomes::default(),
-                    EntryPayload::Normal(Command::Batch(batch)) => {
-                        let judged = batch.0.iter();
-                        let judged = judged
-                            .map(|proposal| judge(&mut state, proposal, under, &mut changed))
-                            .collect::<Result<_, _>>();
-                        let outcomes = Outcomes(judged.map_err(io::Error::other)?);
-                        skipped.extend(without_effect(entry.log_id.index, batch, &outcomes));
-                        self.served.forwarded.judged(batch, &outcomes);
-                        outcomes
-                    }
-                    EntryPayload::Normal(Command::Raise(raise)) => {
-                        if raise.epoch == under {
-                            state.raise(raise.to);
-                            tracing::info!(level = %state.level(), "the level of the cluster");
-                        }
-                        Outcomes::default()
-                    }
-                    EntryPayload::Membership(membership) => {
-                        self.membership = Membership::new(Some(entry.log_id), membership.clone());
-                        Outcomes::default()
-                    }
-                };
-                self.applied = Some(entry.log_id);
-                if let Some(digests) = &self.digests {
-                    digests.add(entry.log_id.index, state.digest());
-                }
-                answers.extend(responder.map(|responder| (responder, outcomes)));
-            }
-            let to_disk: Vec<(Key, Option<Arc<Entry>>)> = changed
-                .iter()
-                .map(|changed| {
-                    (
-                        changed.entry.key.clone(),
-                        (!changed.deleted).then(|| changed.entry.clone()),
-                    )
-                })
-                .collect();
-            self.io.send(Job::State {
-                changed: to_disk,
-                skipped,
-                applied: self.record(&state),
-            })?;
-            let seen = Instant::now();
-            let events = changed
-                .into_iter()
-                .map(|changed| event(changed, seen))
-                .collect();
-            let revision: Revision = state.revision();
-            self.served.hub.publish(events, revision, || {
-                *self.served.state.write() = Arc::new(state)
-            });
-            if let Some(applied) = self.applied {
-                self.served.passed(applied);
-            }
-            for (responder, outcomes) in answers {
-                responder.send(outcomes);
-            }
+            let chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?;
+            let bytes = chunk.iter().map(|(entry, _)| cost(entry)).sum();
+            // Heartbeats share this thread.
+            blocking_if_large(bytes, || self.apply_chunk(chunk))?;
         }
         Ok(())
     }
@@ -295,9 +314,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.served.forwarded.jumped();
-        self.served
-            .hub
-            .reset(revision, || *self.served.state.write() = state);
+        // This frees the whole previous state.
+        blocking(|| {
+            self.served
+                .hub
+                .reset(revision, || *self.served.state.write() = state)
+        });
         if let Some(applied) = self.applied {
             self.served.passed(applied);
         }

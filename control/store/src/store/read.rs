@@ -10,8 +10,9 @@ use crate::sabotage::{self, Sabotage};
 use crate::snapshot::Snapshot;
 use caravel_api::Revision;
 use futures::FutureExt as _;
-use openraft::ReadPolicy;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::{ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,6 +139,9 @@ impl Drop for Baton {
 impl Store {
     /// A snapshot at least as new as every write acknowledged before the call (read-index barrier).
     pub async fn fresh_snapshot(&self) -> Result<Snapshot, NoQuorum> {
+        if self.is_whole_cluster() {
+            return Ok(self.snapshot());
+        }
         let deadline = Instant::now() + self.inner.config.timing.leader_within;
         loop {
             match timeout_at(deadline, self.barrier()).await {
@@ -147,6 +151,24 @@ impl Store {
                 Ok(Err(NoQuorum)) | Err(_) => return Err(NoQuorum),
             }
         }
+    }
+
+    /// Whether this replica is the leader and the only member. It then needs no barrier, which could time out under load: it
+    /// publishes each write before acknowledging it, and no other replica can acknowledge one. A new member is a learner first,
+    /// and so appears here long before it could be elected.
+    fn is_whole_cluster(&self) -> bool {
+        let Inner {
+            raft, leadership, ..
+        } = &*self.inner;
+        if leadership.borrow().is_none() {
+            return false;
+        }
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let members = metrics.membership_config.nodes().map(|(id, _)| *id);
+        metrics.running_state.is_ok()
+            && metrics.state == ServerState::Leader
+            && members.eq([metrics.id])
     }
 
     async fn barrier(&self) -> Result<(), NoQuorum> {

@@ -1,0 +1,43 @@
+//! A single server whose async workers are all blocked keeps its quorum.
+
+use crate::config::ServerConfig;
+use crate::quorum;
+use caravel_api::{Encoded, Key};
+use caravel_store::Txn;
+use caravel_threads::DedicatedThread;
+use futures::FutureExt as _;
+use std::time::Duration;
+use tokio::net::TcpListener;
+
+#[tokio::test]
+async fn a_single_server_commits_and_reads_while_all_workers_are_blocked() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = ServerConfig {
+        data_dir: dir.path().join("data"),
+        etc_dir: dir.path().join("etc"),
+        ..ServerConfig::default()
+    };
+    std::fs::create_dir_all(config.etc_dir.join("keys")).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let quorum = Box::pin(quorum::open(&config, listener)).await.unwrap();
+    let key = Key::from("/registry/core/configmaps/a/b");
+    let txn = Txn::create(
+        key.clone(),
+        Encoded::new(r#"{"metadata":{"name":"b"}}"#).unwrap(),
+    );
+
+    let client = DedicatedThread::start("client").unwrap();
+    let store = quorum.store.clone();
+    let (done, finished) = std::sync::mpsc::channel();
+    let _writing = client.run(async move { done.send(store.commit(txn).await) });
+    // Blocks the only thread of this runtime.
+    finished
+        .recv_timeout(Duration::from_secs(60))
+        .unwrap()
+        .unwrap();
+
+    let read = quorum.store.fresh_snapshot().now_or_never();
+    let read = read.expect("the read waits for nothing that could time out");
+    assert!(read.unwrap().entry(&key).is_some());
+    quorum.end().await;
+}

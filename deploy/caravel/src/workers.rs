@@ -1,0 +1,64 @@
+//! How many async worker threads a process has (ADR 40).
+
+use std::sync::OnceLock;
+
+use crate::cli::{Cli, Command};
+
+/// One worker would stop the whole process during any slow poll.
+const MIN: usize = 2;
+/// For daemons that serve one machine: more would only hold memory.
+const MAX_PER_NODE: usize = 8;
+
+static CONFIGURED: OnceLock<u16> = OnceLock::new();
+
+/// Builds the runtime of this process.
+pub fn runtime(cli: &Cli) -> std::io::Result<tokio::runtime::Runtime> {
+    if let Some(workers) = cli.worker_threads {
+        CONFIGURED.get_or_init(|| workers);
+    }
+    if cli.command.is_daemon() {
+        caravel_threads::watchdog::start_from_environment()?;
+    }
+    caravel_threads::runtime("worker", count(cli, caravel_threads::cores()))
+}
+
+/// The flag that passes this daemon's setting on to the daemons that it starts.
+pub fn inherited_flag() -> Option<String> {
+    let workers = CONFIGURED.get().filter(|workers| **workers > 0)?;
+    Some(format!("--worker-threads={workers}"))
+}
+
+fn count(cli: &Cli, cores: usize) -> usize {
+    match (&cli.command, cli.worker_threads) {
+        (command, _) if !command.is_daemon() => MIN,
+        (_, Some(workers)) if workers > 0 => workers.into(),
+        (Command::Server(_) | Command::Up(_) | Command::Ingress(_), _) => cores.max(MIN),
+        _ => cores.clamp(MIN, MAX_PER_NODE),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser as _;
+
+    #[test]
+    fn workers_follow_the_cores_unless_they_are_set() {
+        for (command, setting, cores, expected) in [
+            ("server", 0, 1, 2),
+            ("server", 0, 32, 32),
+            ("server", 1, 32, 1),
+            ("up", 0, 6, 6),
+            ("ingress --node=a --kubeconfig=k", 0, 32, 32),
+            ("node", 0, 4, 4),
+            ("node", 0, 32, 8),
+            ("node", 16, 2, 16),
+            ("dns --listen=127.0.0.1:1 --kubeconfig=k", 0, 32, 8),
+            ("version", 16, 32, 2),
+        ] {
+            let line = format!("caravel {command} --worker-threads={setting}");
+            let cli = Cli::parse_from(line.split(' '));
+            assert_eq!(count(&cli, cores), expected, "{line} on {cores} cores");
+        }
+    }
+}

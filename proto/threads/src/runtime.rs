@@ -1,0 +1,33 @@
+//! Builds Tokio runtimes, all with the same stack size and with the watchdog's hooks.
+
+use std::io;
+use std::num::NonZeroUsize;
+
+use tokio::runtime::{Builder, Runtime};
+
+use crate::watchdog;
+
+/// Parsing the most deeply nested schema that a request can hold takes more than the default.
+const STACK: usize = if cfg!(debug_assertions) {
+    32 << 20
+} else {
+    8 << 20
+};
+
+/// The CPUs that this process may use: those of its affinity mask, or fewer if its cgroup (v1 or v2) has a CPU quota.
+pub fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, NonZeroUsize::get)
+}
+
+/// A runtime with `workers` async threads. Threads for blocking work start on demand and exit when idle.
+pub fn runtime(name: &str, workers: usize) -> io::Result<Runtime> {
+    Builder::new_multi_thread()
+        .thread_name(name)
+        .worker_threads(workers)
+        .max_blocking_threads((4 * workers).max(64))
+        .thread_stack_size(STACK)
+        .on_thread_start(watchdog::watch_thread)
+        .on_thread_stop(watchdog::release_thread)
+        .enable_all()
+        .build()
+}

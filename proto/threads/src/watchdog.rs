@@ -1,0 +1,171 @@
+//! Reports each poll of an async task that uses more than 100 ms of CPU, with its stack. For debug builds in tests.
+//!
+//! Tokio's poll hooks are unstable, so this samples instead: a timer on each thread's CPU clock raises SIGPROF every 10 ms. Waiting
+//! for a core therefore counts for nothing. `tests/slow-polls` turns the reports into function names.
+#![allow(unsafe_code)]
+
+mod poll;
+
+use std::cell::Cell;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Cursor, Write as _};
+use std::path::Path;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use poll::{Poll, Sample};
+
+/// Names the file that reports are appended to.
+const VARIABLE: &str = "CARAVEL_SLOW_POLLS";
+const PERIOD: libc::timespec = libc::timespec {
+    tv_sec: 0,
+    tv_nsec: 10_000_000,
+};
+const FRAMES: usize = 200;
+
+static REPORTS: OnceLock<File> = OnceLock::new();
+
+thread_local! {
+    static TIMER: Cell<Option<libc::timer_t>> = const { Cell::new(None) };
+    static POLL: Cell<Option<Poll>> = const { Cell::new(None) };
+}
+
+/// In a debug build, and if `CARAVEL_SLOW_POLLS` names a file: watches this thread and those of runtimes that are built later.
+pub fn start_from_environment() -> io::Result<()> {
+    match std::env::var_os(VARIABLE) {
+        Some(path) if cfg!(debug_assertions) && !path.is_empty() => start(Path::new(&path)),
+        _ => Ok(()),
+    }
+}
+
+fn start(reports: &Path) -> io::Result<()> {
+    let file = OpenOptions::new().create(true).append(true).open(reports)?;
+    // The first call loads the unwinder, which a signal handler must not do.
+    backtrace(&mut [0; FRAMES]);
+    // SAFETY: all zeros are a valid `sigaction`, and the handler neither allocates nor locks.
+    let failed = unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        action.sa_sigaction = on_timer as *const () as usize;
+        action.sa_flags = libc::SA_RESTART;
+        libc::sigaction(libc::SIGPROF, &action, std::ptr::null_mut()) != 0
+    };
+    if failed {
+        return Err(io::Error::last_os_error());
+    }
+    REPORTS.get_or_init(|| file);
+    watch_thread();
+    Ok(())
+}
+
+pub(crate) fn watch_thread() {
+    if REPORTS.get().is_none() {
+        return;
+    }
+    // Tokio's thread-local state allocates at its first use, which must not be in the handler.
+    Sample::take(Duration::ZERO);
+    let every = libc::itimerspec {
+        it_interval: PERIOD,
+        it_value: PERIOD,
+    };
+    // SAFETY: all zeros are a valid `sigevent`, and each pointer is to a local that outlives its call.
+    unsafe {
+        let mut event: libc::sigevent = std::mem::zeroed();
+        event.sigev_notify = libc::SIGEV_THREAD_ID;
+        event.sigev_signo = libc::SIGPROF;
+        event.sigev_notify_thread_id = libc::gettid();
+        let mut timer = std::ptr::null_mut();
+        if libc::timer_create(libc::CLOCK_THREAD_CPUTIME_ID, &mut event, &mut timer) == 0 {
+            libc::timer_settime(timer, 0, &every, std::ptr::null_mut());
+            TIMER.set(Some(timer));
+        }
+    }
+}
+
+pub(crate) fn release_thread() {
+    if let Some(timer) = TIMER.take() {
+        // SAFETY: this thread created the timer, and deletes it once.
+        unsafe { libc::timer_delete(timer) };
+    }
+}
+
+extern "C" fn on_timer(_signal: libc::c_int) {
+    // SAFETY: the pointer is to this thread's `errno`, which the interrupted code may be about to read.
+    let errno = unsafe { *libc::__errno_location() };
+    let mut poll = Sample::take(cpu_time()).map(|sample| Poll::after(POLL.get(), sample));
+    if let Some(used) = poll.as_mut().and_then(Poll::overrun) {
+        // A report that cannot be written has nowhere else to go.
+        let _ = report(used);
+    }
+    POLL.set(poll);
+    // SAFETY: as above.
+    unsafe { *libc::__errno_location() = errno };
+}
+
+fn cpu_time() -> Duration {
+    let mut time = PERIOD;
+    // SAFETY: the pointer is to a local.
+    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
+    Duration::from_secs(time.tv_sec.unsigned_abs())
+        + Duration::from_nanos(time.tv_nsec.unsigned_abs())
+}
+
+/// One line in one write, since several processes share the file: milliseconds, then return addresses, the innermost first.
+fn report(used: Duration) -> io::Result<()> {
+    let mut frames = [0; FRAMES];
+    let mut line = Cursor::new([0_u8; 20 * (FRAMES + 2)]);
+    write!(line, "{}", used.as_millis())?;
+    for address in backtrace(&mut frames) {
+        write!(line, " {address:#x}")?;
+    }
+    writeln!(line)?;
+    let length = usize::try_from(line.position()).unwrap_or(0);
+    REPORTS
+        .get()
+        .map_or(Ok(()), |mut file| file.write_all(&line.get_ref()[..length]))
+}
+
+fn backtrace(frames: &mut [usize; FRAMES]) -> &[usize] {
+    // SAFETY: the buffer has room for `FRAMES` pointers.
+    let count = unsafe { libc::backtrace(frames.as_mut_ptr().cast(), FRAMES as libc::c_int) };
+    &frames[..usize::try_from(count).unwrap_or(0)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spin(milliseconds: u64) {
+        let end = cpu_time() + Duration::from_millis(milliseconds);
+        while cpu_time() < end {
+            (0..10_000).for_each(|number| _ = std::hint::black_box(number));
+        }
+    }
+
+    #[test]
+    fn only_a_long_poll_on_a_worker_is_reported() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        start(file.path()).unwrap();
+        let reports = || std::fs::read_to_string(file.path()).unwrap();
+        let runtime = crate::runtime("test", 1).unwrap();
+        let harmless = runtime.spawn(async {
+            for _ in 0..60 {
+                spin(5);
+                tokio::task::yield_now().await;
+            }
+            crate::blocking(|| spin(200));
+            crate::spawn_blocking(|| spin(200)).await;
+        });
+        runtime.block_on(harmless).unwrap();
+        assert_eq!(reports(), "");
+        let path = file.path().to_owned();
+        let slow = runtime.spawn(async move {
+            let limit = cpu_time() + Duration::from_secs(10);
+            while std::fs::metadata(&path).unwrap().len() == 0 && cpu_time() < limit {
+                spin(50);
+            }
+        });
+        runtime.block_on(slow).unwrap();
+        assert!(reports().split(' ').count() > 5, "{}", reports());
+        release_thread();
+    }
+}
