@@ -180,9 +180,11 @@ pub async fn run_with(
     tracing::info!(node = world.config.name, "node registered");
 
     // 4. Everything that runs until the end.
+    let changes = network::rules::ClusterChanges::default();
     tasks.start(network::follow(
         api.clone(),
         services_writer,
+        changes.services.clone(),
         vec![changed.clone()],
         Some(known_sender),
         shutdown.clone(),
@@ -190,6 +192,7 @@ pub async fn run_with(
     tasks.start(network::follow(
         api.clone(),
         slices_writer,
+        changes.slices.clone(),
         vec![changed.clone()],
         None,
         shutdown.clone(),
@@ -197,6 +200,7 @@ pub async fn run_with(
     tasks.start(network::follow(
         api.clone(),
         nodes_writer,
+        changes.nodes.clone(),
         vec![changed.clone(), nodes_changed.clone()],
         None,
         shutdown.clone(),
@@ -205,6 +209,7 @@ pub async fn run_with(
     tasks.start(network::follow(
         api.clone(),
         ranges_writer,
+        Arc::default(),
         vec![changed.clone()],
         None,
         shutdown.clone(),
@@ -259,6 +264,7 @@ pub async fn run_with(
         slices,
         ranges,
         nodes: nodes.clone(),
+        changes,
         changed,
     };
     tasks.start(network::readiness::start(world.clone(), &registered));

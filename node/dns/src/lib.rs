@@ -13,6 +13,7 @@ mod lookup;
 mod message;
 mod metrics;
 mod quota;
+mod records;
 mod resolver;
 mod server;
 mod settings;

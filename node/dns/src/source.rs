@@ -8,18 +8,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_client::Api;
+use caravel_endpoints::ServiceIndex;
 use caravel_net::node;
+use caravel_threads::blocking;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
-use kube::runtime::{WatchStreamExt, reflector};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::forward::Nameservers;
 use crate::hosts::Hosts;
+use crate::records::Records;
 use crate::resolver::Resolver;
 use crate::settings::{CONFIG_MAP, Settings};
 use crate::zone::Zone;
@@ -62,10 +64,7 @@ pub(crate) async fn follow_cluster(
     listed: &watch::Sender<Listed>,
     status: &watch::Sender<Status>,
 ) {
-    let zone = follow_zone(client.clone(), domain, |zone| {
-        resolver.view.write().zone = Some(Arc::new(zone));
-        listed.send_modify(|listed| listed.zone = true);
-    });
+    let zone = follow_zone(client.clone(), domain, resolver, listed);
     let nodes = Api::<Node>::all(client.clone()).watcher(watcher::Config::default());
     let addresses = |node: &Node| node::addresses(node, "InternalIP");
     let nodes = follow(nodes, addresses, |all| {
@@ -132,56 +131,39 @@ async fn follow<K: kube::Resource + Send + 'static, T: PartialEq>(
             }
         };
         if is_changed {
-            publish(&current);
+            blocking(|| publish(&current));
         }
     }
 }
 
-async fn follow_zone(client: kube::Client, domain: &str, publish: impl Fn(Zone)) {
-    let (services, service_writer) = reflector::store::<Service>();
-    let (slices, slice_writer) = reflector::store::<EndpointSlice>();
-    let mut service_events = Api::all(client.clone())
-        .watcher(watcher::Config::default())
-        .default_backoff()
-        .reflect(service_writer)
-        .boxed();
-    let mut slice_events = Api::all(client)
-        .watcher(watcher::Config::default())
-        .default_backoff()
-        .reflect(slice_writer)
-        .boxed();
-    let mut has_services = false;
-    let mut has_slices = false;
-    loop {
-        tokio::select! {
-            Some(event) = service_events.next() => match event {
-                Ok(event) => has_services |= matches!(event, Event::InitDone),
-                Err(error) => { tracing::warn!(%error, "cannot watch services"); continue }
-            },
-            Some(event) = slice_events.next() => match event {
-                Ok(event) => has_slices |= matches!(event, Event::InitDone),
-                Err(error) => { tracing::warn!(%error, "cannot watch endpoint slices"); continue }
-            },
-            else => return,
+/// Builds the zone once both kinds are listed, and from then on replaces the records of the Services that change.
+async fn follow_zone(
+    client: kube::Client,
+    domain: &str,
+    resolver: &Resolver,
+    listed: &watch::Sender<Listed>,
+) {
+    let mut updates = caravel_endpoints::watch(&client);
+    let mut index = ServiceIndex::default();
+    while let Some(update) = updates.next().await {
+        index.apply(update);
+        let mut more = std::pin::pin!(updates.by_ref().take_until(sleep(GATHER)));
+        while let Some(update) = more.next().await {
+            index.apply(update);
         }
-        // Take what else is there already, without waiting for more than a moment.
-        let pause = sleep(GATHER);
-        tokio::pin!(pause);
-        loop {
-            tokio::select! {
-                () = &mut pause => break,
-                Some(event) = service_events.next() => has_services |= matches!(event, Ok(Event::InitDone)),
-                Some(event) = slice_events.next() => has_slices |= matches!(event, Ok(Event::InitDone)),
+        if !index.is_listed() {
+            continue;
+        }
+        blocking(|| {
+            let changed = Records::changed(&mut index);
+            let mut view = resolver.view.write();
+            // Queries borrow the zone under the lock, so this copies nothing.
+            let zone = Arc::make_mut(view.zone.get_or_insert_with(|| Zone::new(domain).into()));
+            for (service, records) in changed {
+                zone.set(service, records);
             }
-        }
-        if has_services && has_slices {
-            let (services, slices) = (services.state(), slices.state());
-            publish(Zone::build(
-                domain,
-                services.iter().map(AsRef::as_ref),
-                slices.iter().map(AsRef::as_ref),
-            ));
-        }
+        });
+        listed.send_modify(|listed| listed.zone = true);
     }
 }
 
@@ -194,7 +176,7 @@ pub(crate) async fn follow_nameservers(
 ) {
     let mut last = None;
     loop {
-        let found = source.read(own);
+        let found = blocking(|| source.read(own));
         if last.as_ref() != Some(&found) {
             let (addresses, ignored) = &found;
             tracing::info!(?addresses, "forwarding external names");

@@ -3,11 +3,15 @@
 //! Follows <https://github.com/kubernetes/dns/blob/master/docs/specification.md> and, where that is
 //! silent, CoreDNS' kubernetes plugin.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use caravel_api::ObjectName;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+
+use crate::records::Records;
 
 /// One record's value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,131 +67,71 @@ pub enum Asked {
     Other,
 }
 
-#[derive(Debug, Default)]
-struct Named {
-    addresses: Vec<IpAddr>,
-    /// (port name, protocol in lower case, number)
-    ports: BTreeSet<(String, String, u16)>,
-    external: Option<String>,
-    headless: bool,
-    hosts: HashMap<String, Vec<IpAddr>>,
-}
-
 /// Everything the server answers for, at one moment.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
     domain: String,
-    services: HashMap<(String, String), Named>,
-    namespaces: BTreeSet<String>,
-    pointers: HashMap<IpAddr, Vec<String>>,
+    services: HashMap<ObjectName, Records>,
+    /// How many Services each has.
+    namespaces: HashMap<String, usize>,
+    pointers: HashMap<IpAddr, BTreeSet<String>>,
 }
 
 impl Zone {
-    /// The zone of these objects under `domain` (without a dot at its end).
+    /// An empty zone. `domain` has no dot at its end.
+    pub fn new(domain: &str) -> Self {
+        Self {
+            domain: domain.to_lowercase(),
+            ..Self::default()
+        }
+    }
+
+    /// The zone of these objects, built from nothing. For tests: a server changes its zone Service by Service.
     pub fn build<'a>(
         domain: &str,
         services: impl IntoIterator<Item = &'a Service>,
         slices: impl IntoIterator<Item = &'a EndpointSlice>,
     ) -> Self {
-        let mut zone = Self {
-            domain: domain.to_lowercase(),
-            ..Self::default()
-        };
+        let mut zone = Self::new(domain);
+        let slices = Vec::from_iter(slices);
         for service in services {
-            zone.add_service(service);
-        }
-        for slice in slices {
-            zone.add_slice(slice);
+            let meta = &service.metadata;
+            let own = slices.iter().copied().filter(|slice| {
+                let labels = slice.metadata.labels.as_ref();
+                let owner = labels.and_then(|labels| labels.get("kubernetes.io/service-name"));
+                slice.metadata.namespace == meta.namespace && owner == meta.name.as_ref()
+            });
+            if let (Some(namespace), Some(name)) = (&meta.namespace, &meta.name) {
+                zone.set(ObjectName::new(namespace, name), Records::of(service, own));
+            }
         }
         zone
     }
 
-    fn add_service(&mut self, service: &Service) {
-        let (Some(namespace), Some(name), Some(spec)) = (
-            &service.metadata.namespace,
-            &service.metadata.name,
-            &service.spec,
-        ) else {
-            return;
-        };
-        let full = format!("{name}.{namespace}.svc.{}", self.domain);
-        let mut named = Named::default();
-        if spec.type_.as_deref() == Some("ExternalName") {
-            named.external = spec.external_name.clone();
-        } else {
-            let single = spec.cluster_ip.iter();
-            let ips = spec.cluster_ips.iter().flatten().chain(single);
-            let mut addresses: Vec<IpAddr> = ips.filter_map(|ip| ip.parse().ok()).collect();
-            addresses.dedup();
-            addresses.truncate(2);
-            named.headless = spec.cluster_ip.as_deref() == Some("None");
-            for ip in &addresses {
-                self.pointers.entry(*ip).or_default().push(full.clone());
-            }
-            named.addresses = addresses;
-        }
-        if !named.headless {
-            named.ports = spec
-                .ports
-                .iter()
-                .flatten()
-                .filter_map(|p| {
-                    let protocol = p.protocol.as_deref().unwrap_or("TCP").to_lowercase();
-                    Some((
-                        p.name.clone().unwrap_or_default(),
-                        protocol,
-                        u16::try_from(p.port).ok()?,
-                    ))
-                })
-                .collect();
-        }
-        self.namespaces.insert(namespace.clone());
-        self.services
-            .insert((namespace.clone(), name.clone()), named);
-    }
-
-    fn add_slice(&mut self, slice: &EndpointSlice) {
-        let owner = slice
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|l| l.get("kubernetes.io/service-name"));
-        let (Some(namespace), Some(name)) = (&slice.metadata.namespace, owner) else {
-            return;
-        };
-        let Some(named) = self.services.get_mut(&(namespace.clone(), name.clone())) else {
-            return;
-        };
-        if !named.headless {
-            return;
-        }
-        for port in slice.ports.iter().flatten() {
-            if let Some(number) = port.port.and_then(|p| u16::try_from(p).ok()) {
-                let protocol = port.protocol.as_deref().unwrap_or("TCP").to_lowercase();
-                named
-                    .ports
-                    .insert((port.name.clone().unwrap_or_default(), protocol, number));
-            }
-        }
-        for endpoint in slice.endpoints.iter().flatten() {
-            if endpoint.conditions.as_ref().and_then(|c| c.ready) == Some(false) {
-                continue;
-            }
-            for ip in endpoint
-                .addresses
-                .iter()
-                .filter_map(|a| a.parse::<IpAddr>().ok())
-            {
-                let host = endpoint.hostname.clone().unwrap_or_else(|| dashed(ip));
-                self.pointers
-                    .entry(ip)
-                    .or_default()
-                    .push(format!("{host}.{name}.{namespace}.svc.{}", self.domain));
-                if !named.addresses.contains(&ip) {
-                    named.addresses.push(ip);
+    /// Replaces or removes the records of one Service.
+    pub(crate) fn set(&mut self, service: ObjectName, records: Option<Records>) {
+        let full = format!("{}.{}.svc.{}", service.name, service.namespace, self.domain);
+        let mut count = self.namespaces.remove(&service.namespace).unwrap_or(0);
+        if let Some(old) = self.services.remove(&service) {
+            count -= 1;
+            for (ip, name) in old.pointers(&full) {
+                if let Entry::Occupied(mut names) = self.pointers.entry(ip) {
+                    names.get_mut().remove(&name);
+                    if names.get().is_empty() {
+                        names.remove();
+                    }
                 }
-                named.hosts.entry(host).or_default().push(ip);
             }
+        }
+        if let Some(new) = records {
+            count += 1;
+            for (ip, name) in new.pointers(&full) {
+                self.pointers.entry(ip).or_default().insert(name);
+            }
+            self.services.insert(service.clone(), new);
+        }
+        if count > 0 {
+            self.namespaces.insert(service.namespace, count);
         }
     }
 
@@ -214,7 +158,7 @@ impl Zone {
         match labels[..] {
             ["dns-version"] => found_if(asked == Asked::Txt, || vec![Data::Txt("1.1.0".into())]),
             ["svc" | "pod"] => Answer::NoData,
-            [namespace, "svc" | "pod"] => match self.namespaces.contains(namespace) {
+            [namespace, "svc" | "pod"] => match self.namespaces.contains_key(namespace) {
                 true => Answer::NoData,
                 false => Answer::NoName,
             },
@@ -253,11 +197,11 @@ impl Zone {
         }
     }
 
-    fn service(&self, namespace: &str, name: &str) -> Option<&Named> {
-        self.services.get(&(namespace.to_owned(), name.to_owned()))
+    fn service(&self, namespace: &str, name: &str) -> Option<&Records> {
+        self.services.get(&ObjectName::new(namespace, name))
     }
 
-    fn service_answer(&self, named: &Named, name: &str, namespace: &str, asked: Asked) -> Answer {
+    fn service_answer(&self, named: &Records, name: &str, namespace: &str, asked: Asked) -> Answer {
         match (&named.external, asked) {
             (Some(external), Asked::A | Asked::Aaaa | Asked::Cname) => {
                 Answer::Found(vec![Data::Cname(external.trim_end_matches('.').to_owned())])
@@ -272,7 +216,7 @@ impl Zone {
 
     fn srv(
         &self,
-        named: &Named,
+        named: &Records,
         name: &str,
         namespace: &str,
         wanted: Option<(&str, &str)>,
@@ -333,10 +277,6 @@ pub(crate) fn addresses(ips: &[IpAddr], asked: Asked) -> Answer {
         true => Answer::NoData,
         false => Answer::Found(records),
     }
-}
-
-fn dashed(ip: IpAddr) -> String {
-    ip.to_string().replace(['.', ':'], "-")
 }
 
 fn undashed(label: &str) -> Option<IpAddr> {

@@ -15,6 +15,7 @@ mod source;
 mod state;
 mod tasks;
 mod traffic;
+mod upstreams;
 
 pub use demand::demand;
 pub use server::{Config, LONGEST_EXIT};

@@ -14,8 +14,9 @@ use tokio::time::{Instant, timeout_at};
 use crate::body::{self, Body, Cut};
 use crate::connection::Connection;
 use crate::headers;
-use crate::state::{State, Upstream};
+use crate::state::State;
 use crate::tasks;
+use crate::upstreams::Upstream;
 
 /// Certificate authorities fetch it over HTTP, also before the host has a certificate.
 const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
@@ -49,7 +50,7 @@ pub(crate) async fn handle(
     let response = if redirects {
         redirect(&name, &head.uri)
     } else {
-        let upstream = &state.upstreams[backend.index];
+        let upstream = &state.upstreams.of(backend);
         pass(
             connection,
             backend,

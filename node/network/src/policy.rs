@@ -1,12 +1,15 @@
 //! NetworkPolicy on one machine: from policies, namespaces and pods to nftables rules.
 //!
 //! `compile` filters routed packets, `bridge` keeps pods from bypassing that filter, and `Enforcer` applies the difference to
-//! the last rules as one transaction. The tables are separate from the Services' table and exist only while a policy does.
+//! the last rules as one transaction. `incremental` turns most changes into set elements, without compiling.
+//! The tables are separate from the Services' table and exist only while a policy does.
 
 mod bridge;
 mod compile;
 mod enforcer;
+mod incremental;
 mod matches;
+mod members;
 mod ranges;
 mod table;
 #[cfg(test)]
@@ -14,10 +17,12 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::sync::Arc;
 
 use caravel_net::Cidrs;
 use caravel_pod::policy_feed::Peer;
+use imbl::OrdMap;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 pub use compile::{Compiled, compile};
@@ -27,12 +32,19 @@ pub use enforcer::Enforcer;
 pub(crate) const TABLE: &str = "caravel-policy";
 
 /// The cluster's objects that policies are evaluated against. Policies and pods are keyed by `namespace/name`.
+///
+/// Clones share their structure, so cloning is O(1) and comparing two versions visits only what differs.
 #[derive(Clone, Debug, Default)]
 pub struct Objects {
-    pub policies: BTreeMap<String, Arc<NetworkPolicy>>,
+    pub policies: OrdMap<String, Arc<NetworkPolicy>>,
     /// The labels of each namespace.
-    pub namespaces: BTreeMap<String, Arc<BTreeMap<String, String>>>,
-    pub pods: BTreeMap<String, Arc<Peer>>,
+    pub namespaces: OrdMap<String, Arc<BTreeMap<String, String>>>,
+    pub pods: OrdMap<String, Arc<Peer>>,
+}
+
+/// The keys of a namespace's objects. `0` is the character after `/`.
+fn keys_in(namespace: &str) -> Range<String> {
+    format!("{namespace}/")..format!("{namespace}0")
 }
 
 /// What the rules depend on of this machine.
@@ -48,4 +60,16 @@ pub struct Machine {
     pub api: SocketAddr,
     /// The addresses of the Service `default/kubernetes` and of its endpoints: a rule that allows one of them allows `api`.
     pub api_aliases: Vec<SocketAddr>,
+}
+
+impl Machine {
+    fn local_pods(&self) -> impl Iterator<Item = &Peer> {
+        self.pods.values().filter_map(|(_, pod)| pod.as_ref())
+    }
+
+    fn is_remote(&self, pod: &Peer) -> bool {
+        #[cfg(test)]
+        tests::PODS_VISITED.set(tests::PODS_VISITED.get() + 1);
+        !pod.ips().any(|ip| self.ranges.contains(ip))
+    }
 }

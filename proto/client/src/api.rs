@@ -71,7 +71,9 @@ impl<K: Resource + Codec> Api<K> {
     pub async fn list(&self, params: &ListParams) -> Result<List<K>> {
         let list = self.0.list(params).await?;
         Ok(List {
-            items: list.items.iter().map(decode).collect::<Result<_>>()?,
+            items: caravel_threads::blocking(|| {
+                list.items.iter().map(decode).collect::<Result<_>>()
+            })?,
             metadata: list.metadata,
         })
     }
@@ -130,10 +132,18 @@ impl<K: Resource + Codec> Api<K> {
         K: 'static,
     {
         let decode = |raw: Raw| {
-            caravel_codec::from_slice(&without_managed_fields(raw.json()))
+            let decode = || caravel_codec::from_slice(&without_managed_fields(raw.json()));
+            caravel_threads::blocking_if_large(raw.json().len(), decode)
                 .map_err(|error| watcher::Error::WatchFailed(Error::SerdeError(error)))
         };
-        let events = self.0.watcher(config).map(move |event| {
+        // A page of a list is ready all at once, and would be decoded in one poll.
+        let events = self.0.watcher(config).then(|event| async {
+            if matches!(event, Ok(Event::InitApply(_))) {
+                tokio::task::yield_now().await;
+            }
+            event
+        });
+        let events = events.map(move |event| {
             Ok(match event? {
                 Event::Apply(raw) => Event::Apply(decode(raw)?),
                 Event::Delete(raw) => Event::Delete(decode(raw)?),

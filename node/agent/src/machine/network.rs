@@ -5,6 +5,7 @@
 
 pub(crate) mod announcements;
 mod busy_ports;
+pub(crate) mod changes;
 pub(crate) mod facts;
 mod guard;
 mod host_routes;
@@ -28,6 +29,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::sources::api::Api;
+use changes::Changes;
 
 const AGAIN: Duration = Duration::from_millis(500);
 
@@ -35,6 +37,7 @@ const AGAIN: Duration = Duration::from_millis(500);
 pub(crate) async fn follow<K>(
     api: Api,
     mut writer: Writer<K>,
+    changes: Arc<Changes>,
     changed: Vec<Arc<Notify>>,
     known: Option<watch::Sender<bool>>,
     shutdown: CancellationToken,
@@ -55,7 +58,13 @@ pub(crate) async fn follow<K>(
                     let done = matches!(event, watcher::Event::InitDone);
                     let quiet =
                         matches!(event, watcher::Event::Init | watcher::Event::InitApply(_));
-                    writer.apply_watcher_event(&event);
+                    if done {
+                        // This frees the objects of the previous list.
+                        caravel_threads::blocking(|| writer.apply_watcher_event(&event));
+                    } else {
+                        writer.apply_watcher_event(&event);
+                    }
+                    changes.record(&event);
                     if done && let Some(known) = &known {
                         known.send_replace(true);
                     }

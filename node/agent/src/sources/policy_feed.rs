@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use caravel_network::policy::Objects;
 use caravel_pod::policy_feed::{HEARTBEAT, PATH, Update};
+use caravel_threads::blocking_if_large;
 use futures::{AsyncBufReadExt, StreamExt};
+use imbl::OrdMap;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -72,11 +74,19 @@ impl Feed {
         let body = api.request(client.request_stream(request)).await?;
         let mut lines = std::pin::pin!(body.lines());
         let (mut updates, mut is_first) = (Vec::new(), true);
+        let mut bytes = 0;
         while let Some(line) = tokio::time::timeout(HEARTBEAT * 3, lines.next()).await? {
-            match serde_json::from_str(&line?)? {
+            let line = line?;
+            bytes += line.len();
+            // Lines that are buffered already would otherwise be parsed in one poll.
+            tokio::task::coop::consume_budget().await;
+            match blocking_if_large(line.len(), || serde_json::from_str(&line))? {
                 Update::Synced(revision) => {
                     let is_whole = std::mem::take(&mut is_first);
-                    self.apply(std::mem::take(&mut updates), is_whole, revision);
+                    let updates = std::mem::take(&mut updates);
+                    blocking_if_large(std::mem::take(&mut bytes), || {
+                        self.apply(updates, is_whole, revision)
+                    });
                 }
                 update => updates.push(update),
             }
@@ -87,8 +97,8 @@ impl Feed {
 
     /// `is_whole`: the updates replace what was known.
     fn apply(&self, updates: Vec<Update>, is_whole: bool, revision: u64) {
-        let mut known = self.known.lock();
-        let before = known.objects.clone().filter(|_| !is_whole);
+        // Only this task writes, so the lock need not be held meanwhile.
+        let before = self.known.lock().objects.clone().filter(|_| !is_whole);
         let mut objects = before.unwrap_or_default();
         for update in updates {
             let objects = Arc::make_mut(&mut objects);
@@ -103,7 +113,7 @@ impl Feed {
             }
         }
         let objects = Some(objects);
-        *known = Known { objects, revision };
+        *self.known.lock() = Known { objects, revision };
         self.changed.notify_one();
     }
 }
@@ -120,7 +130,7 @@ fn decode(key: &str, json: &str) -> NetworkPolicy {
     })
 }
 
-fn set<T>(all: &mut BTreeMap<String, Arc<T>>, key: String, value: Option<T>) {
+fn set<T>(all: &mut OrdMap<String, Arc<T>>, key: String, value: Option<T>) {
     match value {
         Some(value) => all.insert(key, Arc::new(value)),
         None => all.remove(&key),

@@ -12,8 +12,9 @@ use caravel_pod::policy_feed::Peer;
 use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec};
 
 use super::matches::{BUDGET, Builder, OverBudget, RULE, hash, selector};
+use super::members::Sources;
 use super::table::Table;
-use super::{Machine, Objects, bridge};
+use super::{Machine, Objects, bridge, keys_in};
 use crate::syntax::Syntax as _;
 
 /// The rules of one machine.
@@ -21,6 +22,8 @@ use crate::syntax::Syntax as _;
 pub struct Compiled {
     /// Empty while the cluster has no policy.
     pub(super) tables: Vec<Table>,
+    /// For the first tables: one for each IP family.
+    pub(super) sources: Vec<Sources>,
     /// Policies beyond their namespace's budget, by key. They isolate their pods and allow nothing.
     pub over_budget: BTreeSet<String>,
 }
@@ -88,21 +91,17 @@ fn add_table(
     machine: &Machine,
     family: Family,
 ) -> BTreeSet<IpAddr> {
-    let local = || machine.pods.values().filter_map(|(_, pod)| pod.as_ref());
-    let remote =
-        (objects.pods.values()).filter(|pod| !pod.ips().any(|ip| machine.ranges.contains(ip)));
-    let mut pods: BTreeMap<&str, Vec<&Peer>> = BTreeMap::new();
-    for pod in remote.map(AsRef::as_ref).chain(local()) {
-        pods.entry(&pod.namespace).or_default().push(pod);
-    }
+    let local = || machine.local_pods();
     let mut builder = Builder {
         objects,
         machine,
         family,
-        pods,
         table: Table::new(family.ip()),
+        sources: BTreeMap::new(),
+        payer: "",
         budget: 0,
     };
+    let mut budgets = BTreeMap::new();
     // The jumps of each isolated pod.
     let mut isolated: BTreeMap<(Direction, IpAddr), Vec<String>> = BTreeMap::new();
     let unknown = machine.pods.values().filter(|(_, pod)| pod.is_none());
@@ -110,11 +109,10 @@ fn add_table(
         isolated.extend(Direction::BOTH.map(|direction| ((direction, ip), Vec::new())));
     }
     for namespace in local().map(|pod| &pod.namespace).collect::<BTreeSet<_>>() {
+        builder.payer = namespace;
         builder.budget = BUDGET;
         let own: Vec<&Peer> = local().filter(|it| it.namespace == *namespace).collect();
-        // `0` is the character after `/`.
-        let keys = format!("{namespace}/")..format!("{namespace}0");
-        for (key, policy) in objects.policies.range(keys) {
+        for (key, policy) in objects.policies.range(keys_in(namespace)) {
             let Some(spec) = &policy.spec else { continue };
             let selector = selector(spec.pod_selector.as_ref());
             let selected = own.iter().filter(|pod| selector.matches(&pod.labels));
@@ -137,7 +135,13 @@ fn add_table(
                 }
             }
         }
+        budgets.insert(namespace.clone(), builder.budget);
     }
+    compiled.sources.push(Sources {
+        family,
+        sets: builder.sources,
+        budgets,
+    });
     let ips = isolated.keys().map(|(_, ip)| *ip).collect();
     let mut table = builder.table;
     dispatch(&mut table, isolated, family);

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use caravel_api::selector::Selector;
 use caravel_net::{Family, number};
@@ -13,14 +13,14 @@ use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use super::members::{ELEMENT, Members, Selection, Source};
 use super::ranges::Ranges;
 use super::table::Table;
-use super::{Machine, Objects};
+use super::{Machine, Objects, keys_in};
 use crate::syntax::Syntax as _;
 
 /// What one namespace's policies may cost a node, in comparisons of a label: 200,000 set elements or 10,000 rules.
 pub(super) const BUDGET: usize = 10_000_000;
-const ELEMENT: usize = 50;
 pub(super) const RULE: usize = 1000;
 
 const PROTOCOLS: [(&str, &str); 3] = [("TCP", "tcp"), ("UDP", "udp"), ("SCTP", "sctp")];
@@ -32,17 +32,11 @@ pub(super) struct Builder<'a> {
     pub objects: &'a Objects,
     pub machine: &'a Machine,
     pub family: Family,
-    /// Every pod of the cluster, by namespace.
-    pub pods: BTreeMap<&'a str, Vec<&'a Peer>>,
     pub table: Table,
+    pub sources: BTreeMap<String, Source>,
+    /// The namespace whose policies are being compiled, and what is left of its budget.
+    pub payer: &'a str,
     pub budget: usize,
-}
-
-/// The pods that a peer selects. `namespaces` is `Err` with a name for the policy's own namespace.
-#[derive(Hash)]
-struct Selection<'a> {
-    namespaces: Result<Selector, &'a str>,
-    pods: Selector,
 }
 
 pub(super) fn selector(written: Option<&LabelSelector>) -> Selector {
@@ -58,7 +52,7 @@ pub(super) fn hash(value: &impl Hash) -> String {
     format!("{:016x}", hasher.finish())
 }
 
-impl Builder<'_> {
+impl<'a> Builder<'a> {
     pub fn spend(&mut self, cost: usize) -> Result<(), OverBudget> {
         let left = self.budget.checked_sub(cost);
         self.budget = left.unwrap_or(0);
@@ -80,43 +74,82 @@ impl Builder<'_> {
         self.spend(blocks.len() * ELEMENT)?;
         let mut values = Vec::from_iter(blocks.expression(|ip| family.address(ip).to_string()));
         for selection in selections(namespace, peers) {
-            values.push(format!("@{}", self.pod_set(&selection)?));
+            values.push(format!("@{}", self.pod_set(selection)?));
         }
         Ok(values.iter().map(|it| format!("{field} {it} ")).collect())
     }
 
-    fn pod_set(&mut self, selection: &Selection<'_>) -> Result<String, OverBudget> {
-        let name = format!("pods/{}", hash(selection));
-        if self.table.sets.contains_key(&name) {
+    fn pod_set(&mut self, selection: Selection) -> Result<String, OverBudget> {
+        let name = format!("pods/{}", hash(&selection));
+        self.add_set(name, self.family.addr(), Members::Selected(selection))
+    }
+
+    /// Builds the set unless another rule has, and returns its name.
+    fn add_set(&mut self, name: String, of: &str, members: Members) -> Result<String, OverBudget> {
+        if self.sources.contains_key(&name) {
             return Ok(name);
         }
-        let size = |selector: &Selector| selector.requirements.len().max(1);
-        if let Ok(selector) = &selection.namespaces {
-            self.spend(self.pods.len() * size(selector))?;
+        // Collecting the candidates is work too, which a namespace without a budget must not cause.
+        if self.budget == 0 {
+            return Err(OverBudget);
         }
-        let candidates: Vec<&Peer> = match selection.namespaces {
-            Err(own) => self.pods.get(own).cloned().unwrap_or_default(),
-            Ok(_) => (self.pods.iter())
-                .filter(|(namespace, _)| self.covers(selection, namespace))
-                .flat_map(|(_, pods)| pods.iter().copied())
+        self.spend(self.objects.namespaces.len() * members.namespace_cost())?;
+        let candidates = self.candidates(&members);
+        self.spend(candidates.len() * members.candidate_cost())?;
+        let elements = candidates
+            .iter()
+            .filter_map(|pod| members.element(pod, self.family));
+        let mut elements: Vec<String> = elements.collect();
+        self.spend(elements.len() * ELEMENT + RULE)?;
+        elements.sort_unstable();
+        let repeated = elements
+            .chunk_by(String::eq)
+            .filter(|equal| equal.len() > 1);
+        let source = Source {
+            duplicates: repeated
+                .map(|equal| (equal[0].clone(), equal.len() - 1))
                 .collect(),
+            payer: self.payer.to_owned(),
+            members,
         };
-        self.spend(candidates.len() * size(&selection.pods))?;
-        let selected = (candidates.iter()).filter(|pod| selection.pods.matches(&pod.labels));
-        let ips: Vec<IpAddr> = selected
-            .filter_map(|pod| self.family.find(pod.ips()))
-            .collect();
-        self.spend(ips.len() * ELEMENT + RULE)?;
-        (self.table).set(&name, self.family.addr(), ips.iter().map(IpAddr::to_string));
+        self.sources.insert(name.clone(), source);
+        self.table.set(&name, of, elements.into_iter());
         Ok(name)
     }
 
-    fn covers(&self, selection: &Selection<'_>, namespace: &str) -> bool {
-        match &selection.namespaces {
-            Ok(selector) => (self.objects.namespaces.get(namespace))
-                .is_some_and(|labels| selector.matches(labels)),
-            Err(own) => *own == namespace,
-        }
+    /// The pods of the namespaces that the set covers. No others are visited.
+    fn candidates(&self, members: &Members) -> Vec<&'a Peer> {
+        let Self {
+            objects, machine, ..
+        } = *self;
+        let pods_in = |namespace: &String| {
+            objects
+                .pods
+                .range(keys_in(namespace))
+                .map(|(_, pod)| &**pod)
+        };
+        let mut pods: Vec<&Peer> = match members {
+            Members::Port { .. } => objects.pods.values().map(AsRef::as_ref).collect(),
+            Members::Selected(selection) => match &selection.namespaces {
+                Err(own) => pods_in(own).collect(),
+                Ok(selector) => {
+                    let covered = objects
+                        .namespaces
+                        .iter()
+                        .filter(|(_, labels)| selector.matches(labels));
+                    covered
+                        .flat_map(|(namespace, _)| pods_in(namespace))
+                        .collect()
+                }
+            },
+        };
+        pods.retain(|pod| machine.is_remote(pod));
+        pods.extend(
+            machine
+                .local_pods()
+                .filter(|pod| members.covers(objects, &pod.namespace)),
+        );
+        pods
     }
 
     /// Alternatives, any of which matches one of the ports. No ports match everything.
@@ -143,21 +176,12 @@ impl Builder<'_> {
     /// A name means another number in each destination pod.
     fn port_set(&mut self, protocol: &str, port: &str) -> Result<String, OverBudget> {
         let name = format!("port/{}", hash(&(protocol, port)));
-        if self.table.sets.contains_key(&name) {
-            return Ok(name);
-        }
-        let pods = || self.pods.values().flatten();
-        let element = |pod: &&Peer| {
-            let mut ports = pod.ports.iter();
-            let found = ports.find(|it| it.name == port && it.protocol == protocol)?;
-            Some(format!("{} . {}", self.family.find(pod.ips())?, found.port))
-        };
-        let elements: Vec<String> = pods().filter_map(element).collect();
-        let cost = pods().count() + elements.len() * ELEMENT + RULE;
-        self.spend(cost)?;
         let of = format!("{} . inet_service", self.family.addr());
-        (self.table).set(&name, &of, elements.into_iter());
-        Ok(name)
+        let members = Members::Port {
+            protocol: protocol.to_owned(),
+            name: port.to_owned(),
+        };
+        self.add_set(name, &of, members)
     }
 
     /// Matches for the node's DNS server and API load balancer, where an egress rule allows what they stand in for.
@@ -178,7 +202,7 @@ impl Builder<'_> {
         let labels = BTreeMap::from([("k8s-app".to_owned(), "kube-dns".to_owned())]);
         if peers.is_empty()
             || selections(namespace, peers)
-                .any(|it| self.covers(&it, "kube-system") && it.pods.matches(&labels))
+                .any(|it| it.covers(self.objects, "kube-system") && it.pods.matches(&labels))
         {
             for (protocol, keyword, name) in [("UDP", "udp", "dns"), ("TCP", "tcp", "dns-tcp")] {
                 if allows_port(protocol, 53) || names(ports, protocol).any(|it| it == name) {
@@ -207,13 +231,13 @@ fn blocks(peers: &[NetworkPolicyPeer], family: Family) -> Ranges {
 fn selections<'a>(
     namespace: &'a str,
     peers: &'a [NetworkPolicyPeer],
-) -> impl Iterator<Item = Selection<'a>> {
+) -> impl Iterator<Item = Selection> {
     let by_label = (peers.iter())
         .filter(|peer| peer.pod_selector.is_some() || peer.namespace_selector.is_some());
     by_label.map(move |peer| Selection {
         namespaces: (peer.namespace_selector.as_ref())
             .map(|it| selector(Some(it)))
-            .ok_or(namespace),
+            .ok_or_else(|| namespace.to_owned()),
         pods: selector(peer.pod_selector.as_ref()),
     })
 }

@@ -1,8 +1,16 @@
 //! What policies compile to. `tests/e2e` sends real packets through the rules.
 
+use std::cell::Cell;
+
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 use super::*;
+
+thread_local! {
+    pub(super) static PODS_VISITED: Cell<usize> = const { Cell::new(0) };
+}
 
 fn pod(namespace: &str, app: &str, ip: &str) -> Peer {
     let port = json!({"name": "http", "protocol": "TCP", "port": 8000 + app.len()});
@@ -154,4 +162,129 @@ fn each_family_has_its_own_peers_and_blocks() {
         Vec::from_iter(compiled.tables.iter().map(|it| it.family)),
         ["ip6", "ip", "bridge"]
     );
+}
+
+/// Checks an incremental update against a compilation, and returns whether one was possible.
+fn updates(compiled: &mut Compiled, old: &Objects, new: &Objects, machine: &Machine) -> bool {
+    let before = compiled.clone();
+    let expected = compile(new, machine);
+    let script = incremental::update(compiled, old, new, machine);
+    if let Some(script) = &script {
+        assert_eq!(*compiled, expected);
+        let tables = expected.tables.iter().zip(&before.tables);
+        assert_eq!(
+            *script,
+            String::from_iter(tables.map(|(new, old)| new.script(Some(old))))
+        );
+    } else {
+        assert_eq!(*compiled, before);
+    }
+    *compiled = expected;
+    script.is_some()
+}
+
+#[test]
+fn changes_lead_to_the_rules_that_a_compilation_gives() {
+    let mut random = StdRng::seed_from_u64(1);
+    let mut draw = |below: usize| random.random_range(0..below);
+    let (mut objects, mut machine) = cluster(json!({}));
+    machine.ranges = "10.42.0.0/24,fd42::/64".parse().unwrap();
+    let mut compiled = compile(&objects, &machine);
+    let mut incremental = 0;
+    for _ in 0..1000 {
+        let old = objects.clone();
+        for _ in 0..=draw(3) {
+            let namespace = ["a", "b", "c", "d", "a-b", "kube-system"][draw(6)];
+            let key = format!("{namespace}/{}", draw(3));
+            let app = ["web", "db"][draw(2)];
+            match draw(12) {
+                0 => drop(objects.policies.remove(&key)),
+                1 => {
+                    let pods = json!({"matchLabels": {"app": app}});
+                    let namespaces = json!({"matchLabels": {"name": app}});
+                    let peers = [
+                        json!({"podSelector": pods}),
+                        json!({"namespaceSelector": namespaces}),
+                        json!({"namespaceSelector": {}, "podSelector": pods}),
+                    ];
+                    let ports = [json!([]), json!([{"port": "http"}])];
+                    let spec = json!({"policyTypes": ["Egress"], "egress": [{"to": [peers[draw(3)]], "ports": ports[draw(2)]}]});
+                    objects.policies.insert(
+                        key,
+                        Arc::new(serde_json::from_value(json!({"spec": spec})).unwrap()),
+                    );
+                }
+                2 => drop(objects.namespaces.remove(namespace)),
+                3 => drop(objects.namespaces.insert(
+                    namespace.into(),
+                    Arc::new([("name".into(), app.into())].into()),
+                )),
+                4..8 => drop(objects.pods.remove(&key)),
+                _ => {
+                    // Some IPs are used twice, and some are in this node's range.
+                    let mut pod = pod(namespace, app, &format!("10.42.{}.{}", draw(3), draw(4)));
+                    pod.second_ip =
+                        (draw(2) == 0).then(|| format!("fd43::{}", draw(4)).parse().unwrap());
+                    objects.pods.insert(key, Arc::new(pod));
+                }
+            }
+        }
+        incremental += usize::from(updates(&mut compiled, &old, &objects, &machine));
+    }
+    assert!(
+        incremental > 500,
+        "only {incremental} changes were incremental"
+    );
+}
+
+#[test]
+fn pods_can_take_a_namespace_over_its_budget_and_back() {
+    let mut rules = vec![json!({}); 4997];
+    rules.push(json!({"from": [{"podSelector": {}}]}));
+    let (mut objects, machine) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
+    let mut compiled = compile(&objects, &machine);
+    for (count, is_incremental, is_over) in
+        [(20, true, false), (60, false, true), (20, false, false)]
+    {
+        let old = objects.clone();
+        for number in 0..60 {
+            let key = format!("a/{number}");
+            objects.pods.remove(&key);
+            if number < count {
+                objects
+                    .pods
+                    .insert(key, Arc::new(pod("a", "web", &format!("10.42.2.{number}"))));
+            }
+        }
+        assert_eq!(
+            updates(&mut compiled, &old, &objects, &machine),
+            is_incremental,
+            "{count} pods"
+        );
+        assert_eq!(!compiled.over_budget.is_empty(), is_over, "{count} pods");
+    }
+}
+
+#[test]
+fn no_change_visits_the_pods_of_unrelated_namespaces() {
+    let visited = [10, 5000].map(|count| {
+        let (mut objects, machine) = cluster(
+            json!({"policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": {}}]}]}),
+        );
+        let unrelated = Arc::new(pod("b", "web", "10.42.3.3"));
+        objects
+            .pods
+            .extend((0..count).map(|number| (format!("b/{number}"), unrelated.clone())));
+        PODS_VISITED.take();
+        let mut compiled = compile(&objects, &machine);
+        let to_compile = PODS_VISITED.take();
+        let mut new = objects.clone();
+        new.pods
+            .insert("a/new".into(), Arc::new(pod("a", "web", "10.42.2.2")));
+        new.pods.remove("b/1");
+        let script = incremental::update(&mut compiled, &objects, &new, &machine).unwrap();
+        assert!(script.starts_with("add element") && script.ends_with(" { 10.42.2.2 }\n"));
+        (to_compile, PODS_VISITED.take())
+    });
+    assert_eq!(visited, [(2, 2); 2]);
 }

@@ -1,10 +1,11 @@
-//! Each Service with its EndpointSlices, and which of them have changed. A watch's store replaces an object that changes, so an
-//! address comparison finds the changes without trusting any event.
+//! Each Service with its EndpointSlices, and which of them have changed since the rules were last compiled.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use caravel_api::ObjectName;
 use caravel_net::{Family, balancer};
+use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -37,45 +38,89 @@ pub struct Catalog {
     slices: Seen<EndpointSlice>,
 }
 
-/// Objects by their address in memory, which stays theirs while they are held here.
+/// Objects by their own name. A watch's store replaces an object that changes, so comparing addresses finds the changes.
 #[derive(Default)]
-struct Seen<T>(HashMap<usize, Arc<T>>);
+struct Seen<T>(HashMap<ObjectName, Arc<T>>);
 
-impl<T> Seen<T> {
-    /// The objects that are gone, and those that are new.
-    fn replace(&mut self, now: Vec<Arc<T>>) -> (Vec<Arc<T>>, Vec<Arc<T>>) {
-        let now: HashMap<_, _> = now
-            .into_iter()
-            .map(|it| (Arc::as_ptr(&it).addr(), it))
-            .collect();
-        let new = now.iter().filter(|it| self.0.remove(it.0).is_none());
-        let new = new.map(|it| it.1.clone()).collect();
-        (
-            std::mem::replace(&mut self.0, now).into_values().collect(),
-            new,
-        )
+impl<T: Metadata<Ty = ObjectMeta>> Seen<T> {
+    /// Returns the previous object, or `None` if nothing changes.
+    fn set(&mut self, name: ObjectName, new: Option<&Arc<T>>) -> Option<Option<Arc<T>>> {
+        let old = match new {
+            Some(new) => self.0.insert(name, new.clone()),
+            None => self.0.remove(&name),
+        };
+        (old.as_ref().map(Arc::as_ptr) != new.map(Arc::as_ptr)).then_some(old)
+    }
+
+    /// `all` by name, and `None` for each known object that it lacks.
+    fn replacements(&self, all: Vec<Arc<T>>) -> HashMap<ObjectName, Option<Arc<T>>> {
+        let named = all.into_iter().map(|object| {
+            let ObjectMeta {
+                namespace, name, ..
+            } = object.metadata();
+            let name = ObjectName::new(
+                namespace.clone().unwrap_or_default(),
+                name.clone().unwrap_or_default(),
+            );
+            (name, Some(object))
+        });
+        self.0
+            .keys()
+            .map(|name| (name.clone(), None))
+            .chain(named)
+            .collect()
     }
 }
 
 impl Catalog {
-    /// Takes all Services and all EndpointSlices as they are now.
-    pub fn observe(&mut self, services: Vec<Arc<Service>>, slices: Vec<Arc<EndpointSlice>>) {
-        let (gone, new) = self.services.replace(services);
-        for service in gone {
-            self.change(of_service(&service), |it| it.service = None);
+    /// Takes all Services as they are after a list.
+    pub fn replace_services(&mut self, all: Vec<Arc<Service>>) {
+        for (name, service) in self.services.replacements(all) {
+            self.set_service(name, service);
         }
-        for service in new {
-            self.change(of_service(&service), |it| it.service = Some(service));
+    }
+
+    /// Takes all EndpointSlices as they are after a list.
+    pub fn replace_slices(&mut self, all: Vec<Arc<EndpointSlice>>) {
+        for (name, slice) in self.slices.replacements(all) {
+            self.set_slice(name, slice);
         }
-        let (gone, new) = self.slices.replace(slices);
-        for slice in gone {
-            self.change(of_slice(&slice), |it| {
-                it.slices.retain(|it| !Arc::ptr_eq(it, &slice))
+    }
+
+    /// `None` deletes it.
+    pub fn set_service(&mut self, name: ObjectName, new: Option<Arc<Service>>) {
+        let Some(old) = self.services.set(name, new.as_ref()) else {
+            return;
+        };
+        self.change(old.as_deref().and_then(of_service), |inputs| {
+            inputs.service = None
+        });
+        self.change(new.as_deref().and_then(of_service), |inputs| {
+            inputs.service = new
+        });
+    }
+
+    /// `None` deletes it.
+    pub fn set_slice(&mut self, name: ObjectName, new: Option<Arc<EndpointSlice>>) {
+        let Some(old) = self.slices.set(name, new.as_ref()) else {
+            return;
+        };
+        if let Some(old) = old {
+            self.change(of_slice(&old), |inputs| {
+                inputs.slices.retain(|slice| !Arc::ptr_eq(slice, &old))
             });
         }
-        for slice in new {
-            self.change(of_slice(&slice), |it| it.slices.push(slice));
+        if let Some(new) = new {
+            self.change(of_slice(&new), |inputs| inputs.slices.push(new));
         }
+    }
+
+    /// Whether a Service of type LoadBalancer, or one that was, has changed since the last sync.
+    pub fn has_changed_balancers(&self) -> bool {
+        self.before.iter().any(|(key, old)| {
+            self.balancers.contains(key)
+                || old.service.as_deref().is_some_and(balancer::is_balanced)
+        })
     }
 
     fn change(&mut self, key: Option<Key>, change: impl FnOnce(&mut Inputs)) {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use caravel_api::ObjectName;
 use caravel_net::Port;
 use serde_json::{Value, json};
 
@@ -65,7 +66,7 @@ fn slice(service: &str, addresses: &[&str]) -> Value {
         };
         json!({"addresses": [ip], "nodeName": node, "conditions": {"ready": ip == *written, "serving": true, "terminating": ip != *written}})
     };
-    json!({"metadata": {"namespace": "ns", "labels": {"kubernetes.io/service-name": service}},
+    json!({"metadata": {"namespace": "ns", "name": format!("{service}{addresses:?}"), "labels": {"kubernetes.io/service-name": service}},
         "addressType": if addresses.concat().contains(':') { "IPv6" } else { "IPv4" },
         "ports": [{"name": "", "port": 8080}], "endpoints": Vec::from_iter(addresses.iter().map(endpoint))})
 }
@@ -84,9 +85,8 @@ fn sync(
             .map(|it| Arc::new(serde_json::from_value(it.clone()).unwrap()))
             .collect()
     }
-    proxy
-        .catalog
-        .observe(all(objects, "spec"), all(objects, "addressType"));
+    proxy.catalog.replace_services(all(objects, "spec"));
+    proxy.catalog.replace_slices(all(objects, "addressType"));
     proxy.sync(&machine(), host_ports).unwrap()
 }
 
@@ -290,7 +290,9 @@ fn changes_lead_to_the_same_tables_as_a_fresh_start() {
                 services[n] = Some(Arc::new(serde_json::from_value(object).unwrap()));
             }
             _ => {
-                let object = slice(&name, &["10.42.2.2", "10.42.1.2", "10.42.1.3"][draw(4)..]);
+                let owner = format!("s{}", [n, n, draw(4)][draw(3)]);
+                let mut object = slice(&owner, &["10.42.2.2", "10.42.1.2", "10.42.1.3"][draw(4)..]);
+                object["metadata"]["name"] = json!(name);
                 slices[n] = Some(Arc::new(serde_json::from_value(object).unwrap()));
             }
         }
@@ -298,11 +300,22 @@ fn changes_lead_to_the_same_tables_as_a_fresh_start() {
             ServiceProxy::new(FakeFirewall::default()),
             &host_ports()[..draw(3)],
         );
-        for proxy in [&mut proxy, &mut fresh] {
-            proxy.catalog.observe(
-                services.iter().flatten().cloned().collect(),
-                slices.iter().flatten().cloned().collect(),
-            );
+        // Usually only the changed objects are passed on; after a list, all are.
+        let is_list = draw(10) == 0;
+        if !is_list {
+            let name = ObjectName::new("ns", name);
+            proxy.catalog.set_service(name.clone(), services[n].clone());
+            proxy.catalog.set_slice(name, slices[n].clone());
+        }
+        for (proxy, is_list) in [(&mut proxy, is_list), (&mut fresh, true)] {
+            if is_list {
+                proxy
+                    .catalog
+                    .replace_services(services.iter().flatten().cloned().collect());
+                proxy
+                    .catalog
+                    .replace_slices(slices.iter().flatten().cloned().collect());
+            }
             proxy.sync(&machine, ports).unwrap();
         }
         assert_eq!(proxy.firewall, fresh.firewall, "step {step}");
@@ -323,4 +336,26 @@ fn a_flushed_table_comes_back_and_health_checks_count_local_endpoints() {
     assert!(sync(&mut proxy, &objects, &[]));
     assert_eq!(proxy.firewall, before);
     assert_eq!(proxy.catalog.health_checks("one")[&31000].ready, 1);
+}
+
+#[test]
+fn a_changed_slice_compiles_one_service_however_many_there_are() {
+    let compiled = [2, 500].map(|count| {
+        let objects = (0..count).map(|number| {
+            let ip = format!("10.43.{}.{}", 1 + number / 250, number % 250);
+            service(&format!("s{number}"), json!({"clusterIP": ip}))
+        });
+        let mut proxy = ServiceProxy::new(FakeFirewall::default());
+        sync(&mut proxy, &Vec::from_iter(objects), &[]);
+        let mut table = super::table::Table::new(caravel_net::Family::V4, &machine());
+        table.advance(&proxy.catalog, &machine(), &[]);
+        let new = serde_json::from_value(slice("s1", &["10.42.2.2"])).unwrap();
+        proxy
+            .catalog
+            .set_slice(ObjectName::new("ns", "e"), Some(Arc::new(new)));
+        assert_eq!(Vec::from_iter(proxy.catalog.before.keys()), ["ns/s1"]);
+        assert!(!proxy.catalog.has_changed_balancers());
+        table.advance(&proxy.catalog, &machine(), &[])
+    });
+    assert_eq!(compiled[0], compiled[1]);
 }

@@ -25,7 +25,7 @@ pub(super) async fn keep(world: &World) {
     let ((classes, writer), changed) = (network::store(), Arc::new(Notify::new()));
     let (api, shutdown) = (world.api.clone(), world.shutdown.clone());
     tokio::select! {
-        () = network::follow(api, writer, vec![changed.clone()], None, shutdown) => {}
+        () = network::follow(api, writer, Arc::default(), vec![changed.clone()], None, shutdown) => {}
         () = publish(world, &classes, &changed) => {}
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use caravel_network::Monitor;
-use caravel_network::policy::{Enforcer, Machine, Objects, compile};
+use caravel_network::policy::{Enforcer, Machine, Objects};
 use caravel_network::services::Nft;
 use caravel_pod::policy_feed::Peer;
 use k8s_openapi::api::core::v1::Pod;
@@ -92,20 +92,22 @@ pub(crate) async fn keep(world: Arc<World>, slices: Store<EndpointSlice>) {
             };
             if let Some(objects) = objects.filter(|it| !is_applied(it)) {
                 let inputs = (objects.clone(), machine.clone());
-                let (result, over_budget);
-                (enforcer, result, over_budget) = blocking(move || {
-                    let mut compiled = compile(&objects, &machine);
-                    let over_budget = std::mem::take(&mut compiled.over_budget);
-                    let result = enforcer.sync(compiled);
-                    (enforcer, result, over_budget)
+                let result;
+                (enforcer, result) = blocking(move || {
+                    let result = enforcer.sync(&objects, &machine);
+                    (enforcer, result)
                 })
                 .await;
                 if matches!(result, Ok(true)) {
                     // These are the node's own changes.
                     events.drain();
                 }
-                report(&world, &inputs.0, over_budget.difference(&reported));
-                reported = over_budget;
+                report(
+                    &world,
+                    &inputs.0,
+                    enforcer.over_budget().difference(&reported),
+                );
+                reported.clone_from(enforcer.over_budget());
                 error = result.err().map(|error| error.to_string());
                 last = error.is_none().then_some(inputs);
             }

@@ -8,22 +8,23 @@ use std::time::Duration;
 
 use caravel_net::{Cidrs, Port, node};
 use caravel_network::announce::Wanted;
-use caravel_network::services::{HostPort, Machine, Nft};
+use caravel_network::services::{Catalog, HostPort, Machine, Nft};
 use caravel_network::{Monitor, ServiceProxy};
+use caravel_threads::blocking;
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
-use kube::runtime::reflector::{self, Store};
+use kube::runtime::reflector::{ObjectRef, Store};
 use tokio::sync::{Notify, watch};
 
 use super::announcements;
 use super::busy_ports::{self, BusyPorts};
+use super::changes::{Changed, Changes};
 use super::kernel::Events;
 use crate::machine::health::{self, Part};
 use crate::machine::residents::publish;
 use crate::server::service_health::HealthPorts;
-use crate::tasks::blocking;
 use crate::world::World;
 
 /// Changes within this time are one.
@@ -39,9 +40,45 @@ pub(crate) struct Cluster {
     pub slices: Store<EndpointSlice>,
     pub nodes: Store<Node>,
     pub ranges: Store<ServiceCIDR>,
+    pub changes: ClusterChanges,
     pub changed: Arc<Notify>,
     /// Gets the load balancer addresses that the rules serve.
     pub announced: watch::Sender<Wanted>,
+}
+
+#[derive(Default)]
+pub(crate) struct ClusterChanges {
+    pub services: Arc<Changes>,
+    pub slices: Arc<Changes>,
+    pub nodes: Arc<Changes>,
+}
+
+impl Cluster {
+    /// Passes on the Services and slices that have changed since the last call.
+    fn update(&self, catalog: &mut Catalog) {
+        match self.changes.services.take() {
+            Changed::All => catalog.replace_services(self.services.state()),
+            Changed::Only(names) => {
+                for name in names {
+                    let service = self
+                        .services
+                        .get(&ObjectRef::new(&name.name).within(&name.namespace));
+                    catalog.set_service(name, service);
+                }
+            }
+        }
+        match self.changes.slices.take() {
+            Changed::All => catalog.replace_slices(self.slices.state()),
+            Changed::Only(names) => {
+                for name in names {
+                    let slice = self
+                        .slices
+                        .get(&ObjectRef::new(&name.name).within(&name.namespace));
+                    catalog.set_slice(name, slice);
+                }
+            }
+        }
+    }
 }
 
 /// Until the daemon stops.
@@ -52,25 +89,30 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
     let mut busy = BusyPorts::default();
     let mut timer = tokio::time::interval(PERIOD);
     let mut failures = 0u32;
+    let mut is_announced = false;
     let mut dns_ports = world.config.residents.dns_ports.subscribe();
     loop {
         if let Some(mut machine) = machine(&world, &cluster) {
             if events.drain() {
                 proxy.invalidate();
             }
-            let (services, slices) = (cluster.services.state(), cluster.slices.state());
-            let (host_ports, run_dir) = (host_ports(&world), world.config.run_dir.clone());
+            let host_ports = host_ports(&world);
             let has_host_ports = host_ports.iter().any(|it| it.pod.is_ipv4());
-            let (result, has_table);
-            (proxy, busy, machine, result, has_table) = blocking(move || {
-                proxy.catalog.observe(services, slices);
-                busy.find(&proxy.catalog, &mut machine, &host_ports, &run_dir);
+            let (result, has_table) = blocking(|| {
+                cluster.update(&mut proxy.catalog);
+                let nodes_changed = !cluster.changes.nodes.take().is_empty();
+                is_announced &= !nodes_changed && !proxy.catalog.has_changed_balancers();
+                busy.find(
+                    &proxy.catalog,
+                    &mut machine,
+                    &host_ports,
+                    &world.config.run_dir,
+                );
                 let result = proxy.sync(&machine, &host_ports);
                 let has_table =
                     result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
-                (proxy, busy, machine, result, has_table)
-            })
-            .await;
+                (result, has_table)
+            });
             let checks = proxy.catalog.health_checks(&machine.node);
             ports.serve(checks, world.config.listen.ip());
             world.annotate(
@@ -83,7 +125,11 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
                     &world.config.residents.translated_to,
                     Some(machine.dns_ports),
                 );
-                let new = announcements::candidates(&proxy.catalog, &cluster.nodes, &world.config);
+            }
+            if result.is_ok() && !std::mem::replace(&mut is_announced, true) {
+                let new = blocking(|| {
+                    announcements::candidates(&proxy.catalog, &cluster.nodes, &world.config)
+                });
                 (cluster.announced).send_if_modified(|it| {
                     std::mem::replace(&mut it.addresses, new.clone()) != new
                 });
@@ -92,7 +138,7 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
                 // These are the node's own changes.
                 events.drain();
             }
-            route_loopback(&world.config.bridge, has_host_ports && has_table);
+            blocking(|| route_loopback(&world.config.bridge, has_host_ports && has_table));
             failures = result.as_ref().map_or(failures.saturating_add(1), |_| 0);
             let problem = result
                 .err()
@@ -118,7 +164,7 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
             }
             () = tokio::time::sleep(RETRY * failures.min(5)), if failures > 0 => {}
             () = tokio::time::sleep(busy_ports::PERIOD), if busy.is_watching() => {}
-            _ = timer.tick() => proxy = check(proxy, world.config.cluster_cidr).await,
+            _ = timer.tick() => check(&mut proxy, world.config.cluster_cidr),
         }
     }
 }
@@ -128,9 +174,7 @@ fn machine(world: &World, cluster: &Cluster) -> Option<Machine> {
     let has_slices = cluster.slices.wait_until_ready().now_or_never().is_some();
     cluster.nodes.wait_until_ready().now_or_never()?.ok()?;
     let known = *world.services_known.borrow() && world.pods_known.load(Ordering::Acquire);
-    let own = cluster
-        .nodes
-        .get(&reflector::ObjectRef::new(&world.config.name));
+    let own = cluster.nodes.get(&ObjectRef::new(&world.config.name));
     let external = own.iter().flat_map(|it| node::addresses(it, "ExternalIP"));
     let assigned = own.as_deref().and_then(node::pod_ranges);
     (known && has_slices).then(|| Machine {
@@ -160,14 +204,10 @@ fn route_loopback(bridge: &str, enabled: bool) {
     }
 }
 
-async fn check(mut proxy: ServiceProxy<Nft>, pods: Cidrs) -> ServiceProxy<Nft> {
-    blocking(move || {
-        if let Err(error) = proxy.check(pods) {
-            tracing::warn!(%error, "service rules not checked");
-        }
-        proxy
-    })
-    .await
+fn check(proxy: &mut ServiceProxy<Nft>, pods: Cidrs) {
+    if let Err(error) = blocking(|| proxy.check(pods)) {
+        tracing::warn!(%error, "service rules not checked");
+    }
 }
 
 /// Host ports of the pods that have an address and have not ended.
@@ -222,7 +262,7 @@ fn service_ranges(ranges: &Store<ServiceCIDR>) -> BTreeSet<ipnet::IpNet> {
 }
 
 fn zone(nodes: &Store<Node>, own: &str) -> Option<String> {
-    let node = nodes.get(&reflector::ObjectRef::new(own))?;
+    let node = nodes.get(&ObjectRef::new(own))?;
     node.metadata
         .labels
         .as_ref()?

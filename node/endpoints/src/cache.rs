@@ -1,0 +1,102 @@
+//! The objects of one kind, kept current from a watch. Unlike kube's reflector, it returns what each event changed.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
+use kube::runtime::WatchStreamExt as _;
+use kube::runtime::watcher::{self, Event};
+
+pub struct Change<K> {
+    pub name: ObjectName,
+    pub old: Option<Arc<K>>,
+    pub new: Option<Arc<K>>,
+}
+
+pub struct Cache<K> {
+    /// Each with the number of the list that it was last seen in or after.
+    objects: HashMap<ObjectName, (Arc<K>, u64)>,
+    list: u64,
+    is_listed: bool,
+}
+
+impl<K> Default for Cache<K> {
+    fn default() -> Self {
+        Self {
+            objects: HashMap::new(),
+            list: 0,
+            is_listed: false,
+        }
+    }
+}
+
+impl<K: kube::Resource + PartialEq> Cache<K> {
+    /// Whether a list has been complete once.
+    pub fn is_listed(&self) -> bool {
+        self.is_listed
+    }
+
+    pub fn get(&self, name: &ObjectName) -> Option<&K> {
+        self.objects.get(name).map(|(object, _)| &**object)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &K> {
+        self.objects.values().map(|(object, _)| &**object)
+    }
+
+    /// A new list yields only its differences: changed objects as they arrive, and deleted ones at its end.
+    pub fn apply(&mut self, event: Event<K>) -> Vec<Change<K>> {
+        let deleted = |(name, (old, _))| Change {
+            name,
+            old: Some(old),
+            new: None,
+        };
+        match event {
+            Event::Init => {
+                self.list += 1;
+                Vec::new()
+            }
+            Event::Apply(object) | Event::InitApply(object) => {
+                let name = name_of(&object);
+                let new = Arc::new(object);
+                let old = self.objects.insert(name.clone(), (new.clone(), self.list));
+                let change = Change {
+                    name,
+                    old: old.map(|(old, _)| old),
+                    new: Some(new),
+                };
+                Vec::from_iter((change.old != change.new).then_some(change))
+            }
+            Event::Delete(object) => {
+                Vec::from_iter(self.objects.remove_entry(&name_of(&object)).map(deleted))
+            }
+            Event::InitDone => {
+                self.is_listed = true;
+                let absent = self.objects.extract_if(|_, (_, list)| *list != self.list);
+                absent.map(deleted).collect()
+            }
+        }
+    }
+}
+
+fn name_of(object: &impl kube::Resource) -> ObjectName {
+    let meta = object.meta();
+    ObjectName::new(
+        meta.namespace.clone().unwrap_or_default(),
+        meta.name.clone().unwrap_or_default(),
+    )
+}
+
+/// The events of a watcher. Errors are logged, and retried with a backoff.
+pub fn events<K: k8s_openapi::Resource + Send + 'static>(
+    watcher: BoxStream<'static, watcher::Result<Event<K>>>,
+) -> impl Stream<Item = Event<K>> + Send + Unpin {
+    let events = watcher.default_backoff().filter_map(|event| {
+        let event =
+            event.inspect_err(|error| tracing::warn!(kind = K::KIND, %error, "cannot watch"));
+        std::future::ready(event.ok())
+    });
+    events.boxed()
+}

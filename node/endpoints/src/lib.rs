@@ -1,0 +1,7 @@
+//! Watches Services and EndpointSlices, and tells which Services have changed, so that DNS and the Ingress proxy update only those.
+
+mod cache;
+mod index;
+
+pub use cache::{Cache, Change, events};
+pub use index::{ServiceIndex, Update, watch};

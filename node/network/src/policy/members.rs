@@ -1,0 +1,105 @@
+//! Which pods a named nftables set contains, and what each pod costs of a namespace's budget. Pure.
+
+use std::collections::BTreeMap;
+
+use caravel_api::selector::Selector;
+use caravel_net::Family;
+use caravel_pod::policy_feed::Peer;
+
+use super::Objects;
+
+/// The cost of a set element, in comparisons of a label.
+pub(super) const ELEMENT: usize = 50;
+
+/// The pods that a peer selects. `namespaces` is `Err` with a name for the policy's own namespace.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Selection {
+    pub namespaces: Result<Selector, String>,
+    pub pods: Selector,
+}
+
+impl Selection {
+    pub fn covers(&self, objects: &Objects, namespace: &str) -> bool {
+        match &self.namespaces {
+            Ok(selector) => objects
+                .namespaces
+                .get(namespace)
+                .is_some_and(|labels| selector.matches(labels)),
+            Err(own) => own == namespace,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Members {
+    /// The IPs of the selected pods.
+    Selected(Selection),
+    /// IP and number of this named port, for every pod that has it.
+    Port { protocol: String, name: String },
+}
+
+impl Members {
+    /// Whether the pods of the namespace are candidates.
+    pub fn covers(&self, objects: &Objects, namespace: &str) -> bool {
+        match self {
+            Self::Selected(selection) => selection.covers(objects, namespace),
+            Self::Port { .. } => true,
+        }
+    }
+
+    /// For each namespace of the cluster.
+    pub fn namespace_cost(&self) -> usize {
+        match self {
+            Self::Selected(Selection {
+                namespaces: Ok(selector),
+                ..
+            }) => size(selector),
+            _ => 0,
+        }
+    }
+
+    /// For each candidate, whether or not it becomes an element.
+    pub fn candidate_cost(&self) -> usize {
+        match self {
+            Self::Selected(selection) => size(&selection.pods),
+            Self::Port { .. } => 1,
+        }
+    }
+
+    pub fn element(&self, candidate: &Peer, family: Family) -> Option<String> {
+        let ip = family.find(candidate.ips())?;
+        match self {
+            Self::Selected(selection) => selection
+                .pods
+                .matches(&candidate.labels)
+                .then(|| ip.to_string()),
+            Self::Port { protocol, name } => {
+                let mut ports = candidate.ports.iter();
+                let found = ports.find(|port| port.name == *name && port.protocol == *protocol)?;
+                Some(format!("{ip} . {}", found.port))
+            }
+        }
+    }
+}
+
+fn size(selector: &Selector) -> usize {
+    selector.requirements.len().max(1)
+}
+
+/// How one family's sets were built, so that a pod can be added or removed without compiling again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Sources {
+    pub family: Family,
+    pub sets: BTreeMap<String, Source>,
+    /// What is left of each namespace's budget.
+    pub budgets: BTreeMap<String, usize>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Source {
+    pub members: Members,
+    /// The namespace whose budget the set is charged to: the first that needed it.
+    pub payer: String,
+    /// For an element that several pods yield, as when an IP is reused: how many beyond the first.
+    pub duplicates: BTreeMap<String, usize>,
+}
