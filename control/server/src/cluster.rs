@@ -149,7 +149,8 @@ impl ClusterService {
 
     /// Bytes of the file system with the data, and those that are free; zero where it cannot be asked.
     fn disk(&self) -> (u64, u64) {
-        let Ok(seen) = nix::sys::statvfs::statvfs(&self.data_dir) else {
+        let Ok(seen) = caravel_threads::blocking(|| nix::sys::statvfs::statvfs(&self.data_dir))
+        else {
             return (0, 0);
         };
         let block = seen.fragment_size();
@@ -283,8 +284,8 @@ impl Cluster for ClusterService {
         &self,
         _: Request<SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let saved = self.store().backup(now()).await;
-        let (head, pieces) = saved.map_err(|error| match error {
+        let saved = caravel_threads::offload(self.store().backup(now())).await;
+        let (head, mut pieces) = saved.map_err(|error| match error {
             BackupRefused::NoQuorum(_) => Status::unavailable(error.to_string()),
             BackupRefused::Keys(_) => Status::internal(error.to_string()),
         })?;
@@ -296,6 +297,7 @@ impl Cluster for ClusterService {
             created: head.created,
             about_bytes: self.store().status().object_bytes,
         });
+        let pieces = std::iter::from_fn(move || caravel_threads::blocking(|| pieces.next()));
         let messages = stream::iter(pieces.map(move |piece| {
             Ok(SaveSnapshotResponse {
                 info: info.take(),

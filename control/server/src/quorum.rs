@@ -241,7 +241,7 @@ async fn mended(
         }
     }
     tracing::warn!(what = %lost.what, "the objects cannot be read: asking another server for its own");
-    let tls = place::load_tls(&config.etc_dir)?.context(NO_TLS)?;
+    let tls = caravel_threads::blocking(|| place::load_tls(&config.etc_dir))?.context(NO_TLS)?;
     transport.speak_as(lost.identity, tls);
     let mut said = Said::new();
     loop {

@@ -16,8 +16,10 @@ pub fn runtime(cli: &Cli) -> std::io::Result<tokio::runtime::Runtime> {
     if let Some(workers) = cli.worker_threads {
         CONFIGURED.get_or_init(|| workers);
     }
-    if cli.command.is_daemon() {
-        caravel_threads::watchdog::start_from_environment()?;
+    if cli.command.is_daemon()
+        && let Err(error) = caravel_threads::watchdog::start_from_environment()
+    {
+        tracing::warn!(%error, "slow polls are not reported");
     }
     caravel_threads::runtime("worker", count(cli, caravel_threads::cores()))
 }

@@ -165,7 +165,8 @@ impl Adapter {
                     if wants.iter().any(|want| gathered.is_partial(want, now)) {
                         return Err(QueryError::TooLarge);
                     }
-                    return gathered.evaluate(&query, now).ok_or(QueryError::TooLarge);
+                    return caravel_threads::blocking(|| gathered.evaluate(&query, now))
+                        .ok_or(QueryError::TooLarge);
                 }
             }
             if Instant::now() >= until {

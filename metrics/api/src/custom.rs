@@ -195,10 +195,10 @@ impl CustomMetrics {
         let namespace = Some(wanted.namespace).filter(|namespace| !namespace.is_empty());
         let range = wanted.row.storage_row().prefix(namespace);
         let snapshot = self.store.snapshot();
-        let chosen = snapshot
-            .list(&range)
-            .filter(|entry| selector.matches(&entry.meta.labels));
-        chosen.map(|entry| entry.meta.name.clone()).collect()
+        caravel_threads::blocking(|| {
+            let chosen = snapshot.select(&range, selector);
+            chosen.map(|entry| entry.meta.name.clone()).collect()
+        })
     }
 
     /// By the names of objects.

@@ -117,10 +117,12 @@ impl AnsweredApi for ResourceMetrics {
             table: asked.table,
         };
         if asked.name.is_empty() {
-            return look.list(&snapshot, row, what, &selected);
+            return caravel_threads::blocking(|| look.list(&snapshot, row, what, &selected));
         }
         if asked.parameter("report") == Some("history") {
-            return crate::history::answer(&self.usages, &snapshot, row, asked);
+            return caravel_threads::blocking(|| {
+                crate::history::answer(&self.usages, &snapshot, row, asked)
+            });
         }
         look.one(&snapshot, row, what, asked)
     }

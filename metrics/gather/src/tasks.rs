@@ -163,9 +163,10 @@ async fn ask(
         match asked.await {
             Ok((answer, _place)) => {
                 *connection = Some(open);
-                return reading
-                    .take(&node.name, answer)
-                    .map_err(|error| error.to_string());
+                return caravel_threads::blocking_if_large(answer.body.len(), || {
+                    reading.take(&node.name, answer)
+                })
+                .map_err(|error| error.to_string());
             }
             // Closed while nobody looked.
             Err(error) if used_before && error.is_broken() => {}

@@ -378,7 +378,9 @@ fn import_images(
         invalid,
     );
     tasks.start(async move {
-        shutdown.run_until_cancelled(follow).await;
+        shutdown
+            .run_until_cancelled(caravel_threads::offload(follow))
+            .await;
     });
     imported
 }

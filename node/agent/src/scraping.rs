@@ -198,7 +198,7 @@ async fn read(world: &World, scraped: &Scraped, key: &str, asked: &Asked) -> Res
         key: key.to_owned(),
         namespace: name(&pod.metadata.namespace),
         pod: name(&pod.metadata.name),
-        services: services(&world.services.state(), pod),
+        services: caravel_threads::blocking(|| services(&world.services.state(), pod)),
     };
     let owner = [
         of.namespace.clone(),
@@ -223,11 +223,7 @@ async fn read(world: &World, scraped: &Scraped, key: &str, asked: &Asked) -> Res
     .await
     .map_err(failed)?;
     let now = scraped.now();
-    scraped
-        .windows
-        .lock()
-        .record(of, now, samples)
-        .map_err(failed)
+    caravel_threads::blocking(|| scraped.windows.lock().record(of, now, samples)).map_err(failed)
 }
 
 /// The Services that choose a pod.

@@ -124,7 +124,10 @@ pub(crate) async fn serve(
     let acceptor = tls::acceptor(&certificates)?;
     let listener =
         listener(listen).with_context(|| format!("listen on {listen} for the node's API"))?;
-    tasks::accept(listener, acceptor, Arc::new(state), shutdown).await;
+    // A task, since the caller's thread also supervises processes and reads their files.
+    let mut accepting = crate::tasks::Tasks::default();
+    accepting.start(tasks::accept(listener, acceptor, Arc::new(state), shutdown));
+    accepting.ended().await;
     Ok(())
 }
 
@@ -175,21 +178,31 @@ pub(crate) async fn handle(
             "application/json",
             caravel_exporter::warnings::report(),
         ),
-        ["runningpods"] if read_only => json(&running::pod_list(&state.pods)),
-        ["pods"] if read_only => pods(&state),
-        ["metrics"] if read_only => metrics(&state).await,
-        ["metrics", "resource"] if read_only => stats::resource_metrics::answer(&state).await,
-        ["metrics", "cadvisor"] if read_only => stats::cadvisor::answer(&state).await,
+        ["runningpods"] if read_only => {
+            caravel_threads::blocking(|| json(&running::pod_list(&state.pods)))
+        }
+        ["pods"] if read_only => caravel_threads::blocking(|| pods(&state)),
+        ["metrics"] if read_only => caravel_threads::offload(metrics(&state)).await,
+        ["metrics", "resource"] if read_only => {
+            caravel_threads::offload(stats::resource_metrics::answer(&state)).await
+        }
+        ["metrics", "cadvisor"] if read_only => {
+            caravel_threads::offload(stats::cadvisor::answer(&state)).await
+        }
         ["metrics", "probes"] if read_only => answer(
             StatusCode::OK,
             caravel_exporter::TEXT,
-            stats::probes::render(&state.pods),
+            caravel_threads::blocking(|| stats::probes::render(&state.pods)),
         ),
         ["metrics", "pods"] if method == Method::POST => {
-            stats::scraped::answer(&state, request).await
+            caravel_threads::offload(stats::scraped::answer(&state, request)).await
         }
         ["stats", "summary"] if read_only => {
-            stats::summary::answer(&state, query.flag("only_cpu_and_memory")).await
+            caravel_threads::offload(stats::summary::answer(
+                &state,
+                query.flag("only_cpu_and_memory"),
+            ))
+            .await
         }
         ["logs"] if query.text("query").is_some() => text(
             StatusCode::NOT_IMPLEMENTED,

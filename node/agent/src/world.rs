@@ -83,7 +83,7 @@ impl World {
     }
 
     pub fn facts(&self, ips: &[IpAddr]) -> Facts {
-        let machine = Machine::read(&self.config.kubelet_dir);
+        let machine = caravel_threads::blocking(|| Machine::read(&self.config.kubelet_dir));
         Facts {
             node: self.config.name.clone(),
             host_ips: self.config.node_ips().map(|ip| ip.to_string()).collect(),

@@ -42,7 +42,9 @@ async fn stream(client: &kube::Client, loaded: &Loaded) -> anyhow::Result<()> {
             }
             Update::Removed(name) => _ = all.remove(&name),
             Update::Secret { name, chain, key } => {
-                let new = certificate::from_pem(chain.as_bytes(), key.as_bytes());
+                let new = caravel_threads::blocking(|| {
+                    certificate::from_pem(chain.as_bytes(), key.as_bytes())
+                });
                 // The last good certificate stays; the leader reports the broken one on the Ingress.
                 let last_good = || loaded.borrow().as_ref()?.get(&name).cloned();
                 let key = new.ok().map(|it| Arc::new(it.key)).or_else(last_good);

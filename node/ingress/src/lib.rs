@@ -40,7 +40,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
     };
     tokio::select! {
         () = traffic::serve(&config.run_dir, read) => {}
-        () = Box::pin(source::follow(config.client.clone(), current)) => {}
+        () = tasks::source(Box::pin(source::follow(config.client.clone(), current))) => {}
         () = Box::pin(server.serve(&config, shutdown)) => {}
     }
     Ok(())

@@ -76,7 +76,9 @@ impl PodNetwork {
     pub async fn open(config: NetworkConfig) -> Result<Self, NetworkError> {
         let links = Links::open()?;
         let bridge = AtomicU32::new(prepare(&links, &config, config.mtu).await?);
-        let ipam = Mutex::new(Ipam::open(&config.state_dir, config.pod_cidr)?);
+        let ipam = Mutex::new(caravel_threads::blocking(|| {
+            Ipam::open(&config.state_dir, config.pod_cidr)
+        })?);
         Ok(Self {
             mtu: AtomicU32::new(config.mtu),
             config,
@@ -128,7 +130,9 @@ impl PodNetwork {
             // It may still have an address of the node's former range.
             self.links.remove(&veth_name(uid)).await?;
         }
-        let ip = self.ipam.lock().await.allocate(uid)?;
+        let mut ipam = self.ipam.lock().await;
+        let ip = caravel_threads::blocking(|| ipam.allocate(uid))?;
+        drop(ipam);
         self.connect(netns, uid, ip).await?;
         Ok(self.place(ip))
     }
@@ -162,7 +166,9 @@ impl PodNetwork {
     /// Disconnects the pod and frees its address. Unknown pods are no error.
     pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
         // First, so that `repair` leaves the pod alone from here on.
-        self.ipam.lock().await.release(uid)?;
+        let mut ipam = self.ipam.lock().await;
+        caravel_threads::blocking(|| ipam.release(uid))?;
+        drop(ipam);
         self.disconnect(uid).await
     }
 
@@ -258,14 +264,16 @@ fn configure_ipv6(link: &str, is_used: bool) -> Result<(), NetworkError> {
 /// Sets up forwarding, the bridge and the DNS address, and returns the bridge's index. Changes only what differs.
 async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32, NetworkError> {
     let set = |name: &str, value: &str| {
-        sysctl::set(name, value).map_err(failed(format!("set {name}={value}")))
+        caravel_threads::blocking(|| sysctl::set(name, value))
+            .map_err(failed(format!("set {name}={value}")))
     };
     let (name, ranges) = (&config.bridge, config.pod_cidr);
     let has_ipv6 = ranges.of(Family::V6).is_some();
     links.ensure_bridge(name, gateway(ranges.primary())).await?;
-    configure_ipv6(name, has_ipv6)?;
+    caravel_threads::blocking(|| configure_ipv6(name, has_ipv6))?;
     if has_ipv6 {
-        sysctl::forward_ipv6().map_err(failed("enable IPv6 forwarding"))?;
+        caravel_threads::blocking(sysctl::forward_ipv6)
+            .map_err(failed("enable IPv6 forwarding"))?;
     }
     if ranges.of(Family::V4).is_some() {
         set("net.ipv4.ip_forward", "1")?;

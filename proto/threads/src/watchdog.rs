@@ -21,7 +21,7 @@ const PERIOD: libc::timespec = libc::timespec {
     tv_sec: 0,
     tv_nsec: 10_000_000,
 };
-const FRAMES: usize = 200;
+const FRAMES: usize = 400;
 
 static REPORTS: OnceLock<File> = OnceLock::new();
 
@@ -30,7 +30,7 @@ thread_local! {
     static POLL: Cell<Option<Poll>> = const { Cell::new(None) };
 }
 
-/// In a debug build, and if `CARAVEL_SLOW_POLLS` names a file: watches this thread and those of runtimes that are built later.
+/// In a debug build, and if `CARAVEL_SLOW_POLLS` names a file: watches the workers of the runtimes that are built later.
 pub fn start_from_environment() -> io::Result<()> {
     match std::env::var_os(VARIABLE) {
         Some(path) if cfg!(debug_assertions) && !path.is_empty() => start(Path::new(&path)),
@@ -53,7 +53,6 @@ fn start(reports: &Path) -> io::Result<()> {
         return Err(io::Error::last_os_error());
     }
     REPORTS.get_or_init(|| file);
-    watch_thread();
     Ok(())
 }
 
@@ -166,6 +165,5 @@ mod tests {
         });
         runtime.block_on(slow).unwrap();
         assert!(reports().split(' ').count() > 5, "{}", reports());
-        release_thread();
     }
 }

@@ -75,7 +75,7 @@ async fn apply_fs_group(target: &Path, pod: &Pod) -> std::io::Result<()> {
 
 /// Also true if the mount table cannot be read.
 fn is_mounted(path: &Path) -> bool {
-    !KernelMounter.below(path).is_ok_and(|it| it.is_empty())
+    !caravel_threads::blocking(|| KernelMounter.below(path)).is_ok_and(|it| it.is_empty())
 }
 
 /// The error names the step as the kubelet does.
@@ -223,7 +223,7 @@ impl Progress<'_> {
                 "nodeName": self.world.config.name,
                 "volumeLifecycleMode": volume.claimed.as_ref().map_or("Ephemeral", |_| "Persistent"),
             });
-            let _ = std::fs::write(parent.join("vol_data.json"), data.to_string());
+            let _ = tokio::fs::write(parent.join("vol_data.json"), data.to_string()).await;
         }
         let mut client = self.driver.client();
         let result = call(TIMEOUT, message, |it| client.node_publish_volume(it)).await;

@@ -67,7 +67,7 @@ async fn one(world: &World, uid: &str, target: &Path, known: &Use) -> Result<(),
     }
     remove(target.to_owned()).await?;
     // The pod's directory is deleted next, with whatever is in it.
-    if std::fs::symlink_metadata(target).is_ok() {
+    if tokio::fs::symlink_metadata(target).await.is_ok() {
         let target = target.display();
         return Err(format!(
             "{target} is not empty after unmounting: save its files and remove them"

@@ -163,15 +163,17 @@ impl Registration for Registrar {
 pub(crate) async fn keep(world: Arc<World>) {
     let directory = world.config.kubelet_dir.join("device-plugins");
     // A plugin registers again when its own socket or the node's is removed.
-    for entry in std::fs::read_dir(&directory)
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
-        if entry.file_type().is_ok_and(|it| it.is_socket()) {
-            let _ = std::fs::remove_file(entry.path());
+    caravel_threads::blocking(|| {
+        for entry in std::fs::read_dir(&directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            if entry.file_type().is_ok_and(|it| it.is_socket()) {
+                let _ = std::fs::remove_file(entry.path());
+            }
         }
-    }
+    });
     let (sender, mut registered) = mpsc::channel(8);
     let routes = Routes::new(RegistrationServer::new(Registrar(world.clone(), sender)));
     let followed = async {

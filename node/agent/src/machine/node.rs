@@ -153,7 +153,7 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
         .node(&node, Kind::Normal, "Starting", "Starting kubelet.");
     loop {
         let health = changes.borrow_and_update().clone();
-        let machine = Machine::read(&world.config.kubelet_dir);
+        let machine = caravel_threads::blocking(|| Machine::read(&world.config.kubelet_dir));
         let store = world.images.clone();
         let images = blocking(move || store.list()).await.unwrap_or_default();
         let changed = last
@@ -180,7 +180,7 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
                 &node,
                 caravel_api::time::now(),
             );
-            status.runtime_handlers = Some(handler::all());
+            status.runtime_handlers = Some(caravel_threads::blocking(handler::all));
             let nodes = caravel_client::Api::<Node>::all(world.api.client());
             let mut patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
             node_status::replace_addresses(&mut patch["status"], &node);

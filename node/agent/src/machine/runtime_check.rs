@@ -53,7 +53,11 @@ pub(crate) async fn start(world: Arc<World>) -> impl Future<Output = ()> {
 }
 
 async fn problem(world: &World) -> Option<String> {
-    match world.runtime.trial(handler::default().is_some()).await {
+    match world
+        .runtime
+        .trial(caravel_threads::blocking(handler::default).is_some())
+        .await
+    {
         // A full disk is DiskPressure. NotReady would also take the running pods out of their Services.
         Ok(()) | Err(TrialError::DiskFull(_)) => None,
         Err(error) => Some(format!(

@@ -1,4 +1,6 @@
 //! Counts and times the calls of a container runtime, under the names of the matching CRI calls.
+//!
+//! Every call also leaves the async workers here: the runtime keeps its state in files, and reads cgroups.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,6 +11,7 @@ use caravel_runtime::{
     Container, ContainerExit, ContainerSpec, ContainerState, ExecOutput, ExecSpec, Resources,
     Runtime, RuntimeError, Sandbox, SandboxSpec, Session, Started, Stats, User, Written,
 };
+use caravel_threads::offload;
 use tokio::sync::broadcast;
 
 use super::{METRICS, count, observe};
@@ -20,7 +23,7 @@ async fn measure<T>(
     call: impl Future<Output = Result<T, RuntimeError>>,
 ) -> Result<T, RuntimeError> {
     let began = Instant::now();
-    let result = call.await;
+    let result = offload(call).await;
     count(&METRICS.operations, &[operation]);
     observe(&METRICS.operation_duration, &[operation], began);
     let errors = METRICS.operation_errors.with_label_values(&[operation]);
@@ -112,27 +115,27 @@ impl Runtime for Measured {
     }
 
     async fn prune(&self) -> Result<(), RuntimeError> {
-        self.0.prune().await
+        offload(self.0.prune()).await
     }
 
     async fn trial(&self, root_only: bool) -> Result<(), TrialError> {
-        self.0.trial(root_only).await
+        offload(self.0.trial(root_only)).await
     }
 
     async fn user(&self, id: &str) -> Option<User> {
-        self.0.user(id).await
+        offload(self.0.user(id)).await
     }
 
     async fn stats(&self, id: &str) -> Result<Stats, RuntimeError> {
-        self.0.stats(id).await
+        offload(self.0.stats(id)).await
     }
 
     async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
-        self.0.written(id).await
+        offload(self.0.written(id)).await
     }
 
     async fn pod_stats(&self, pod_uid: &str) -> Result<Stats, RuntimeError> {
-        self.0.pod_stats(pod_uid).await
+        offload(self.0.pod_stats(pod_uid)).await
     }
 
     fn exits(&self) -> broadcast::Receiver<ContainerExit> {

@@ -81,8 +81,8 @@ pub(crate) async fn call<Q, A, F: Future<Output = Result<Response<A>, Status>>>(
 /// Replaces the socket at `path` and serves it. A failure is logged: the node runs pods without it.
 pub(crate) async fn serve(path: &Path, routes: Routes) {
     let served = async {
-        std::fs::create_dir_all(path.parent().unwrap_or(path))?;
-        let _ = std::fs::remove_file(path);
+        tokio::fs::create_dir_all(path.parent().unwrap_or(path)).await?;
+        let _ = tokio::fs::remove_file(path).await;
         let incoming = UnixListenerStream::new(UnixListener::bind(path)?);
         let incoming = incoming.map(|it| it.map(Rewritten::new));
         let server = Server::builder().add_routes(routes);

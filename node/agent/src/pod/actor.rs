@@ -166,7 +166,8 @@ impl Actor {
         seen.resize.pending.clone_from(&handed.pending);
         if seen.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            seen.termination = marker::termination(&world.config.data_dir, uid);
+            seen.termination =
+                caravel_threads::blocking(|| marker::termination(&world.config.data_dir, uid));
         }
         let stop_signal = |container: &Found| {
             let label = |name| container.labels().get(name).filter(|it| !it.is_empty());
@@ -216,7 +217,9 @@ impl Actor {
         let mut network = self.world.network.clone();
         let mut devices = self.world.devices.counts.subscribe();
         let log_directory = logs::log_directory(&self.world, &self.pod);
-        marker::create(&self.world.config.data_dir, &uid, &log_directory);
+        caravel_threads::blocking(|| {
+            marker::create(&self.world.config.data_dir, &uid, &log_directory)
+        });
         self.adopt_probes();
         self.watch_limits();
         loop {
@@ -276,7 +279,7 @@ impl Actor {
         // Logs go with the pod, as upstream's do.
         let (world, pod) = (self.world.clone(), self.pod.clone());
         tasks::blocking(move || logs::remove_all(&world, &pod)).await;
-        marker::remove(&self.world.config.data_dir, &uid);
+        caravel_threads::blocking(|| marker::remove(&self.world.config.data_dir, &uid));
         self.world.pods.remove(self.uid());
         // Nobody needs to be woken for this.
         self.world.demands.send_if_modified(|all| {

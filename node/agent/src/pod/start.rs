@@ -57,7 +57,9 @@ pub(crate) struct Running {
 }
 
 pub(crate) async fn start(world: &World, order: &Start) -> Result<Running, StartError> {
-    let spec = build(world, order).await.map_err(StartError::Spec)?;
+    let spec = caravel_threads::offload(build(world, order))
+        .await
+        .map_err(StartError::Spec)?;
     let label = |name: &str| spec.labels.get(name).cloned().unwrap_or_default();
     let (image, image_id) = (label(label::IMAGE), label(label::IMAGE_ID));
     let name = &order.container.name;
@@ -84,8 +86,10 @@ pub(crate) async fn start(world: &World, order: &Start) -> Result<Running, Start
                 format!("Started container {name}"),
             );
             if let Some((link, log)) = link {
-                let _ = std::fs::create_dir_all(link.parent().unwrap_or(Path::new("/")));
-                let _ = std::os::unix::fs::symlink(log, link);
+                caravel_threads::blocking(|| {
+                    let _ = std::fs::create_dir_all(link.parent().unwrap_or(Path::new("/")));
+                    let _ = std::os::unix::fs::symlink(log, link);
+                });
             }
             Ok(Running {
                 started,

@@ -59,7 +59,7 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, NoSandbox>
         "FailedPrepareDynamicResources",
         "prepare dynamic resources",
     ))?;
-    let created = create_sandbox(world, pod).await;
+    let created = caravel_threads::offload(create_sandbox(world, pod)).await;
     created.map_err(failed("FailedCreatePodSandBox", "create pod sandbox"))
 }
 
@@ -189,7 +189,8 @@ async fn clean_up_once(world: &World, pod: &Pod, containers: &[String]) -> Resul
         world.runtime.remove(id).await.map_err(|e| e.to_string())?;
     }
     // Right after the daemon's start the network may not be open yet.
-    let network = match world.config.address_dir().join(&uid).exists() {
+    let network = match caravel_threads::blocking(|| world.config.address_dir().join(&uid).exists())
+    {
         true => open_network(world).await,
         false => world.network.borrow().clone(),
     };

@@ -84,7 +84,8 @@ impl Manager {
 
     fn observe(&mut self) -> Vec<Shortage> {
         let (config, now) = (&self.world.config, Instant::now());
-        let levels = measure::levels(&config.kubelet_dir, &config.data_dir);
+        let levels =
+            caravel_threads::blocking(|| measure::levels(&config.kubelet_dir, &config.data_dir));
         let due = self.history.observe(&config.eviction, &levels, now);
         let pressures = self.history.pressures(config.eviction.transition, now);
         (self.world.health)

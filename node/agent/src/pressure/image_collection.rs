@@ -181,16 +181,15 @@ async fn once(
     limits: ImageThresholds,
 ) -> Result<Option<String>, String> {
     let containers = world.runtime.list().await.map_err(|e| e.to_string())?;
-    let layers: BTreeSet<PathBuf> =
-        containers
-            .iter()
-            .flat_map(|c| c.spec.lower.iter().cloned())
-            .chain(
-                world.pods.list().iter().flat_map(|view| {
-                    caravel_volumes::image::layers(&world.config.pod_dir(&view.uid))
-                }),
-            )
-            .collect();
+    let layers: BTreeSet<PathBuf> = containers
+        .iter()
+        .flat_map(|c| c.spec.lower.iter().cloned())
+        .chain(world.pods.list().iter().flat_map(|view| {
+            caravel_threads::blocking(|| {
+                caravel_volumes::image::layers(&world.config.pod_dir(&view.uid))
+            })
+        }))
+        .collect();
     let names: BTreeSet<String> = world
         .pods
         .list()
@@ -211,8 +210,8 @@ async fn once(
         named.contains(&image.id) || image.layers.first().is_some_and(|top| layers.contains(top))
     };
     let seen = records.look(&found, &used, &pinned, caravel_api::time::now());
-    let disk =
-        machine::disk(&world.config.data_dir).ok_or("the image file system cannot be read")?;
+    let disk = caravel_threads::blocking(|| machine::disk(&world.config.data_dir))
+        .ok_or("the image file system cannot be read")?;
     let Some(plan) = plan(disk, limits, seen, caravel_api::time::now()) else {
         return Ok(None);
     };

@@ -35,7 +35,10 @@ pub(super) async fn accept(
 ) {
     // What an earlier daemon did not finish.
     let volumes = &state.places.volumes;
-    drop(purge(volumes.clone(), local_path::retired(volumes)));
+    drop(purge(
+        volumes.clone(),
+        caravel_threads::blocking(|| local_path::retired(volumes)),
+    ));
     let room = Arc::new(Semaphore::new(MOST_CONNECTIONS));
     let mut connections = JoinSet::new();
     loop {

@@ -12,7 +12,6 @@ const LIMIT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy)]
 pub(super) struct Sample {
-    /// `None` for the future of `block_on`.
     task: Option<tokio::task::Id>,
     budget: u8,
     /// The thread's CPU time.

@@ -75,7 +75,7 @@ pub(crate) async fn keep(
         let ranges = ranges.and_then(|it| usable(it, world.config.cluster_cidr));
         let wanted = (ranges.or(last.as_ref().map(|it| it.ranges))).map(|ranges| Wanted {
             ranges,
-            peers: peers(&nodes.state(), &world.config.name),
+            peers: caravel_threads::blocking(|| peers(&nodes.state(), &world.config.name)),
         });
         if wanted != last || due <= Instant::now() {
             events.drain();

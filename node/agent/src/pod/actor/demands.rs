@@ -25,7 +25,9 @@ impl Actor {
                     (self.world.events).pod(&self.pod, Kind::Warning, "Evicted", message);
                 }
                 let uid = self.pod.metadata.uid.as_deref().unwrap_or_default();
-                marker::save_termination(&self.world.config.data_dir, uid, &termination);
+                caravel_threads::blocking(|| {
+                    marker::save_termination(&self.world.config.data_dir, uid, &termination)
+                });
                 *unset = Some(termination);
             }
             _ => self.seen.suspended = Some(self.seen.suspended.unwrap_or(grace).min(grace)),

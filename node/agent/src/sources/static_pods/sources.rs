@@ -38,7 +38,7 @@ struct Source {
 pub(crate) async fn follow(world: Arc<World>, node: Node, wanted: watch::Sender<Wanted>) {
     let manifests = &world.config.manifests;
     // So that a person finds the place. Where it cannot be made there are no files either.
-    let _ = std::fs::create_dir_all(&manifests.directory);
+    let _ = tokio::fs::create_dir_all(&manifests.directory).await;
     let (mut sources, mut url_due) = (BTreeMap::<String, Source>::new(), Instant::now());
     let mut has_files = false;
     loop {
@@ -56,7 +56,7 @@ pub(crate) async fn follow(world: Arc<World>, node: Node, wanted: watch::Sender<
             .into(),
         };
         if let Some(url) = manifests.url.as_ref().filter(|_| Instant::now() >= url_due) {
-            found.insert(URL.to_owned(), fetch(url).await);
+            found.insert(URL.to_owned(), caravel_threads::offload(fetch(url)).await);
             url_due = Instant::now() + URL_EVERY;
         }
         for (name, content) in found {
@@ -65,7 +65,7 @@ pub(crate) async fn follow(world: Arc<World>, node: Node, wanted: watch::Sender<
                 continue;
             }
             source.warning = None;
-            match pods(&world, &name, &content) {
+            match caravel_threads::blocking(|| pods(&world, &name, &content)) {
                 Ok(pods) => source.pods = Some(pods),
                 Err(why) => {
                     tracing::warn!(manifest = name, why, "static pod not read");
