@@ -31,7 +31,7 @@ mount_scratch() { # DIRECTORY
 start_job() { # JOB
   local dir=$work/$1
   mkdir "$dir"
-  [[ ${job_classes[$1]} == background ]] || mount_scratch "$dir" || echo "no loop device: ${job_titles[$1]} runs on the shared disk"
+  [[ ${job_classes[$1]} == background ]] || ((EUID != 0)) || mount_scratch "$dir" || echo "no loop device: ${job_titles[$1]} runs on the shared disk"
   job_began[$1]=$SECONDS
   set -m # A process group for each job.
   (
@@ -59,11 +59,16 @@ sweep_job() { # JOB
 
 finish_job() { # PROCESS-GROUP
   local job=${job_running[$1]} verdict=ok
-  wait "$1" || verdict=FAIL
+  wait "$1"
+  case $? in
+    0) ;;
+    77) verdict=skip ;;
+    *) verdict=FAIL ;;
+  esac
   kill -KILL -- "-$1" 2> /dev/null
   printf '\n==> %s\n' "${job_titles[job]}"
   cat "$work/$job.log"
-  [[ $verdict == ok || ! -d $work/$job/lab/logs ]] || tail -n 15 "$work/$job"/lab/logs/*.log
+  [[ $verdict != FAIL || ! -d $work/$job/lab/logs ]] || tail -n 15 "$work/$job"/lab/logs/*.log
   sweep_job "$job" || verdict=FAIL
   unset "job_running[$1]"
   record $verdict $((SECONDS - job_began[job])) "${job_titles[job]}"

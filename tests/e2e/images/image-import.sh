@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # An archive that is imported into a running lab is there at once for pods that never pull, and goes again.
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
-command -v skopeo > /dev/null || { echo "skip: no skopeo"; exit 0; }
+command -v skopeo > /dev/null || skip 'no skopeo'
 dir=$(mktemp -d)
 name=docker.io/library/imported-$RANDOM:1
 skopeo copy -q "docker-archive:$IMAGES/busybox.tar" "docker-archive:$dir/imported.tar:$name"

@@ -2,7 +2,7 @@
 # Images pulled from a real registry, by tag and by digest, over plain HTTP because the configuration says so; one that
 # cannot be reached fails fast and holds nobody up. A private image needs a pull secret or a credential provider, also once it is on the node.
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
-for need in docker-registry skopeo; do command -v $need > /dev/null || { echo "skip: no $need"; exit 0; }; done
+for need in docker-registry skopeo; do command -v $need > /dev/null || skip "no $need"; done
 dir=$(mktemp -d)
 gateway=$(lab exec node-1 -- ip -4 route show default | awk '{ print $3; exit }')
 port=$((20000 + RANDOM % 10000))

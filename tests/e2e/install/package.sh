@@ -2,6 +2,7 @@
 # The package's maintainer scripts, against a systemctl that records its calls: an upgrade restarts the running daemons only.
 # The air-gap archive, made of the program under test.
 # tags: own-lab
+source "$(dirname "${BASH_SOURCE[0]}")/../support/skip.bash"
 set -Eeuo pipefail
 trap 'echo "failed at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
 scripts=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/package")

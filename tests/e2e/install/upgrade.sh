@@ -4,6 +4,7 @@
 # seconds: 45
 # tags: own-lab
 # shellcheck disable=SC2154 # lib.bash sets $work
+source "$(dirname "${BASH_SOURCE[0]}")/../support/skip.bash"
 set -Eeuo pipefail
 trap 'echo "failed at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
 cd "$(dirname "${BASH_SOURCE[0]}")/../../upgrade"

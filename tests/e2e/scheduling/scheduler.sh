@@ -3,6 +3,7 @@
 # The server needs a configuration of its own, so it runs in a private network namespace. Its nodes are only objects:
 # a deleted pod stays Terminating until the test removes it.
 # tags: own-lab
+source "$(dirname "${BASH_SOURCE[0]}")/../support/skip.bash"
 set -euo pipefail
 [[ ${1:-} == inside ]] || exec unshare -n bash "$0" inside
 ip link set lo up

@@ -2,6 +2,7 @@
 # A server behind an HTTP proxy: webhooks, S3, OIDC and Prometheus use it, and a webhook that it refuses is called directly.
 # seconds: 10
 # tags: own-lab
+source "$(dirname "${BASH_SOURCE[0]}")/../support/skip.bash"
 [[ -n ${ALONE:-} ]] || ALONE=1 exec unshare --net bash "$0"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 ip link set lo up && ip address add 192.0.2.1/24 dev lo

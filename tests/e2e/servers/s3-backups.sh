@@ -3,6 +3,7 @@
 # The store is SeaweedFS if it is installed, and s3_store.py otherwise. Everything runs in a network namespace of its own.
 # seconds: 40
 # tags: own-lab
+source "$(dirname "${BASH_SOURCE[0]}")/../support/skip.bash"
 [[ ${OWN_NETWORK:-} ]] || OWN_NETWORK=1 exec unshare --net bash "$0"
 here=$(dirname "${BASH_SOURCE[0]}")
 source "$here/../support/lib.bash"

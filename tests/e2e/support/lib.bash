@@ -4,6 +4,7 @@
 # needs no lab and gets no namespace. CONTRIBUTING.md describes the tags.
 set -Eeuo pipefail
 trap 'echo "failed at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
+source "$(dirname "${BASH_SOURCE[0]}")/skip.bash"
 
 NS=e2e-$(basename "${BASH_SOURCE[1]}" .sh)
 : "${DEFINITIONS:=/var/lib/caravel-tests/definitions}" # Published ones, as deploy/setup/install-packages leaves them.
