@@ -4,10 +4,11 @@
 #   class       runs
 #   sensitive   first, with half as many labs at a time, and never beside a heavy or background job
 #   normal      whenever fewer than LABS jobs run
+#   shared      likewise, in the directory of an earlier shared job that passed and created the file `reusable` there
 #   heavy       likewise, after the sensitive jobs
 #   background  one at a time at the lowest priority, after the sensitive jobs; it has no lab and does not count
 # shellcheck disable=SC2154 # the caller sets $work
-job_titles=() job_classes=() job_commands=() job_began=() job_queue=()
+job_titles=() job_classes=() job_commands=() job_began=() job_dirs=() job_queue=() idle_dirs=()
 declare -A job_running=() # process group -> job
 
 add_job() { # CLASS SECONDS TITLE COMMAND...: the longest jobs start first
@@ -30,9 +31,15 @@ mount_scratch() { # DIRECTORY
 
 start_job() { # JOB
   local dir=$work/$1
-  mkdir "$dir"
-  [[ ${job_classes[$1]} == background ]] || ((EUID != 0)) || mount_scratch "$dir" || echo "no loop device: ${job_titles[$1]} runs on the shared disk"
-  job_began[$1]=$SECONDS
+  if [[ ${job_classes[$1]} == shared ]] && ((${#idle_dirs[@]})); then
+    dir=${idle_dirs[-1]}
+    unset 'idle_dirs[-1]'
+    rm "$dir/reusable"
+  else
+    mkdir "$dir"
+    [[ ${job_classes[$1]} == background ]] || ((EUID != 0)) || mount_scratch "$dir" || echo "no loop device: ${job_titles[$1]} runs on the shared disk"
+  fi
+  job_dirs[$1]=$dir job_began[$1]=$SECONDS
   set -m # A process group for each job.
   (
     set +m
@@ -40,14 +47,14 @@ start_job() { # JOB
     [[ ${job_classes[$1]} != background ]] || renice -n 19 -p $BASHPID > /dev/null
     eval "set -- ${job_commands[$1]}"
     "${@:4}"
-  ) < /dev/null > "$dir.log" 2>&1 &
+  ) < /dev/null > "$work/$1.log" 2>&1 &
   set +m
   job_running[$!]=$1
 }
 
-# Removes whatever the job has left, also when it was killed.
-sweep_job() { # JOB
-  local dir=$work/$1 lab status=0
+# Removes whatever jobs have left, also when they were killed.
+sweep() { # DIRECTORY
+  local dir=$1 lab status=0
   for lab in "$dir"/lab "$dir"/*/lab; do
     [[ ! -f $lab/lab.json ]] || "$CARAVEL" lab down --dir "$lab" > "$work/down.log" 2>&1 || { cat "$work/down.log" && status=1; }
   done
@@ -57,8 +64,15 @@ sweep_job() { # JOB
   return $status
 }
 
+sweep_idle() {
+  local dir
+  for dir in "${idle_dirs[@]}"; do sweep "$dir" || record FAIL 0 "removing the shared lab in $dir"; done
+  idle_dirs=()
+}
+
 finish_job() { # PROCESS-GROUP
   local job=${job_running[$1]} verdict=ok
+  local dir=${job_dirs[job]}
   wait "$1"
   case $? in
     0) ;;
@@ -68,8 +82,8 @@ finish_job() { # PROCESS-GROUP
   kill -KILL -- "-$1" 2> /dev/null
   printf '\n==> %s\n' "${job_titles[job]}"
   cat "$work/$job.log"
-  [[ $verdict != FAIL || ! -d $work/$job/lab/logs ]] || tail -n 15 "$work/$job"/lab/logs/*.log
-  sweep_job "$job" || verdict=FAIL
+  [[ $verdict != FAIL || ! -d $dir/lab/logs ]] || tail -n 15 "$dir"/lab/logs/*.log
+  if [[ $verdict == ok && -e $dir/reusable ]]; then idle_dirs+=("$dir"); else sweep "$dir" || verdict=FAIL; fi
   unset "job_running[$1]"
   record $verdict $((SECONDS - job_began[job])) "${job_titles[job]}"
   tail -n 1 "$work/results"
@@ -103,6 +117,7 @@ run_jobs() {
     sleep 0.3
     for group in "${!job_running[@]}"; do kill -0 "$group" 2> /dev/null || finish_job "$group"; done
   done
+  sweep_idle
 }
 
 descendants() { # PID
@@ -120,6 +135,7 @@ stop_jobs() {
     kill -KILL -- "${pids[@]}"
     wait
   fi 2> /dev/null
-  for group in "${!job_running[@]}"; do sweep_job "${job_running[$group]}"; done
+  for group in "${!job_running[@]}"; do sweep "${job_dirs[${job_running[$group]}]}"; done
+  sweep_idle
   ! mountpoint -q "$work/memory" || umount --lazy "$work/memory"
 }

@@ -12,12 +12,18 @@ NS=e2e-$(basename "${BASH_SOURCE[1]}" .sh)
 k() { kubectl -n "$NS" "$@"; }
 ok() { echo "ok   $*"; }
 die() { echo "FAIL $*" >&2; exit 1; }
-eventually() { # SECONDS COMMAND...: polls until the command succeeds
-  local end=$((SECONDS + $1)) out
+pause() { # MILLISECONDS
+  local seconds
+  printf -v seconds %d.%03d $(($1 / 1000)) $(($1 % 1000))
+  read -rt "$seconds" <> <(:) || true
+}
+eventually() { # SECONDS COMMAND...: polls until the command succeeds, ever less often
+  local end=$((SECONDS + $1)) out milliseconds=200
   shift
   until out=$("$@" 2>&1); do
     ((SECONDS < end)) || { printf 'not in time: %s\n%s\n' "$*" "$out" >&2; return 1; }
-    read -rt 0.2 <> <(:) || true
+    pause $milliseconds
+    milliseconds=$((milliseconds < 1150 ? milliseconds * 13 / 10 : 1500))
   done
 }
 is() { [[ $1 == "$2" ]] || die "expected '$2', not '$1'${3:+ ($3)}"; }
@@ -26,6 +32,48 @@ shows() { # TEXT COMMAND...: the command prints the text, whether it succeeds or
   local out
   out=$("${@:2}" 2>&1) || true
   [[ $out == *"$1"* ]] || { echo "expected '$1' in: $out" >&2; return 1; }
+}
+gives() { [[ $("${@:2}") == "$1" ]] || { echo "expected '$1', not '$("${@:2}")'" >&2; return 1; }; } # TEXT COMMAND...
+
+# Like `eventually SECONDS shows ...` and `eventually SECONDS gives ...`, but with one kubectl, which watches. The command is a
+# `kubectl get` of one kind, or a function that only calls one. It prints objects one at a time, so a JSONPath has no `.items`.
+watch_shows() { watch_for "$1" "$2" '*' "${@:3}" || shows "${@:2}"; } # SECONDS TEXT COMMAND...
+watch_gives() { watch_for "$1" "$2" '' "${@:3}" || gives "${@:2}"; }  # SECONDS TEXT COMMAND...
+watch_for() { # SECONDS TEXT PATTERN-AROUND-IT COMMAND...
+  local end=$((SECONDS + $1)) found=0 line output watcher
+  while true; do
+    exec {output}< <(
+      kubectl() { exec_watch "$@"; }
+      "${@:4}" < /dev/null 2> /dev/null
+    )
+    watcher=$!
+    while ((!found && SECONDS < end)) && IFS= read -r -t $((end - SECONDS)) -u $output line; do
+      if [[ $line == $3"$2"$3 ]]; then found=1; fi
+    done
+    kill $watcher 2> /dev/null || true
+    exec {output}<&-
+    ((!found)) || return 0
+    ((SECONDS < end)) || { echo "not in time: ${*:4}" >&2; return 1; }
+    pause 500 # The object does not exist yet, or the server is down.
+  done
+}
+exec_watch() { # ARGUMENTS OF KUBECTL
+  local argument arguments=()
+  for argument; do
+    [[ $argument != *jsonpath=* ]] || argument+='{"\n"}'
+    arguments+=("$argument")
+  done
+  exec kubectl "${arguments[@]}" --watch
+}
+
+# A request as the user of KUBECONFIG, for loops: curl starts several times as fast as kubectl. Prints the body, also of an error.
+api() { # PATH [OPTIONS OF CURL]
+  local key value
+  local -A config
+  while read -r key value; do config[${key:-none}]=$value; done < "$KUBECONFIG"
+  curl -sSg --fail-with-body --max-time 30 --noproxy '*' --cacert <(base64 -d <<< "${config[certificate-authority-data:]}") \
+    --cert <(base64 -d <<< "${config[client-certificate-data:]}") --key <(base64 -d <<< "${config[client-key-data:]}") \
+    "${config[server:]}$1" "${@:2}"
 }
 lab() { # VERB ARGS...
   "$CARAVEL" lab "$1" --dir "$LAB" "${@:2}"

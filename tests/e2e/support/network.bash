@@ -11,8 +11,7 @@ fetch() { curl -sSg -m 2 --noproxy '*' "http://$(bracketed "$1"):$2${3:-/}"; } #
 fails() { ! "$@" > /dev/null 2>&1; }
 field() { kubectl get "$1" --output "jsonpath=$2"; }
 addresses() { field "service/$1" '{.status.loadBalancer.ingress[*].ip}'; }
-gives() { [[ $("${@:2}") == "$1" ]] || { echo "expected '$1', not '$("${@:2}")'" >&2; return 1; }; } # TEXT COMMAND...
-event() { eventually 30 shows "$2" kubectl get events -A --field-selector "reason=$1"; }
+event() { watch_shows 30 "$2" kubectl get events -A --field-selector "reason=$1"; }
 # The names of the hosts that answer ARP for an address of the first segment.
 owners() { python3 "$OWNERS" "$LAB/lab.json" "$@"; }
 one_owner() { [[ $(owners "$1") =~ ^[a-z]+-[0-9]+$ && $(owners "$1") != "${2:-}" ]]; } # ADDRESS [BUT-NOT]
