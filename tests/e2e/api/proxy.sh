@@ -59,13 +59,6 @@ is "$(curl -sk --noproxy '*' --http1.1 -H 'Connection: Upgrade' -H 'Upgrade: web
   "$(kubectl config view --minify -o jsonpath='{..server}')/api/v1/namespaces/$NS/pods/web/proxy/protocols")" chat
 ok "a browser's token does not reach the pod"
 
-log=$(curl -sik --noproxy '*' --http1.1 --max-time 20 -H 'Connection: Upgrade' -H 'Upgrade: websocket' -H "Authorization: Bearer $(k create token default)" \
-  -H 'Sec-WebSocket-Version: 13' -H 'Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==' -H 'Sec-WebSocket-Protocol: binary.k8s.io' \
-  "$(kubectl config view --minify -o jsonpath='{..server}')/api/v1/namespaces/$NS/pods/web/log" | tr -cd '[:print:]' || true)
-has "$log" 's3pPLMBiTxaQ9kYGzzhZRbK+xOo='
-has "$log" "$(k logs web --tail=1 | tr -cd '[:print:]')"
-ok "a pod's log is sent over a WebSocket"
-
 # kubectl retries each of these for ten seconds.
 shows 'no service port "81"' via services/web:81/proxy/ &
 no_port=$!

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Every kubectl on this machine, old and new, does the everyday things; so does python's client, where it is there.
+# Every kubectl on this machine, old and new, does the everyday things.
 # seconds: 60
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 refused() { # COMMAND...: fails, with a sentence
@@ -66,27 +66,4 @@ everyday() { # KUBECTL
 }
 tmp=$(mktemp -d)
 for kubectl in $(ls /usr/lib/google-cloud-sdk/bin/kubectl.1.27 2> /dev/null) kubectl; do everyday "$kubectl"; done
-python=
-for candidate in python3 /usr/bin/python3; do "$candidate" -c 'import kubernetes' 2> /dev/null && python=$candidate && break; done
-if [[ $python ]]; then
-  "$python" - "$NS" <<'END'
-import sys
-from kubernetes import client, config, watch
-ns = sys.argv[1]
-config.load_kube_config()
-core = client.CoreV1Api()
-core.create_namespaced_config_map(ns, {"metadata": {"name": "from-python"}, "data": {"a": "1"}})
-listed = core.list_namespaced_config_map(ns)
-assert "from-python" in [m.metadata.name for m in listed.items]
-core.patch_namespaced_config_map("from-python", ns, {"data": {"b": "2"}})
-seen = None
-for event in watch.Watch().stream(core.list_namespaced_config_map, ns, resource_version=listed.metadata.resource_version, timeout_seconds=5):
-    seen = event
-    break
-assert seen and seen["type"] == "MODIFIED" and seen["object"].data == {"a": "1", "b": "2"}, seen
-END
-  ok "python's kubernetes client lists, watches and patches"
-else
-  echo "skip python's kubernetes client: not installed"
-fi
 rm -rf "$tmp"

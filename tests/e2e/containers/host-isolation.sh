@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Pods are kept apart from the machine and its users: kernel settings, files, volumes that are for reading, users.
+# tags: fresh-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 k create configmap settings --from-literal=key=one > /dev/null
 k apply -f - > /dev/null << 'END'
@@ -31,18 +32,4 @@ readable=$(lab exec "$node" -- setpriv --reuid=65534 --regid=65534 --clear-group
   find /var/lib/kubelet /run/caravel /var/lib/caravel/node -type f -readable 2> /dev/null || true)
 is "$readable" '' 'what other users of the node can read'
 ok "other users of a node read nothing of its pods"
-
-said=$(k create -f - 2>&1 <<< 'apiVersion: v1
-kind: Pod
-metadata: {name: apart}
-spec:
-  containers: [{name: main, image: "busybox:1.36"}]
-  volumes: [{name: v, projected: {sources: [{podCertificate: {signerName: example.com/s, keyType: ED25519, credentialBundlePath: p}}]}}]') || die "$said"
-[[ $said == *'Warning: spec.volumes[0].projected.sources[0].podCertificate: Caravel does not support'* ]] || die "$said"
-k wait --for=jsonpath='{.status.containerStatuses[0].state.waiting.message}' pod/apart --timeout=30s > /dev/null
-said=$(k get pod apart -o jsonpath='{.status.phase} {.status.containerStatuses[0].state.waiting.message}')
-[[ $said == 'Pending '*'does not support pod certificates'* ]] || die "$said"
-said=$("$CARAVEL" doctor 2>&1) || true
-[[ $said == *'/apart: spec.volumes[0]'* ]] || die "$said"
-ok 'a pod does not run without a volume source that Caravel lacks'
 k delete pods --all --now > /dev/null

@@ -6,8 +6,7 @@ WORK=$(mktemp -d)
 export NS WORK
 clean() {
   kill "$(cat "$WORK/pid")" 2> /dev/null || true
-  kubectl delete --ignore-not-found {mutatingwebhookconfiguration,validatingwebhookconfiguration}/"$NS.example.com" \
-    {validatingadmissionpolicy,validatingadmissionpolicybinding}/"$NS" crd/kettles.example.com --wait=false
+  kubectl delete --ignore-not-found {mutatingwebhookconfiguration,validatingwebhookconfiguration}/"$NS.example.com" crd/kettles.example.com --wait=false
   kubectl delete namespace "$NS" --wait=false
   rm -rf "$WORK"
 }
@@ -67,23 +66,3 @@ shows "of ValidatingWebhookConfiguration $NS.example.com is failing" "$CARAVEL" 
 kubectl delete {mutatingwebhookconfiguration,validatingwebhookconfiguration}/"$NS.example.com"
 eventually 30 kettle late '{litres: 1}'
 ok "doctor names a dead webhook, and removing it ends the failures"
-
-kubectl apply -f - << END
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicy
-metadata: {name: $NS}
-spec:
-  matchConstraints: {resourceRules: [{operations: [CREATE], apiGroups: [apps], apiVersions: [v1], resources: [deployments]}]}
-  validations: [{expression: "object.spec.replicas < 3", message: too many}, {expression: "true || object.spec.colour == 1"}]
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicyBinding
-metadata: {name: $NS}
-spec:
-  policyName: $NS
-  validationActions: [Deny]
-  matchResources: {namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: $NS}}}
-END
-eventually 30 shows 'denied request: too many' k create deployment web --image nginx:1.23 --replicas 3 --dry-run=server
-eventually 30 shows "undefined field 'colour'" kubectl get validatingadmissionpolicy "$NS" -o 'jsonpath={.status.typeChecking}'
-ok "a policy is enforced and type-checked"

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # An archive that is imported into a running lab is there at once for pods that never pull, and goes again.
+# tags: fresh-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 command -v skopeo > /dev/null || skip 'no skopeo'
 dir=$(mktemp -d)

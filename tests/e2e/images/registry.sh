@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Images pulled from a real registry, by tag and by digest, over plain HTTP because the configuration says so; one that
 # cannot be reached fails fast and holds nobody up. A private image needs a pull secret or a credential provider, also once it is on the node.
+# tags: fresh-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 for need in docker-registry skopeo; do command -v $need > /dev/null || skip "no $need"; done
 dir=$(mktemp -d)

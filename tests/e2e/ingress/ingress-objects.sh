@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Ingresses and their classes as objects: what an Ingress controller that is installed finds.
+# tags: fresh-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 trap 'kubectl delete ingressclass "$NS" --ignore-not-found; kubectl delete namespace "$NS" --wait=false' EXIT
 

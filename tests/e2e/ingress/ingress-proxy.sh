@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The built-in Ingress controller: HTTPS, HTTP/2, WebSocket and gRPC, bad requests, and no request lost to a rollout or a dead daemon.
 # seconds: 40
+# tags: fresh-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 work=$(mktemp -d)
 clean() {

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Metrics of server and node: clean to promtool, and scraped by Debian's Prometheus with a service account's token.
+# tags: fresh-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 dir=$(mktemp -d) prometheus=
 clean() {

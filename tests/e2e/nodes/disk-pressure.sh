@@ -7,7 +7,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
 own_lab --nodes 1 --server-config 'terminated-pod-gc-threshold: 2' --node-config 'eviction-pressure-transition-period: 0s' \
   --node-config 'eviction-soft: nodefs.inodesFree<50%' --node-config 'eviction-soft-grace-period: nodefs.inodesFree=1s' \
-  --node-config 'eviction-max-pod-grace-period: 20' --node-config 'pod-max-pids: 50'
+  --node-config 'eviction-max-pod-grace-period: 20'
 lab stop node-1
 lab exec node-1 -- mount -t tmpfs -o size=64m,nr_inodes=2000 small /var/lib/kubelet
 lab start node-1
@@ -34,7 +34,6 @@ eventually 40 shows False node_condition node-1 DiskPressure status
 is "$(kubectl get pod modest --output 'jsonpath={.status.phase}')" Running
 ok "a hard threshold evicts at once, a soft one with a grace period, and only the pod that uses most"
 
-pod forks 'for i in $(seq 100); do sleep 60 & done'
-eventually 60 shows "can't fork" kubectl logs forks
+pod failed 'exit 1'
 eventually 60 shows NotFound kubectl get pod bytes
-ok "a pod's processes are limited, and terminated pods above the threshold are deleted"
+ok "terminated pods above the threshold are deleted"

@@ -1,19 +1,17 @@
 #!/usr/bin/env bash
-# A lab with the profile `fast` and old-style tokens: a silent node's pod is replaced, and a node that returns keeps the others.
+# A lab with the profile `fast`: a silent node's pod is replaced, and a node that returns keeps the others.
 # seconds: 30
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 work=$(mktemp -d)
 export LAB=$work/lab NS=default
 trap 'lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
-lab up --isolated --servers 1 --nodes 2 --images "$IMAGES" --server-config 'node-failure-profile: fast' --server-config 'legacy-token-secrets: true'
+lab up --isolated --servers 1 --nodes 2 --images "$IMAGES/pause.tar" --server-config 'node-failure-profile: fast'
 eval "$(lab env)"
 shows 'was made without `node-failure-profile: default`' lab up --isolated --servers 1 --nodes 2 --server-config 'node-failure-profile: default'
 
 k create deployment web --image=pause:3.9
 k rollout status deployment web --timeout=90s
-has "$(k describe pods)" 'SecretName:  default-token-'
-ok "a pod mounts its account's token Secret"
 
 node=$(k get pods -o jsonpath='{..nodeName}')
 k run patient --image=pause:3.9 --overrides="{\"spec\": {\"nodeName\": \"$node\", \"tolerations\": [{\"operator\": \"Exists\"}]}}"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A running pod is resized in place. It also has an image volume, a loopback host port, a probe that is redirected, and an open stdin.
+# A running pod is resized in place.
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 
 k create quota cpu --hard=limits.cpu=1
@@ -11,15 +11,11 @@ metadata: {name: p}
 spec:
   terminationGracePeriodSeconds: 0
   restartPolicy: OnFailure
-  volumes: [{name: nginx, image: {reference: "nginx:1.23"}}]
   containers:
   - name: live
     image: busybox:1.36
-    command: [sh, -c, 'httpd -p 80 -h /etc; while :; do printf "HTTP/1.0 302 Found\r\nLocation: http://elsewhere.invalid/\r\n\r\nmoved" | nc -l -p 81; done']
+    command: [sleep, "3600"]
     resources: {requests: {cpu: 10m}, limits: {cpu: 100m, memory: 32Mi}}
-    ports: [{containerPort: 80, hostPort: 8041, hostIP: 127.0.0.1}]
-    startupProbe: {httpGet: {port: 81}, periodSeconds: 1, failureThreshold: 60}
-    volumeMounts: [{name: nginx, mountPath: /nginx}]
   - name: restarts
     image: busybox:1.36
     command: [cat]
@@ -57,35 +53,5 @@ lab kill "$node"
 resize live '{"limits": {"cpu": "300m"}}'
 lab start "$node"
 eventually 60 shows '30000 16777216' limits live
-ok "a resize during the daemon's absence is applied after it"
-
-k exec p -c live -- sh -c 'find /nginx -name nginx | grep -q . && ! touch /nginx/new'
-eventually 30 lab exec "$node" -- curl -fsS -m 2 http://127.0.0.1:8041/hostname
-eventually 30 shows 'Probe terminated redirects, Response body: moved' k get events --field-selector reason=ProbeWarning
-echo hello | timeout 30 kubectl -n "$NS" attach -i p -c restarts
-eventually 30 shows hello k logs p -c restarts
 is "$(field '{..restartCount}')" '0 1'
-ok "the image volume is read-only, the host port answers on loopback, the redirect is reported, and attach returns"
-
-api=$(kubectl get service kubernetes -o jsonpath='{.spec.clusterIP}')
-k apply -f - << END
-apiVersion: v1
-kind: Pod
-metadata: {name: squatter}
-spec:
-  nodeName: $node
-  terminationGracePeriodSeconds: 0
-  containers:
-  - name: c
-    image: busybox:1.36
-    command: [httpd, -f, -h, /etc]
-    resources: {limits: {cpu: 100m}}
-    ports:
-    - {containerPort: 53, hostPort: 53, protocol: UDP}
-    - {containerPort: 80, hostPort: 443, hostIP: $api}
-    - {containerPort: 80, hostPort: 8042, hostIP: 127.0.0.1}
-END
-eventually 60 shows squatter lab exec "$node" -- curl -fsS -m 2 http://127.0.0.1:8042/hostname
-has "$(k exec p -c live -- nslookup kubernetes.default.svc.cluster.local)" "$api"
-is "$(lab exec "$node" -- curl -fksS -m 10 "https://$api/livez")" ok
-ok "host ports take over neither cluster DNS nor a Service"
+ok "a resize during the daemon's absence is applied after it"

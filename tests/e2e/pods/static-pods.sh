@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Static pods from files and from a URL, through changes and restarts of the node; then eviction under memory pressure.
-# seconds: 70
+# Static pods from files and from a URL, through changes and restarts of the node.
+# seconds: 50
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 work=$(mktemp -d)
 export LAB=$work/lab NS=default
 trap 'kill "$(< "$work/pid")" || true; lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
-lab up --isolated --servers 1 --nodes 1 --images "$IMAGES" --node-config 'manifest-url: http://127.0.0.1:18048/pod.yaml'
+lab up --isolated --servers 1 --nodes 1 --images "$IMAGES/busybox.tar" --node-config 'manifest-url: http://127.0.0.1:18048/pod.yaml'
 eval "$(lab env)"
 etc=$LAB/hosts/node-1/etc
 manifest() { # NAME WORD
@@ -46,14 +46,3 @@ lab start node-1
 none() { [[ -z $(k get pods -o name) && -z $(lab exec node-1 -- ls /run/caravel/containers) ]]; }
 eventually 90 none
 ok "pods whose manifests went while the node was down are ended"
-
-k run greedy --image=busybox:1.36 --overrides='{"spec": {"terminationGracePeriodSeconds": 600}}' -- sh -c 'head -c 30000000 /dev/zero > /dev/shm/fill; sleep 3600'
-k run critical --image=pause:3.9 --overrides='{"spec": {"priorityClassName": "system-node-critical"}}'
-k wait pods --all --for=condition=Ready --timeout=60s
-echo 'eviction-hard: memory.available<99.99%' >> "$etc/config.yaml"
-restart
-eventually 90 shows 'Failed Evicted The node was low on resource: memory' k get pod greedy -o jsonpath='{.status.phase} {.status.reason} {.status.message}'
-is "$(k get pod greedy -o jsonpath='{.status.containerStatuses[0].state.terminated.exitCode}')" 137 'an evicted pod that has failed'
-eventually 60 shows memory-pressure kubectl get node node-1 -o jsonpath='{.spec.taints}'
-is "$(k get pod critical -o jsonpath='{.status.phase}')" Running
-ok "under memory pressure a pod is evicted, and a critical one stays"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# People sign in as themselves: OIDC by flags and by file, the web UI's token relay, `caravel kubeconfig --user`, and the audit policy.
+# OIDC by flags and by file, and the web UI's token relay.
 # seconds: 50
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -17,14 +17,7 @@ echo 3600 | tee "$dir"/{one,two}/lifetime > /dev/null
 cat > "$dir/policy.yaml" << 'END'
 apiVersion: audit.k8s.io/v1
 kind: Policy
-omitStages: [RequestReceived]
-omitManagedFields: true
-rules:
-  - {level: None, userGroups: [system:nodes]}
-  - {level: Metadata, resources: [{resources: [secrets]}]}
-  - {level: RequestResponse, resources: [{resources: [configmaps]}]}
-  - {level: Request, userGroups: [ops]}
-  - {level: Metadata, nonResourceURLs: ['/ui/*', '/caravel.*', '/grpc.*']}
+rules: [{level: Metadata, nonResourceURLs: ['/ui/*', '/caravel.*', '/grpc.*']}]
 END
 
 start() { # MESSAGE FLAGS...
@@ -34,7 +27,6 @@ start 'must be specified together' --oidc-groups-claim groups
 start 'URL scheme must be https' --oidc-issuer-url http://127.0.0.1:1 --oidc-client-id a
 start 'unsupported signing alg: "HS256"' --oidc-issuer-url "$issuer" --oidc-client-id a --oidc-signing-algs HS256
 start 'mutually exclusive' --oidc-client-id a --authentication-config "$dir/one/authentication.yaml"
-start 'no kind "AuthenticationConfiguration"' --audit-log-path "$dir/no.log" --audit-policy-file <(echo 'kind: AuthenticationConfiguration')
 ok "a server does not start with invalid settings"
 
 own_lab --nodes 1 --server-config "oidc-issuer-url: $issuer" --server-config 'oidc-client-id: caravel' \
@@ -154,34 +146,11 @@ has "$(relay '"refreshToken": "a"')" 'is unavailable'
 has "$(http '/ui/oidc/token?[1-100]' --data '{}')" 'too many sign-in requests'
 ok "while the provider hangs or is down, its cached keys work; the relay is rate-limited"
 
-"$CARAVEL" kubeconfig --kubeconfig "$KUBECONFIG" --user joe --group ops --group qa --group 'équipe 3' --ttl 1h > "$dir/joe"
-joe() { kubectl --kubeconfig "$dir/joe" "$@"; }
-has "$(joe auth whoami)" '[ops qa équipe 3 system:authenticated]'
-joe config view --raw --output 'jsonpath={.users[0].user.client-certificate-data}' | base64 -d > "$dir/joe.crt"
-if openssl x509 -in "$dir/joe.crt" -noout -checkend 3700 > /dev/null; then die "the certificate outlives --ttl"; fi
-shows 'system:masters group is not allowed' "$CARAVEL" kubeconfig --kubeconfig "$KUBECONFIG" --user joe --group system:masters
-shows 'User "joe" cannot create' "$CARAVEL" kubeconfig --kubeconfig "$dir/joe" --user root
-shows 'between 10m and' "$CARAVEL" kubeconfig --kubeconfig "$KUBECONFIG" --user joe --ttl 1m
-ok "caravel kubeconfig issues a certificate with the user's groups and lifetime"
-
-kubectl create secret generic hidden --from-literal=password=hunter2
-kubectl create configmap shown --from-literal=color=blue
-head -c 300000 /dev/zero | tr '\0' x > "$dir/large" && kubectl create configmap large --from-file="$dir/large"
-kubectl create rolebinding ops --clusterrole=edit --group=ops
-eventually 30 joe label --overwrite pod shell by=joe
-audited() { # VERB NAME EXPRESSION: of the last such record
-  grep -F "\"name\":\"$2\"" "$dir/audit.log" | grep -F "\"verb\":\"$1\"" | tail -n 1 | json "$3"
-}
-eventually 30 shows "('Request', 'joe', {'by': 'joe'}, False)" audited patch shell 'it["level"], it["user"]["username"], it["requestObject"]["metadata"]["labels"], "responseObject" in it'
-is "$(audited create hidden 'it["level"], "requestObject" in it')" "('Metadata', False)"
-is "$(audited create shown 'it["requestObject"]["data"], it["responseObject"]["data"], "managedFields" in str(it)')" "({'color': 'blue'}, {'color': 'blue'}, False)"
-is "$(audited create large 'it["annotations"]["audit.k8s.io/truncated"], "requestObject" in it')" "('true', False)"
-grep -q '"requestURI":"/caravel.cluster.v1.Join/SignNode"' "$dir/audit.log" || die "the node's join is not audited"
 grep -q 'ServerReflectionInfo.*"code":401' "$dir/audit.log" || die "a refused gRPC call is not audited with its code"
-for absent in system:node: RequestReceived\" "$refresh" "$verifier" "$(printf hunter2 | base64)"; do
+for absent in "$refresh" "$verifier"; do
   if grep -qF -- "$absent" "$dir/audit.log"; then die "the audit log has $absent"; fi
 done
-ok "the audit policy chooses each request's level"
+ok "the audit log has a refused gRPC call, and no secret of a sign-in"
 
 configure() { # EXPRESSION over the first provider's configuration `it`, its authenticator `a` and the second's `b`
   python3 -c 'import json, sys

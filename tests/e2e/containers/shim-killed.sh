@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# A killed shim takes its container with it and nothing else, and the container is started again.
+source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+mark=36$$ # All labs on the machine share its process list.
+k apply -f - > /dev/null << END
+{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "two"}, "spec": {"terminationGracePeriodSeconds": 1, "containers": [
+ {"name": "hit", "image": "busybox:1.36", "command": ["sleep", "$mark"]}, {"name": "spared", "image": "busybox:1.36", "command": ["sleep", "3602"]}]}}
+END
+k wait --for=condition=Ready pod/two --timeout=60s > /dev/null
+of() { k get pod two -o jsonpath="{.status.containerStatuses[?(@.name==\"$1\")]$2}"; }
+id=$(of hit .containerID) id=${id#*://}
+spared=$(of spared '.containerID}{.restartCount}{.state.running.startedAt')
+shim=$(pgrep -f "shim run .*$id")
+kill -9 "$shim"
+eventually 60 bash -c "[[ \$(kubectl -n $NS get pod two -o jsonpath='{.status.containerStatuses[?(@.name==\"hit\")].restartCount}') == 1 ]]"
+eventually 60 k wait --for=condition=Ready pod/two --timeout=1s
+is "$(of spared '.containerID}{.restartCount}{.state.running.startedAt')" "$spared" 'the other container'
+is "$(pgrep -fc "^sleep $mark\$")" 1 'processes of the container whose shim was killed'
+ok 'a killed shim: its container is started again, no process is left over, the other one is untouched'
+k delete pod two --now > /dev/null

@@ -1,0 +1,42 @@
+#!/usr/bin/env bash
+# Probes: unusual TLS, HTTP/2 and gRPC, redirects, and commands that time out.
+source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+# shellcheck source=tests/e2e/support/pods.bash
+source "$(dirname "${BASH_SOURCE[0]}")/../support/pods.bash"
+work=$(mktemp -d)
+trap 'rm -rf "$work"; kubectl delete namespace "$NS" --wait=false > /dev/null' EXIT
+openssl req -x509 -nodes -subj /CN=web -newkey ec -pkeyopt ec_paramgen_curve:secp521r1 -keyout "$work/key" -out "$work/crt" 2> /dev/null
+server() { echo "server { listen $1 ssl; ssl_certificate conf.d/crt; ssl_certificate_key conf.d/key; $2 return 200; }"; }
+k create secret generic site --from-file="$work/key" --from-file="$work/crt" --from-literal="a.conf=$(
+  server 441 'ssl_protocols TLSv1.2; ssl_ciphers ECDHE-ECDSA-AES256-SHA; ssl_ecdh_curve secp521r1;'
+  server 442 'ssl_protocols TLSv1.3;')" > /dev/null
+image=nginx:1.23 pod https 'volumeMounts: [{name: site, mountPath: /etc/nginx/conf.d}],
+    startupProbe: {httpGet: {scheme: HTTPS, port: 441}, periodSeconds: 1, timeoutSeconds: 10, failureThreshold: 60},
+    readinessProbe: {httpGet: {scheme: HTTPS, port: 442}, periodSeconds: 1, timeoutSeconds: 10}' \
+  'volumes: [{name: site, secret: {secretName: site}}]'
+pod probed 'command: [sh, -c, "while :; do sleep 1; done"], readinessProbe: {periodSeconds: 1, exec: {command: [sh, -c,
+    "echo >> /probes; (setsid sleep 777 &); sleep 777 | cat; true"]}}'
+pod redirected 'startupProbe: {httpGet: {port: 81}, periodSeconds: 1, failureThreshold: 60}, command: [sh, -c,
+    "while :; do printf \"HTTP/1.0 302 Found\\r\\nLocation: http://elsewhere.invalid/\\r\\n\\r\\nmoved\" | nc -l -p 81; done"]'
+
+mkdir "$work/h2"
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=probed -keyout "$work/h2/key" -out "$work/h2/cert" 2> /dev/null
+echo 'events {} http { server { listen 80 http2; return 200; }
+  server { listen 443 ssl http2; ssl_certificate /conf/cert; ssl_certificate_key /conf/key; add_header grpc-status 12; return 200; } }' > "$work/h2/nginx"
+k create secret generic conf --from-file="$work/h2" > /dev/null
+image=nginx:1.23 pod h2 'command: [nginx, -c, /conf/nginx, -g, "daemon off;"], volumeMounts: [{name: conf, mountPath: /conf}],
+    startupProbe: {httpGet: {port: 80, protocol: HTTP2}, periodSeconds: 1, failureThreshold: 100},
+    readinessProbe: {grpc: {port: 443, mode: TLS}, periodSeconds: 1}' 'volumes: [{name: conf, projected: {sources: [{secret: {name: conf}}]}}]'
+
+ready https
+ok 'HTTPS probes: P-521, and a CBC cipher suite'
+eventually 60 shows 'does not implement the grpc health protocol' k get events --field-selector involvedObject.name=h2
+ok "probes reach servers that speak only HTTP/2, or gRPC with TLS"
+ready redirected
+eventually 30 shows 'Probe terminated redirects, Response body: moved' k get events --field-selector reason=ProbeWarning
+ok "the redirect is reported"
+
+# shellcheck disable=SC2016 # for the container's shell
+eventually 60 k exec probed -- sh -c '[ "$(wc -l < /probes)" -ge 5 ]'
+(($(k exec probed -- ps -o args | grep -c '^sleep 777' || true) <= 4)) || die 'timed-out probes leave processes behind'
+ok 'a timed-out probe is killed with its children'
