@@ -18,7 +18,7 @@ state() { kubectl get csr "$NS-$1"; }
 request jane kube-apiserver-client 'client auth' /CN=jane/O=dev/O=ops/O=qa
 has "$(state jane)" Pending
 kubectl certificate approve "$NS-jane"
-eventually 30 shows Approved,Issued state jane
+watch_shows 30 Approved,Issued state jane
 kubectl get csr "$NS-jane" -o jsonpath='{.status.certificate}' | base64 -d > "$work/jane.crt"
 if openssl x509 -in "$work/jane.crt" -noout -checkend 700; then die "the certificate outlives expirationSeconds"; fi
 kubectl config view --minify --flatten > "$work/config"
@@ -33,10 +33,10 @@ shows 'reserved for servers' request peer kube-apiserver-client 'client auth' /C
 request api kubelet-serving 'server auth' /CN=system:node:new/O=system:nodes -addext subjectAltName=DNS:kubernetes.default.svc
 request own kubelet-serving 'server auth' /CN=system:node:new/O=system:nodes -addext subjectAltName=DNS:new
 kubectl certificate approve "$NS-api" "$NS-own"
-eventually 30 shows Approved,Failed state api
-eventually 30 shows Approved,Issued state own
+watch_shows 30 Approved,Failed state api
+watch_shows 30 Approved,Issued state own
 ok "no request gets the identity of an administrator or a server"
 
 request node kube-apiserver-client-kubelet 'client auth' /CN=system:node:new/O=system:nodes
-eventually 30 shows Approved,Issued state node
+watch_shows 30 Approved,Issued state node
 ok "a kubelet client request is approved for a user who may create nodeclient"

@@ -15,7 +15,8 @@ is "$(client scale web 2)" 'deployment/web scaled to 2'
 is "$(k get deployment web --output 'jsonpath={.spec.replicas}')" 2
 shows 'NOT_FOUND: deployments.apps "absent" not found' client scale absent 1
 k wait pod/talker --for=condition=Ready --timeout=120s
-eventually 120 shows 'talker talker ' client top
+eventually 120 api "/apis/metrics.k8s.io/v1beta1/namespaces/$NS/pods/talker"
+eventually 30 shows 'talker talker ' client top
 eventually 60 kubectl top node
 
 PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$example timeout 300 "$python" "${BASH_SOURCE[0]%/*}/grpc_workloads.py" "$NS"

@@ -33,7 +33,7 @@ for name in both runc; do gives 'hidden' inside "$name" 'cat /key/key'; done
 (($(first_id both) >= 65536)) || die 'crun ran the pod with the users of the node'
 gives typed kubectl exec --stdin crun -- cat <<< typed
 has "$(terminal crun)" /dev/pts/
-eventually 30 gives 7 field pod/once '{.status.containerStatuses[0].state.terminated.exitCode}'
+watch_gives 30 7 field pod/once '{.status.containerStatuses[0].state.terminated.exitCode}'
 gives out kubectl logs once
 eventually 30 shows 'OCI runtime /etc/caravel/runtimes/broken: exit status: 3' said broken
 eventually 30 shows 'no runtime for "runsc" is configured' said absent

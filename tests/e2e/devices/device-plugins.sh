@@ -25,7 +25,7 @@ widgets() { inside "$1" 'echo $WIDGETS'; }
 one='resources: {limits: {example.com/widget: 1}}'
 
 plugin
-eventually 60 gives '3 3' counts
+watch_gives 60 '3 3' counts
 pod first "initContainers: [{name: init, image: 'busybox:1.36', command: ['true'], $one}]" "$one"; ready first
 gives 'c yes 1:5 1:7' inside first 'echo $WIDGETS $FROM_CDI $(stat -c %t:%T /dev/widget /dev/cdi)'
 inside first 'test -f /driver/calls && ! touch /driver/new 2> /dev/null'
@@ -35,7 +35,7 @@ gives 'first main example.com/widget c' on node-1 "$PLUGINS pod-resources"
 ok "a container gets its init container's device, with variables, mounts and CDI edits"
 
 echo Unhealthy > "$work/fault.b"
-eventually 30 gives '3 2' counts
+watch_gives 30 '3 2' counts
 lab kill node-1; lab start node-1
 pod second 'restartPolicy: Always' "$one"; ready second
 gives a widgets second
@@ -46,7 +46,7 @@ gives c widgets third
 ok "a device is given once, also after a restart of the daemon, and never while it is unhealthy"
 
 kill_plugin node-1
-eventually 30 gives '3 0' counts
+watch_gives 30 '3 0' counts
 event DevicePluginStopped example.com/widget
 lab reboot node-1
 event Failed 'cannot allocate example.com/widget: its device plugin is not registered'
@@ -56,7 +56,7 @@ eventually 90 gives c widgets third
 ok "after a reboot, pods wait for the plugin and get the same devices"
 
 health() { field pod/third '{..allocatedResourcesStatus[0].resources[0].resourceID} {..allocatedResourcesStatus[0].resources[0].health}'; }
-eventually 30 gives 'c Healthy' health
+watch_gives 30 'c Healthy' health
 echo Unhealthy > "$work/fault.c"
-eventually 30 gives 'c Unhealthy' health
+watch_gives 30 'c Unhealthy' health
 ok "a pod's status shows the health of its devices"

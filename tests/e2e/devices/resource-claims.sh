@@ -43,7 +43,7 @@ ok "pods wait for a class and a driver, and then get devices by selector, from a
 lab kill server-1; lab kill node-1; lab start server-1; lab start node-1
 eventually 60 kubectl get --raw /readyz
 user third 'resourceClaimTemplateName: any'
-eventually 60 shows 'cannot allocate all claims' field pod/third '{.status.conditions[0].message}'
+watch_shows 60 'cannot allocate all claims' field pod/third '{.status.conditions[0].message}'
 shows 'cannot allocate all claims' "$CARAVEL" explain-pending third
 delete pod second; ready third
 gives a gadget third
@@ -61,7 +61,7 @@ ok "after a reboot, pods wait for the driver and get the same devices"
 
 create DeviceTaintRule broken 'deviceSelector: {device: b}, taint: {key: broken, effect: NoExecute}'
 kubectl wait --for=delete pod/first pod/sharer --timeout=60s > /dev/null
-eventually 30 gives '' field resourceclaim/large '{.status.allocation}{.metadata.finalizers}'
+watch_gives 30 '' field resourceclaim/large '{.status.allocation}{.metadata.finalizers}'
 is "$(calls 'release large')" 1
 delete devicetaintrule broken
 ok "a taint evicts the pods of a device, and their claim is deallocated"
@@ -83,6 +83,6 @@ ok "a driver that fails, answers nonsense or hangs holds up one pod; another get
 delete pods --all
 eventually 30 gives 1 claims
 gives '' on node-1 'ls /var/run/cdi'
-eventually 60 shows NotFound kubectl get resourceslice node-2
+kubectl wait --for=delete resourceslice/node-2 --timeout=60s > /dev/null
 kubectl get resourceslice node-1 > /dev/null
 ok "generated claims are deleted with their pods, and slices when their driver is gone"

@@ -48,10 +48,10 @@ spec:
   service: {namespace: $NS, name: wishes}
 END
 state() { kubectl get apiservice v1.wishes.example.com; }
-eventually 30 shows 'False (ServiceNotFound)' state
+watch_shows 30 'False (ServiceNotFound)' state
 shows 'is not available: service/' "$CARAVEL" doctor
 k expose pod wishes --port=443 --target-port=8443
-eventually 90 shows True state
+watch_shows 90 True state
 shows ' ws ' kubectl api-resources --api-group=wishes.example.com
 shows "${root#/}" kubectl get --raw /openapi/v3
 shows '"title":"wishes"' kubectl get --raw "/openapi/v3$root"
@@ -61,7 +61,7 @@ ok "an extension server's kinds are in discovery and OpenAPI"
 kubectl create namespace "$NS-doomed"
 kubectl create namespace "$NS-empty"
 kubectl delete namespace "$NS-doomed" --wait=false
-eventually 30 shows 'wishes of wishes.example.com/v1: some objects remain' kubectl get namespace "$NS-doomed" -o json
+watch_shows 30 'wishes of wishes.example.com/v1: some objects remain' kubectl get namespace "$NS-doomed" -o json
 kubectl delete namespace "$NS-empty" --timeout=60s
 ok "a namespace stays while the extension server has objects in it"
 
@@ -77,13 +77,13 @@ shows 'not found' ask wishes/a/b/../../../../other/wishes
 ok "it is told the authorized user, and nothing that the client claims"
 
 kubectl patch apiservice v1.wishes.example.com -p "{\"spec\":{\"caBundle\":\"$(base64 -w0 "$work/proxy.crt")\"}}"
-eventually 30 shows 'False (FailedDiscoveryCheck)' state
+watch_shows 30 'False (FailedDiscoveryCheck)' state
 shows ServiceUnavailable ask wishes
 eventually 60 shows Local kubectl get apiservice v1.apps
 shows APIResourceList kubectl get --raw /apis/metrics.k8s.io/v1beta1
 ok "a server with the wrong certificate is unavailable, and the built-in APIs are Local"
 
-eventually 90 shows 'v1.wishes.example.com is unavailable' kubectl get namespace "$NS-doomed" -o json
+watch_shows 90 'v1.wishes.example.com is unavailable' kubectl get namespace "$NS-doomed" -o json
 kubectl delete apiservice v1.wishes.example.com
-eventually 30 shows NotFound kubectl get namespace "$NS-doomed"
+kubectl wait --for=delete "namespace/$NS-doomed" --timeout=30s
 ok "an unavailable server keeps the namespace until its APIService is deleted"

@@ -43,7 +43,7 @@ END
 eventually 60 shows 'denied the request: too much water' kettle big '{litres: 9}' --dry-run=server || die "$(cat "$WORK/log")"
 eventually 30 shows 'litres: 1' kettle plain '{colour: red}' --dry-run=server -o yaml
 shows 'Warning: this takes a while' kettle slow '{litres: 3}'
-eventually 30 shows '{"litres":3}' k get kettle slow -o 'jsonpath={.status.boil}'
+watch_shows 30 '{"litres":3}' k get kettle slow -o 'jsonpath={.status.boil}'
 ok "kopf registers its webhooks, which mutate, warn and deny, and it handles what they admit"
 
 k apply -f - << END
@@ -56,7 +56,7 @@ spec:
     metadata: {labels: {e2e: $NS}}
     spec: {terminationGracePeriodSeconds: 0, containers: [{name: c, image: "nginx:1.23"}]}
 END
-eventually 30 shows kube-system:replicaset-controller k get pods -o 'jsonpath={..annotations.creator}'
+watch_shows 30 kube-system:replicaset-controller k get pods -o 'jsonpath={..annotations.creator}'
 ok "a controller's pods go through the webhook"
 
 # On SIGTERM kopf would remove its webhooks.

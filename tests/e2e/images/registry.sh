@@ -91,7 +91,7 @@ k wait --for=condition=Ready pod/by-secret pod/by-provider --timeout=60s
 private cached Never ', "serviceAccountName": "puller"'
 private stranger Never ''
 k wait --for=condition=Ready pod/cached --timeout=60s
-eventually 30 shows ErrImageNeverPull k get pod stranger
+watch_shows 30 ErrImageNeverPull k get pod stranger
 ok 'a private image is given only to pods whose credentials pulled it'
 
 k run survivor --image=private.test/team/tool:1 --overrides='{"spec": {"nodeName": "node-1", "imagePullSecrets": [{"name": "login"}]}}' \
@@ -101,6 +101,6 @@ k delete secret login
 lab stop node-1
 lab start node-1
 eventually 30 k exec survivor -- sh -c '(sleep 1; touch /stop) > /dev/null 2>&1 &'
-eventually 40 shows '1 true' k get pod survivor -o jsonpath='{.status.containerStatuses[0].restartCount} {.status.containerStatuses[0].ready}'
+watch_shows 40 '1 true' k get pod survivor -o jsonpath='{.status.containerStatuses[0].restartCount} {.status.containerStatuses[0].ready}'
 ok 'a container restarts from its private image without the Secret, also after a restart of the node'
 k delete pods --all --now > /dev/null

@@ -1,7 +1,12 @@
 #!/usr/bin/env bash
 # An autoscaler scales a Deployment by the request rate of its Ingress, with nothing else installed.
-# seconds: 70
+# seconds: 40
+# tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+# shellcheck source=tests/e2e/support/own-lab.bash
+source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
+own_lab --nodes 1 --images "$IMAGES/nginx.tar" --server-config 'horizontal-pod-autoscaler-sync-period: 2s'
+NS=default
 k create deployment web --image=nginx:1.23 --port=80
 k expose deployment web
 k create ingress main-route --rule='/*=web:80'
@@ -20,10 +25,10 @@ spec:
       target: {type: AverageValue, averageValue: 200m}
 END
 node=$(kubectl get node node-1 -o jsonpath='{.status.addresses[0].address}')
-request() { lab exec server-1 -- curl -fsS -m 5 --noproxy '*' -o /dev/null "http://$node/"; }
-scaled() { request && [[ $(k get deployment web -o jsonpath='{.spec.replicas}') == 2 ]]; }
-value() { kubectl get --raw "/apis/custom.metrics.k8s.io/v1beta2/namespaces/$NS/$1" | grep -E '"value": ?"[1-9]'; }
-eventually 180 scaled
+# It ends with the lab, whose host runs it.
+lab exec server-1 -- curl -s -m 5 --noproxy '*' --rate 3/s "http://$node/?[1-1000]" > /dev/null 2>&1 &
+value() { api "/apis/custom.metrics.k8s.io/v1beta2/namespaces/$NS/$1" | grep -E '"value": ?"[1-9]'; }
+watch_gives 180 2 k get deployment web -o jsonpath='{.spec.replicas}'
 for object in ingresses.networking.k8s.io/main-route services/web; do
   for metric in requests-per-second request-latency-seconds; do eventually 40 value "$object/$metric"; done
 done

@@ -27,7 +27,7 @@ certificate() {
     -keyout "$work/tls.key" -out "$work/tls.crt" 2> /dev/null
   k create secret tls tls --cert="$work/tls.crt" --key="$work/tls.key" --dry-run=client -o yaml | k apply -f -
 }
-event() { eventually 30 shows "$2" kubectl get events -A --field-selector "reason=$1"; }
+event() { watch_shows 30 "$2" kubectl get events -A --field-selector "reason=$1"; }
 
 shows 'Failed to connect' get http://www.shop.test/
 cat > "$work/web.conf" << 'END'
@@ -59,7 +59,7 @@ eventually 90 shows "www.shop.test /a?b https $server" get -H 'X-Forwarded-For: 
 is "$(get -o /dev/null -w '%{http_version}' https://www.shop.test/)" 2
 is "$(get -w '%{http_code} %{redirect_url}' 'http://www.shop.test/a?b')" '308 https://www.shop.test/a?b'
 is "$(code http://www.shop.test/.well-known/acme-challenge/x) $(code http://other.test/)" '200 404'
-eventually 30 shows "$node" k get ingress web
+watch_shows 30 "$node" k get ingress web
 certificate
 eventually 30 get -f https://www.shop.test/
 ok "an Ingress without a class is served over HTTPS, and a new certificate is used at once"

@@ -8,7 +8,7 @@ clean() {
   rm -rf "$(dirname "$other")"
 }
 trap clean EXIT
-"$CARAVEL" lab up --isolated --dir "$other" --servers 1 --nodes 1 --images "$IMAGES"
+"$CARAVEL" lab up --isolated --dir "$other" --servers 1 --nodes 1 --images "$IMAGES/busybox.tar"
 eval "$("$CARAVEL" lab env --dir "$other")"
 on_node() { "$CARAVEL" lab exec --dir "$other" node-1 -- "$@"; }
 parent=$(on_node sed -n 's/^cgroup-parent: //p' /etc/caravel/config.yaml)

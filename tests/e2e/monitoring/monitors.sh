@@ -91,9 +91,9 @@ eventually 60 metric services/web/visitors '"value":"6"'
 ok "a ServiceMonitor feeds the metric of its Service"
 eventually 120 metric 'queues.monitored.example.com/*/depth' '"value":"10"'
 ok "a PodMonitor feeds the metric of a custom resource, relabeled"
-event() { has "$(k get events --field-selector "involvedObject.kind=ServiceMonitor,reason=$1")" "$2"; }
-eventually 60 event NotScraped 'spec.endpoints[1].basicAuth: not supported'
-eventually 60 event FieldIgnored 'spec.endpoints[0].interval: ignored'
+event() { watch_shows 60 "$2" k get events --field-selector "involvedObject.kind=ServiceMonitor,reason=$1"; }
+event NotScraped 'spec.endpoints[1].basicAuth: not supported'
+event FieldIgnored 'spec.endpoints[0].interval: ignored'
 ok "events name the fields that are not followed"
 k delete podmonitor more > /dev/null
 eventually 120 metric queues.monitored.example.com/mail/depth NotFound

@@ -12,7 +12,7 @@ isolate() { local host; for host in server-{1,2,3} node-{1,2}; do [[ $host == "$
 service web LoadBalancer 22
 service asked LoadBalancer 80 "loadBalancerIP: $net.240, externalTrafficPolicy: Local, selector: {node: '2'}"
 service outside LoadBalancer 80 'loadBalancerIP: 192.0.2.1'
-eventually 30 gives "$net.200" addresses web
+watch_gives 30 "$net.200" addresses web
 eventually 30 fetch "$net.200" 22
 eventually 30 shows "$net.1" fetch "$net.240" 80 /cgi-bin/client
 is "$(owners "$net.240")" node-2

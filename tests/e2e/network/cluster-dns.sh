@@ -39,7 +39,7 @@ kubectl -n kube-system apply -f - > /dev/null <<< '---
   spec: {clusterIP: None, selector: {k8s-app: kube-dns}, ports: [{name: http-metrics, port: 9153}]}}'
 endpoint=$(field node/node-2 '{.spec.podCIDR}' | sed 's|0/24|1|')
 for name in kube-dns chart; do
-  eventually 20 shows "$endpoint" kubectl -n kube-system get endpoints "$name" --output 'jsonpath={..addresses[*].ip}'
+  watch_shows 20 "$endpoint" kubectl -n kube-system get endpoints "$name" --output 'jsonpath={..addresses[*].ip}'
 done
 shows 192.0.2.20 resolve nas.home "$endpoint"
 shows coredns_dns_requests_total from_pod on-1 "$endpoint" 9153 /metrics
@@ -50,7 +50,7 @@ lab stop node-1 && lab start node-1
 doctor_says 'its predecessor still serves'
 eventually 20 shows 192.0.2.20 resolve nas.home
 on node-1 "kill \$(cut -d ' ' -f 1 /run/caravel/dns.old)"
-eventually 30 shows 'set --dns-port to a free one' node_condition node-1 Ready message
+watch_shows 30 'set --dns-port to a free one' node_condition node-1 Ready message
 rm "$work/holds-53"
 eventually 20 shows 192.0.2.20 resolve nas.home
 ok "a DNS server that cannot listen leaves its predecessor serving, and without one makes the node NotReady"

@@ -9,11 +9,11 @@ own_lab --nodes 2
 web_pods 2
 one=$(host_ip node-1) two=$(host_ip node-2) client=${one%.*}.1
 service web LoadBalancer 8000
-eventually 30 gives "$one $two" addresses web
+watch_gives 30 "$one $two" addresses web
 for ip in "$one" "$two"; do eventually 20 gives on-2 fetch "$ip" 8000; done
 is "$(from_pod on-2 "$one" 8000)" on-2
 kubectl patch service web -p '{"spec": {"externalTrafficPolicy": "Local"}}'
-eventually 30 gives "$two" addresses web
+watch_gives 30 "$two" addresses web
 eventually 20 shows "$client" fetch "$two" 8000 /cgi-bin/client
 kubectl patch service web -p '{"spec": {"externalTrafficPolicy": "Cluster", "loadBalancerSourceRanges": ["'"$(host_ip server-1)"'/32"]}}'
 eventually 20 fails fetch "$two" 8000
@@ -23,7 +23,7 @@ ok "a Service gets the nodes' addresses, with both traffic policies and source r
 
 on node-1 "setsid python3 -m http.server -d /etc 8000 > /dev/null 2>&1 & echo \$! > /run/program.pid"
 event PortInUse 'port TCP/8000 is used by a program or a host port on node node-1'
-eventually 20 gives "$two" addresses web
+watch_gives 20 "$two" addresses web
 eventually 20 fetch "$one" 8000 /passwd
 on node-1 'kill "$(cat /run/program.pid)"'
 eventually 30 gives on-2 fetch "$one" 8000
@@ -31,7 +31,7 @@ for port in 22 6443 10250 8000; do service "p$port" LoadBalancer $port; done
 for user in SSH 'the API server' 'the kubelet API' 'another Service'; do event PortInUse "is used by $user"; done
 is "$(addresses p22)$(addresses p6443)$(addresses p10250)$(addresses p8000)" ''
 kubectl delete service web --timeout=30s
-eventually 30 gives "$one $two" addresses p8000
+watch_gives 30 "$one $two" addresses p8000
 ok "the machine's programs and older Services keep their ports"
 
 service http LoadBalancer 80
@@ -48,12 +48,12 @@ ok "between a Service and the Ingress controller, the first keeps the port"
 
 service classed LoadBalancer 8001 'loadBalancerClass: example.com/other'
 kubectl patch service p8000 --subresource=status -p '{"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}}'
-eventually 30 gives '' field service/p8000 '{.status.conditions[*].type}{.metadata.finalizers}'
+watch_gives 30 '' field service/p8000 '{.status.conditions[*].type}{.metadata.finalizers}'
 service last LoadBalancer 8002
-eventually 30 gives "$one $two" addresses last
+watch_gives 30 "$one $two" addresses last
 is "$(addresses classed)/$(addresses p8000)" /192.0.2.1
 echo 'disable: [ingress, load-balancer]' >> "$LAB/hosts/server-1/etc/config.yaml"
 lab stop server-1 && lab start server-1
-eventually 60 gives 'last' field service/last '{.metadata.name}{.status.loadBalancer.ingress}{.metadata.finalizers}'
+watch_gives 60 'last' field service/last '{.metadata.name}{.status.loadBalancer.ingress}{.metadata.finalizers}'
 eventually 30 fails fetch "$one" 8002
 ok "it leaves other controllers' Services alone, and can be disabled"

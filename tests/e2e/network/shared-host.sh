@@ -11,7 +11,7 @@ service far LoadBalancer 8765 'selector: {node: "2"}'
 doctor_says() { eventually 30 shows "$1" "$CARAVEL" doctor; }
 
 # This one takes a while to count, so node-3 waits for it while node-1 is tested.
-eventually 30 gives True node_condition node-3 Ready status
+watch_gives 30 True node_condition node-3 Ready status
 on node-3 "nft 'table inet own { chain in { type filter hook input priority 0; ip saddr 10.42.0.0/16 ct state new drop; }; }'"
 
 port=$(field service/far '{.spec.ports[0].nodePort}')
@@ -34,5 +34,5 @@ ok "pods pass the last rules of iptables"
 doctor_says 'keeps pods from reaching cluster DNS and the API'
 is "$(node_condition node-1 Ready status)" True
 on node-3 "$(node_condition node-3 Ready message | cut -d '`' -f 2)"
-eventually 30 gives True node_condition node-3 Ready status
+watch_gives 30 True node_condition node-3 Ready status
 ok "a node behind another firewall is NotReady until its remedy is run"

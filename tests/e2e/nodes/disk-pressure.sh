@@ -27,13 +27,13 @@ pod modest 'echo small > /d/file'
 kubectl wait --for=condition=Ready pod/modest --timeout=90s > /dev/null
 pod bytes 'head -c 62000000 /dev/zero > /d/big'
 has "$(evicted bytes)" '137 The node was low on resource: ephemeral-storage.'
-eventually 40 shows False node_condition node-1 DiskPressure status
+watch_shows 40 False node_condition node-1 DiskPressure status
 pod inodes 'seq 1500 | sed s,^,/d/, | xargs touch'
 has "$(evicted inodes)" '9 The node was low on resource: inodes.'
-eventually 40 shows False node_condition node-1 DiskPressure status
+watch_shows 40 False node_condition node-1 DiskPressure status
 is "$(kubectl get pod modest --output 'jsonpath={.status.phase}')" Running
 ok "a hard threshold evicts at once, a soft one with a grace period, and only the pod that uses most"
 
 pod failed 'exit 1'
-eventually 60 shows NotFound kubectl get pod bytes
+kubectl wait --for=delete pod/bytes --timeout=60s > /dev/null
 ok "terminated pods above the threshold are deleted"

@@ -41,12 +41,12 @@ ok "a new resolver and a new image archive need no restart"
 
 old=$(address node-2) new=${old%.*}.202
 move node-2 "$old" "$new"
-eventually 60 shows "node IP $old is not on any network interface" node_condition node-2 Ready message
+watch_shows 60 "node IP $old is not on any network interface" node_condition node-2 Ready message
 shows 'correct or remove node-ip' "$CARAVEL" doctor
 lab stop node-2 && sed -i '/^node-ip:/d' "$LAB/hosts/node-2/etc/config.yaml" && lab start node-2
 eventually 60 reaches
 move node-2 "$new" "$old"
-eventually 60 shows "$old" address node-2
+watch_shows 60 "$old" address node-2
 eventually 60 reaches
 is "$(restarts)" '0 0'
 ok "a node follows its address and gets a certificate for it; a configured address that is gone is reported"
@@ -55,9 +55,9 @@ ok "a node follows its address and gets a certificate for it; a configured addre
 read -r low high <<< "$(kubectl get nodes --sort-by=.spec.podCIDR --output 'jsonpath={.items[*].metadata.name}')"
 range=$(kubectl get node "$low" --output 'jsonpath={.spec.podCIDR}')
 lab stop "$low" && kubectl delete node "$low" "$high" > /dev/null
-eventually 35 shows "$range" kubectl get node "$high" --output 'jsonpath={.spec.podCIDR}'
+watch_shows 35 "$range" kubectl get node "$high" --output 'jsonpath={.spec.podCIDR}'
 lab start "$low"
-eventually 60 shows "${range%0/24}" kubectl get pod "on-${high#node-}" --output 'jsonpath={.status.podIP}'
+watch_shows 60 "${range%0/24}" kubectl get pod "on-${high#node-}" --output 'jsonpath={.status.podIP}'
 eventually 60 reaches
 is "$(restarts)" '1 1'
 ok "when a node gets another pod range, its pods restart with addresses of it"

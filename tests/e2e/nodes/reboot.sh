@@ -39,7 +39,7 @@ is "$(runs never) $(runs unseen) $(runs always) $(runs init)" '1 1 2 2' 'runs of
 is "$(main never state.terminated.reason) $(main always lastState.terminated.exitCode)" 'Unknown 255'
 is "$(kubectl logs always -c main --previous) $(kubectl logs never)" 'run 1 run 1'
 [[ $(kubectl get node node-1 --output 'jsonpath={.status.nodeInfo.bootID}') != "$boot" ]] || die 'the boot ID is the same'
-eventually 30 shows 'has been rebooted' kubectl get events --field-selector reason=Rebooted
+watch_shows 30 'has been rebooted' kubectl get events --field-selector reason=Rebooted
 ok "after a power cut, only what its policy restarts runs again"
 
 hook() { echo "lifecycle: {preStop: {exec: {command: [sh, -c, 'sleep $2; echo $1 >> /out/order']}}}"; }
@@ -64,6 +64,6 @@ ok "a shutdown stops pods by priority, with their hooks; those without a control
 pod late 'restartPolicy: Never' 'trap "exit 1" TERM; sleep 3600 & wait'
 kubectl wait --for=condition=Ready pod/late --timeout=90s > /dev/null
 lab stop server-1 && lab reboot node-1 --graceful && lab start server-1
-eventually 90 shows 'Failed Terminated TerminationByKubelet' kubectl get pod late \
+watch_shows 90 'Failed Terminated TerminationByKubelet' kubectl get pod late \
   --output 'jsonpath={.status.phase} {.status.reason} {.status.conditions[?(@.type=="DisruptionTarget")].reason}'
 ok "a shutdown without a server is reported after the boot"

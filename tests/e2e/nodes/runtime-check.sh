@@ -23,8 +23,8 @@ node mount -t overlay overlay -o "lowerdir=$work/lower,upperdir=$work/scratch/u,
 lab start node-1 > /dev/null
 shows 'cannot hold the writable layer' node "$CARAVEL" check
 condition() { field node/node-1 ".status.conditions[?(@.type==\"Ready\")].$1"; }
-eventually 60 shows 'set node-data-dir to' condition message
+watch_shows 60 'set node-data-dir to' condition message
 is "$(condition status)" False
 node umount --lazy $layers "$work/scratch"
-eventually 60 shows True condition status
+watch_shows 60 True condition status
 ok 'a node whose data directory cannot hold containers says so, and is NotReady until it can'

@@ -30,10 +30,10 @@ image=nginx:1.23 pod h2 'command: [nginx, -c, /conf/nginx, -g, "daemon off;"], v
 
 ready https
 ok 'HTTPS probes: P-521, and a CBC cipher suite'
-eventually 60 shows 'does not implement the grpc health protocol' k get events --field-selector involvedObject.name=h2
+watch_shows 60 'does not implement the grpc health protocol' k get events --field-selector involvedObject.name=h2
 ok "probes reach servers that speak only HTTP/2, or gRPC with TLS"
 ready redirected
-eventually 30 shows 'Probe terminated redirects, Response body: moved' k get events --field-selector reason=ProbeWarning
+watch_shows 30 'Probe terminated redirects, Response body: moved' k get events --field-selector reason=ProbeWarning
 ok "the redirect is reported"
 
 # shellcheck disable=SC2016 # for the container's shell

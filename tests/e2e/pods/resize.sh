@@ -3,7 +3,7 @@
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 
 k create quota cpu --hard=limits.cpu=1
-eventually 30 shows limits.cpu k get quota cpu -o jsonpath='{.status.used}'
+watch_shows 30 limits.cpu k get quota cpu -o jsonpath='{.status.used}'
 k apply -f - << 'END'
 apiVersion: v1
 kind: Pod
@@ -34,7 +34,7 @@ resize live '{"limits": {"cpu": "200m", "memory": "48Mi"}}'
 resize restarts '{"limits": {"memory": "64Mi"}}'
 eventually 30 shows '20000 50331648' limits live
 eventually 30 shows '10000 67108864' limits restarts
-eventually 30 shows '48Mi 64Mi, 0 1.' field '{.status..resources.limits.memory}, {..restartCount}.'
+watch_shows 30 '48Mi 64Mi, 0 1.' field '{.status..resources.limits.memory}, {..restartCount}.'
 k wait pod p --for=condition=Ready --timeout=30s
 [[ $(field '{.status.conditions[*].type}') != *Resize* ]]
 ok "limits grow and shrink, and only the container with RestartContainer restarts"
@@ -43,7 +43,7 @@ shows 'exceeded quota' resize live '{"limits": {"cpu": "950m"}}'
 shows 'enough allocatable resources: memory' resize live '{"requests": {"memory": "900Ti"}, "limits": {"memory": "900Ti"}}'
 k exec p -c live -- sh -c 'head -c 24000000 /dev/zero > /dev/shm/used'
 resize live '{"requests": {"memory": "16Mi"}, "limits": {"memory": "16Mi"}}'
-eventually 30 shows 'below current usage' field '{.status.conditions[?(@.type=="PodResizeInProgress")].message}'
+watch_shows 30 'below current usage' field '{.status.conditions[?(@.type=="PodResizeInProgress")].message}'
 k exec p -c live -- rm /dev/shm/used
 eventually 30 shows '20000 16777216' limits live
 ok "a resize passes quotas, must fit the node, and waits for memory to be freed"

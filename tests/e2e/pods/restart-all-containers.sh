@@ -35,5 +35,5 @@ k wait --for=condition=Ready pod/options --timeout=60s > /dev/null
 is "$(inside 'echo $RUNS')" 1
 inside 'touch /work/again' || true
 eventually 60 shows 'run 2' inside 'echo run $RUNS'
-eventually 30 shows 'Running 1 1 1' k get pod options --output jsonpath='{.status.phase} {..restartCount}'
+watch_shows 30 'Running 1 1 1' k get pod options --output jsonpath='{.status.phase} {..restartCount}'
 ok "RestartAllContainers runs the init container and all others again"

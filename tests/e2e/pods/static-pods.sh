@@ -30,7 +30,7 @@ ok "a file and a URL are run, and a changed manifest is a new pod"
 
 before="$(container filed) $(container served)"
 echo 'kind: [' > "$etc/static-pods/filed.yaml"
-eventually 30 shows 'filed.yaml: ' kubectl get events --field-selector reason=InvalidStaticPod
+watch_shows 30 'filed.yaml: ' kubectl get events --field-selector reason=InvalidStaticPod
 manifest filed second > "$etc/static-pods/filed.yaml"
 k delete pod filed-node-1 --wait=false
 restart

@@ -20,5 +20,5 @@ spec:
   matchResources: {namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: $NS}}}
 END
 eventually 30 shows 'denied request: too many' k create deployment web --image nginx:1.23 --replicas 3 --dry-run=server
-eventually 30 shows "undefined field 'colour'" kubectl get validatingadmissionpolicy "$NS" -o 'jsonpath={.status.typeChecking}'
+watch_shows 30 "undefined field 'colour'" kubectl get validatingadmissionpolicy "$NS" -o 'jsonpath={.status.typeChecking}'
 ok "a policy is enforced and type-checked"

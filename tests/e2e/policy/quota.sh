@@ -3,16 +3,16 @@
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 
 k create quota none --hard=pods=0 --scopes=BestEffort
-eventually 30 shows 'pods: 0/0' k get quota none
+watch_shows 30 'pods: 0/0' k get quota none
 k create deployment web --image=pause:3.9 --replicas=2
-eventually 30 shows 'exceeded quota: none, requested: pods=1, used: pods=0, limited: pods=0' k get events
+watch_shows 30 'exceeded quota: none, requested: pods=1, used: pods=0, limited: pods=0' k get events
 k set resources deployment web --requests=cpu=1m
 k rollout status deployment web --timeout=90s
 k delete quota none
 ok "a quota of zero refuses the pods in its scope, and no others"
 
 k create quota none --hard=pods=0 --scopes=BestEffort
-eventually 30 shows 'pods: 0/0' k get quota none
+watch_shows 30 'pods: 0/0' k get quota none
 k create job refused --image=pause:3.9
 eventually 30 k get job refused -o jsonpath='{.status.startTime}' --allow-missing-template-keys=false
 is "$(k get job refused -o jsonpath='{.status.active}')" '' 'pods of a Job that were refused'
@@ -29,7 +29,7 @@ spec:
     metadata: {labels: {app: one}}
     spec: {nodeSelector: {kubernetes.io/hostname: $1}, containers: [{name: c, image: "pause:3.9"}]}
 END
-  eventually 90 shows "$1" k get pods -l app=one -o jsonpath='{..nodeName}'
+  watch_shows 90 "$1" k get pods -l app=one -o jsonpath='{..nodeName}'
 }
 daemon node-1
 daemon node-2

@@ -22,7 +22,7 @@ run foreign foreign
 k wait pod/own --for=condition=Ready --timeout=60s
 is "$(field own .spec.nodeName)" node-2
 has "$(field own '..tolerations[*].key')" sandboxes
-eventually 60 shows 'no runtime for "kata" is configured' k get events
+watch_shows 60 'no runtime for "kata" is configured' k get events
 is "$(field foreign .status.phase)" Pending
 shows 'conflict: runtimeClass.scheduling.nodeSelector' run elsewhere own ', "nodeSelector": {"kubernetes.io/hostname": "node-1"}'
 shows 'not found' run lost nowhere

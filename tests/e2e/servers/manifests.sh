@@ -11,7 +11,7 @@ save() { cat > "$1.part" && mv "$1.part" "$1"; } # FILE
 map() { printf -- '---\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: %s}\ndata: {value: "%s"}\n' "$1" "${2:-1}"; } # NAME [VALUE]
 maps() { kubectl get configmaps --output 'jsonpath={range .items[?(@.data.value)]}{.metadata.name}={.data.value} {end}' | xargs; }
 holds() { is "$(maps)" "$*"; }
-events() { kubectl get events --namespace kube-system --field-selector "involvedObject.name=$1" --output 'jsonpath={range .items[*]}{.type} {.reason} {.message}{"\n"}{end}'; }
+events() { events_of "$1" --namespace kube-system; }
 
 lab stop server-1
 mkdir -p "$one/apps" "$two"
@@ -39,11 +39,11 @@ eventually 120 kubectl get widgets.example.com w --namespace shop
 ok 'files are applied at start, a custom resource after the CRD and the namespace of another file'
 
 save "$one/pod.yaml" <<< '{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: shop}, spec: {hostPID: true, containers: [{name: c, image: i}]}}'
-eventually 120 shows 'Warning ParseManifestFailed' events broken.yaml
-eventually 60 shows 'at line 6' events broken.yaml
-eventually 120 shows 'typo.yaml on server-1: line 2: ConfigMap "typo": ' events typo.yaml
-eventually 120 shows "needs k3s's Helm controller" events chart.yaml
-eventually 120 shows 'violates PodSecurity' events pod.yaml
+watch_shows 120 'Warning ParseManifestFailed' events broken.yaml
+watch_shows 60 'at line 6' events broken.yaml
+watch_shows 120 'typo.yaml on server-1: line 2: ConfigMap "typo": ' events typo.yaml
+watch_shows 120 "needs k3s's Helm controller" events chart.yaml
+watch_shows 120 'violates PodSecurity' events pod.yaml
 eventually 60 grep 'WARN.*broken.yaml.*line 6' "$LAB/logs/server-1.log"
 eventually 60 shows 'broken.yaml on server-1 is not applied' "$CARAVEL" doctor
 ok 'broken files are named with their line, and admission applies'
@@ -54,12 +54,12 @@ eventually 60 kubectl label --overwrite configmap c original=true
 map a 2 | sed 's/name: a/&, namespace: default/' | save "$one/apps/web.yaml"
 rm "$one"/{typo,pod}.yaml
 save "$one/shop.yaml" <<< '{apiVersion: v1, kind: Namespace, metadata: {name: shop}}'
-eventually 120 shows 'not deleted until broken.yaml is fixed' events apps/web.yaml
+watch_shows 120 'not deleted until broken.yaml is fixed' events apps/web.yaml
 eventually 60 holds a=2 b=1 c=1 d=1 e=1
 map c 2 | save "$one/broken.yaml"
 eventually 200 holds a=2 c=2 d=1 e=1
-eventually 120 shows 'Namespace "shop" is also in z-crd.yml' events shop.yaml
-eventually 60 shows original=true kubectl get configmap c --show-labels
+watch_shows 120 'Namespace "shop" is also in z-crd.yml' events shop.yaml
+watch_shows 60 original=true kubectl get configmap c --show-labels
 ok 'an object that left its file is deleted, unless it moved, may have, or was released; a deleted file deletes nothing'
 
 : > "$one/broken.yaml"
@@ -68,7 +68,7 @@ eventually 120 holds a=3 c=2 d=1 e=1
 eventually 60 kubectl delete widgets.example.com w --namespace shop --ignore-not-found
 lab stop server-1
 lab start server-1
-eventually 120 shows 'Warning ManifestSuperseded' events apps/web.yaml
+watch_shows 120 'Warning ManifestSuperseded' events apps/web.yaml
 eventually 120 kubectl get widgets.example.com w --namespace shop
 eventually 60 holds a=3 c=2 d=1 e=1
 map a 4 | save "$one/apps/web.yaml"

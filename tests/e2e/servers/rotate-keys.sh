@@ -12,7 +12,7 @@ clean() {
 trap clean EXIT
 python=/var/lib/caravel-tests/grpc/bin/python
 [[ -x $python ]] || die "no $python: run deploy/setup/install-packages test"
-"$CARAVEL" lab up --isolated --dir "$other" --servers 3 --nodes 1
+"$CARAVEL" lab up --isolated --dir "$other" --servers 3 --nodes 1 --images "$IMAGES/pause.tar"
 eval "$("$CARAVEL" lab env --dir "$other")"
 own() { "$CARAVEL" lab "$1" --dir "$other" "${@:2}"; }
 on() { own exec "$1" -- "${@:2}"; } # HOST COMMAND...
@@ -43,7 +43,9 @@ all_use 3 1 || die "$(keys s)"
 # Writes for as long as the test lasts; what was acknowledged is noted.
 (
   for ((n = 0; ; n++)); do
-    kubectl create configmap "w-$n" --from-literal=note="$hidden" > /dev/null 2>&1 && echo "w-$n" >> "$other/acknowledged"
+    api /api/v1/namespaces/default/configmaps --header 'Content-Type: application/json' > /dev/null 2>&1 \
+      --data "{\"metadata\": {\"name\": \"w-$n\"}, \"data\": {\"note\": \"$hidden\"}}" && echo "w-$n" >> "$other/acknowledged"
+    pause 50
   done
 ) &
 load=$!

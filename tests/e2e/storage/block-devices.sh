@@ -34,7 +34,7 @@ ready blank raw
 has "$(kubectl exec blank -- sh -c 'echo kept > /data/file && grep /data /proc/mounts')" 'ext4 rw,noatime'
 kubectl exec raw -- sh -c 'echo bytes | dd of=/dev/v conv=fsync 2> /dev/null'
 is "$(head -c 5 "$work/raw")" bytes
-eventually 20 shows 'it has no file system but is not blank' events used
+watch_shows 20 'it has no file system but is not blank' events_of used
 is "$(head -n 1 "$work/used")" 'not a file system'
 kubectl delete pod blank used > /dev/null
 eventually 20 on node-2 "! grep ^${devices[0]}\  /proc/mounts"

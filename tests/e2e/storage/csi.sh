@@ -41,7 +41,7 @@ attach() { # VOLUME NODE
 }
 
 for node in node-1 node-2; do start_plugin csi $node; done
-for node in node-1 node-2; do eventually 60 gives "id-$node 5" field csinode/$node '{.spec.drivers[0].nodeID} {.spec.drivers[0].allocatable.count}'; done
+for node in node-1 node-2; do watch_gives 60 "id-$node 5" field csinode/$node '{.spec.drivers[0].nodeID} {.spec.drivers[0].allocatable.count}'; done
 gives node-1 field node/node-1 '{.metadata.labels.test\.example\.com/zone}'
 volume one; user first node-1 one; attach one node-1; ready first
 has "$(< "$work/calls")" 'node-1 stage one device=/dev/xyz key=sesame'
@@ -62,9 +62,9 @@ mknod "$work/volumes/raw" b 7 250
 volume raw Block; user raw node-2 raw 'volumeDevices: [{name: data, devicePath: /mnt/raw}], securityContext: {readOnlyRootFilesystem: true}'; attach raw node-2
 ready inline raw
 gives 'block special file 7 fa' inside raw 'stat -c "%F %t %T" /mnt/raw'
-eventually 60 gives 2Mi field pvc/one '{.status.capacity.storage}{.status.allocatedResourceStatuses}'
+watch_gives 60 2Mi field pvc/one '{.status.capacity.storage}{.status.allocatedResourceStatuses}'
 is "$(calls 'expand one 2097152')" 1
-eventually 90 shows 'used_bytes{namespace="default",persistentvolumeclaim="one"} 700' kubectl get --raw /api/v1/nodes/node-1/proxy/metrics
+eventually 90 shows 'used_bytes{namespace="default",persistentvolumeclaim="one"} 700' api /api/v1/nodes/node-1/proxy/metrics
 ok "inline volumes, block volumes, expansion and the driver's statistics"
 
 for kind in hang refuse lie; do
@@ -102,7 +102,7 @@ kubectl taint node node-1 node.kubernetes.io/out-of-service=nodeshutdown:NoExecu
 attach one node-2; ready moved
 gives rows inside moved 'cat /data/sub/file'
 lab start node-1; start_plugin csi node-1
-eventually 90 gives '' field node/node-1 '{.status.volumesInUse[*]}'
+watch_gives 90 '' field node/node-1 '{.status.volumesInUse[*]}'
 is "$(calls 'node-1 unstage one') $(< "$work/volumes/one/sub/file")" '1 rows'
 ok "a ReadWriteOnce volume leaves a dead node only with the out-of-service taint"
 
@@ -115,7 +115,7 @@ claim new; user new node-2 new
 event FailedScheduling 'did not have enough free storage'
 kubectl create -f - > /dev/null <<< '---
 {kind: CSIStorageCapacity, apiVersion: storage.k8s.io/v1, metadata: {name: room}, storageClassName: test, capacity: 1Gi, nodeTopology: {}}'
-eventually 60 gives node-2 field pvc/new '{.metadata.annotations.volume\.kubernetes\.io/selected-node}'
+watch_gives 60 node-2 field pvc/new '{.metadata.annotations.volume\.kubernetes\.io/selected-node}'
 claims=
 for n in 1 2 3 4; do claim "many-$n"; claims+="{name: v$n, persistentVolumeClaim: {claimName: many-$n}},"; done
 pod many "volumes: [$claims]" ''

@@ -14,5 +14,5 @@ spec:
 END
 k wait pods --all --for=condition=Ready --timeout=90s
 k exec filler -- sh -c 'head -c 3000000 /dev/zero > /v/file'
-eventually 60 shows Evicted k get pod filler -o jsonpath='{.status.reason}'
+watch_shows 60 Evicted k get pod filler -o jsonpath='{.status.reason}'
 ok "a pod that overfills its emptyDir is evicted"

@@ -15,7 +15,7 @@ grow() { kubectl patch pvc "$1" -p "{\"spec\": {\"resources\": {\"requests\": {\
 on node-1 'mkdir /run/disk /run/only && mount -t tmpfs -o size=32m,nr_inodes=64 disk /run/disk'
 on node-2 'mkdir /run/disk && mount -t tmpfs -o size=128m disk /run/disk'
 { class disk 'nodePath: /run/disk' && class strict 'nodePath: /run/disk, overcommit: "false"' && class only 'nodePath: /run/only'; } | create
-for node in node-1 node-2; do eventually 20 shows /run/only kubectl get node $node -o yaml; done
+for node in node-1 node-2; do watch_shows 20 /run/only kubectl get node $node -o yaml; done
 
 prefers_1='affinity: {nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100,
   preference: {matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [node-1]}]}}]}}'
@@ -25,9 +25,9 @@ is "$(node_of large) $(node_of only)" 'node-2 node-1'
 has "$(on node-2 'ls /run/disk/volumes')" _default_large
 kubectl exec small -- dd if=/dev/zero of=/data/file bs=1M count=3 2> /dev/null
 { claim second strict 100Mi && user second; } | create
-eventually 20 shows '2 node(s) did not have enough free storage' events second
+watch_shows 20 '2 node(s) did not have enough free storage' events_of second
 grow large 200Mi
-eventually 20 shows 'VolumeResizeFailed: the volumes on node "node-2" add up to more than its disk' events large
+watch_shows 20 'VolumeResizeFailed: the volumes on node "node-2" add up to more than its disk' events_of large
 kubectl delete pod/large pvc/large > /dev/null
 ready second
 [[ $(on node-2 'ls /run/disk/volumes') != *large* ]] || die "the deleted volume's directory is still there"
@@ -37,17 +37,17 @@ ok "a class has its own directory; without overcommit a claim waits for space"
 ready roomy
 { claim huge disk 1Ti && user huge 'nodeSelector: {kubernetes.io/hostname: node-1}'; } | create
 ready huge
-eventually 20 shows StorageOvercommitted events huge
+watch_shows 20 StorageOvercommitted events_of huge
 kubectl exec huge -- sh -c 'dd if=/dev/zero of=/data/file bs=1M; i=0; while touch /data/$((i += 1)); do :; done' 2> /dev/null || true
 ok "by default a claim larger than every disk still gets a volume, with a warning"
 
-eventually 60 shows 'VolumeOverCapacity: Volume "v" uses 3Mi, more than its size of 1Mi' events small
+watch_shows 60 'VolumeOverCapacity: Volume "v" uses 3Mi, more than its size of 1Mi' events_of small
 metrics=$(kubectl get --raw "/api/v1/nodes/$(node_of small)/proxy/metrics")
 has "$metrics" 'capacity_bytes{namespace="default",persistentvolumeclaim="small"} 1048576'
 has "$metrics" 'used_bytes{namespace="default",persistentvolumeclaim="small"} 3145728'
 grow small 5Mi
 kubectl wait '--for=jsonpath={.status.capacity.storage}=5Mi' pvc/small --timeout=20s > /dev/null
-eventually 30 shows "VolumeFull: Volume \"v\" is full: the node's disk has no space left" events huge
+watch_shows 30 "VolumeFull: Volume \"v\" is full: the node's disk has no space left" events_of huge
 kubectl delete pod/huge pvc/huge > /dev/null
 eventually 30 kubectl exec roomy -- sh -c 'echo again > /data/file'
 ok "use beyond the size and a full disk are reported; a volume on a full disk can be deleted"

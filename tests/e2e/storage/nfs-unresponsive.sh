@@ -23,6 +23,6 @@ eventually 10 test -s "$work/silent.pid"
 for i in {1..40}; do pod "nfs-$i" 'nfs: {server: 127.0.0.1, path: /}' 'nodeName: node-1, hostNetwork: true'; done | create
 pod other 'emptyDir: {}' 'nodeName: node-1' | create
 ready other
-eventually 60 shows 'NFS server 127.0.0.1: no response from 127.0.0.1:2049' events nfs-40
+watch_shows 60 'NFS server 127.0.0.1: no response from 127.0.0.1:2049' events_of nfs-40
 kubectl delete pods --all --timeout=60s > /dev/null
 ok "pods of an NFS server that never answers hold up no other pod, and can be deleted"

@@ -10,7 +10,7 @@ data='volumeMounts: [{name: data, mountPath: /data}]' claim='volumes: [{name: da
 pod app "$idle, $data" "$claim"
 ready app
 pod second "$idle, $data" "nodeName: $(field pod/app .spec.nodeName), $claim"
-eventually 60 shows 'ReadWriteOncePod access mode and is already in use' k get events --field-selector involvedObject.name=second
+watch_shows 60 'ReadWriteOncePod access mode and is already in use' k get events --field-selector involvedObject.name=second
 k delete pod app --timeout=60s > /dev/null
 ready second
 ok 'a second pod gets a ReadWriteOncePod claim only after the first'

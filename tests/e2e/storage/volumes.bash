@@ -4,7 +4,6 @@ source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
 
 create() { kubectl create --validate=false -f - > /dev/null; }
 on() { lab exec "$1" -- sh -c "$2"; }
-events() { kubectl get events --field-selector "involvedObject.name=$1" -o jsonpath='{range .items[*]}{.reason}: {.message}{"\n"}{end}'; }
 ready() { kubectl wait --for=condition=Ready --timeout=60s "${@/#/pod/}" > /dev/null; }
 node_of() { kubectl get pod "$1" -o jsonpath='{.spec.nodeName}'; }
 claim() { echo "---

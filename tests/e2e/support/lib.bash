@@ -40,21 +40,23 @@ gives() { [[ $("${@:2}") == "$1" ]] || { echo "expected '$1', not '$("${@:2}")'"
 watch_shows() { watch_for "$1" "$2" '*' "${@:3}" || shows "${@:2}"; } # SECONDS TEXT COMMAND...
 watch_gives() { watch_for "$1" "$2" '' "${@:3}" || gives "${@:2}"; }  # SECONDS TEXT COMMAND...
 watch_for() { # SECONDS TEXT PATTERN-AROUND-IT COMMAND...
-  local end=$((SECONDS + $1)) found=0 line output watcher
+  local end=$((SECONDS + $1)) found=0 silence=2 line output watcher
   while true; do
     exec {output}< <(
       kubectl() { exec_watch "$@"; }
       "${@:4}" < /dev/null 2> /dev/null
     )
     watcher=$!
-    while ((!found && SECONDS < end)) && IFS= read -r -t $((end - SECONDS)) -u $output line; do
+    while ((!found && SECONDS < end)) && IFS= read -r -t $((end - SECONDS < silence ? end - SECONDS : silence)) -u $output line; do
       if [[ $line == $3"$2"$3 ]]; then found=1; fi
     done
     kill $watcher 2> /dev/null || true
     exec {output}<&-
     ((!found)) || return 0
     ((SECONDS < end)) || { echo "not in time: ${*:4}" >&2; return 1; }
-    pause 500 # The object does not exist yet, or the server is down.
+    # The object may not exist yet, or the server is down. kubectl also misses a change to a named object between its get and its watch.
+    pause 300
+    silence=$((silence < 8 ? silence * 2 : 8))
   done
 }
 exec_watch() { # ARGUMENTS OF KUBECTL
@@ -71,7 +73,9 @@ api() { # PATH [OPTIONS OF CURL]
   local key value
   local -A config
   while read -r key value; do config[${key:-none}]=$value; done < "$KUBECONFIG"
-  curl -sSg --fail-with-body --max-time 30 --noproxy '*' --cacert <(base64 -d <<< "${config[certificate-authority-data:]}") \
+  # The server indents its JSON for curl's own user agent.
+  curl -sSg --fail-with-body --max-time 30 --noproxy '*' --user-agent e2e \
+    --cacert <(base64 -d <<< "${config[certificate-authority-data:]}") \
     --cert <(base64 -d <<< "${config[client-certificate-data:]}") --key <(base64 -d <<< "${config[client-key-data:]}") \
     "${config[server:]}$1" "${@:2}"
 }

@@ -18,4 +18,9 @@ leave_own_lab() { # EXIT-STATUS
   if (($1)); then tail -n 20 "$LAB"/logs/*.log || true; fi
   lab down > /dev/null && rm -rf "$work"
 }
+# A line for each event, from a list and from a watch alike.
+events_of() { # NAME [OPTIONS OF KUBECTL]
+  local line='{{.type}} {{.reason}}: {{.message}}{{"\n"}}'
+  kubectl get events --field-selector "involvedObject.name=$1" "${@:2}" --output "go-template={{range .items}}$line{{else}}$line{{end}}"
+}
 node_condition() { kubectl get node "$1" --output "jsonpath={.status.conditions[?(@.type==\"$2\")].$3}"; } # NODE TYPE FIELD

@@ -14,7 +14,7 @@ spec:
       restartPolicy: Never
       containers: [{name: main, image: "absent:1", imagePullPolicy: Never}]
 END
-eventually 30 shows ErrImageNeverPull k get pods -l job-name=unstarted
+watch_shows 30 ErrImageNeverPull k get pods -l job-name=unstarted
 k delete pods -l job-name=unstarted --timeout=30s
 k wait job/unstarted --for=condition=Failed --timeout=30s
 ok "a pod that is deleted before it starts ends as Failed, and its Job goes on"
