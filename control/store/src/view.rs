@@ -16,7 +16,6 @@ use parking_lot::{Mutex, RwLock};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::entry::{Entry, Objects};
-use crate::visits;
 
 /// An update of up to this many objects runs in place, even on an async worker.
 const SMALL_UPDATE: u64 = 256;
@@ -47,6 +46,7 @@ pub(crate) enum Id {
     Static(usize),
     Named(Arc<str>),
     Labels,
+    Orphans,
     Counts,
 }
 
@@ -61,16 +61,22 @@ pub(crate) fn update<V: Clone + Default + Send + Sync + 'static>(
     Box::new(move |value, from, to| {
         let known = value.and_then(|value| value.downcast::<V>().ok());
         let mut value = known.unwrap_or_default();
-        for difference in from.diff(to) {
-            visits::count();
-            let (old, new) = match difference {
-                DiffItem::Add(_, new) => (None, Some(new)),
-                DiffItem::Update { old, new } => (Some(old.1), Some(new.1)),
-                DiffItem::Remove(_, old) => (Some(old), None),
-            };
+        for (old, new) in changes(from, to) {
             change(Arc::make_mut(&mut value), old, new);
         }
         value
+    })
+}
+
+/// The old and the new entry of each key that differs. Subtrees that both maps share are skipped.
+pub(crate) fn changes<'a>(
+    from: &'a Objects,
+    to: &'a Objects,
+) -> impl Iterator<Item = (Option<&'a Arc<Entry>>, Option<&'a Arc<Entry>>)> {
+    from.diff(to).map(|difference| match difference {
+        DiffItem::Add(_, new) => (None, Some(new)),
+        DiffItem::Update { old, new } => (Some(old.1), Some(new.1)),
+        DiffItem::Remove(_, old) => (Some(old), None),
     })
 }
 

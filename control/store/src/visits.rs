@@ -6,7 +6,7 @@ thread_local! {
     static VISITS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Entries and index positions that this thread has read so far.
+/// Entries and index positions that this thread has read so far. Updating a view does not count: each change does that once.
 pub fn visits() -> u64 {
     VISITS.get()
 }

@@ -1,6 +1,7 @@
 //! Reads a snapshot through its indexes and views.
 
 use std::any::TypeId;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -54,6 +55,26 @@ impl Snapshot {
         candidates
             .chain(scanned.into_iter().flatten())
             .filter(move |entry| selector.matches(&entry.meta.labels))
+    }
+
+    /// As [`Snapshot::select`], among the objects of one kind that have no controller.
+    pub fn select_orphans<'a, 's>(
+        &'a self,
+        range: &KeyRange,
+        selector: &'s Selector,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's> {
+        // Every orphan also has the empty term, for selectors without `=` or `in`.
+        let terms = |entry: &Arc<Entry>| match entry.meta.controller() {
+            Some(_) => Vec::new(),
+            None => [label_terms(&entry.meta), vec![String::new()]].concat(),
+        };
+        let postings = single_kind(range).map_or_else(Arc::default, |kind| {
+            self.derived::<Postings>(kind, Id::Orphans, || index_update(terms))
+        });
+        let mut groups = required_terms(selector);
+        groups.push(vec![String::new()]);
+        let orphans = self.entries(postings.matching(range, groups));
+        orphans.filter(move |entry| selector.matches(&entry.meta.labels))
     }
 
     /// As [`Snapshot::lookup`], for a kind that is known only at run time. `range` is within one kind, or nothing is found.
@@ -110,6 +131,23 @@ impl Snapshot {
         let kind = row.prefix(None).start;
         let counts = self.derived::<imbl::OrdMap<String, usize>>(&kind, Id::Counts, update);
         counts.get(namespace).copied().unwrap_or(0)
+    }
+
+    /// The old and the new entry of each key that differs from `earlier`. Only the differences are read.
+    pub fn changes_since(
+        &self,
+        earlier: &Snapshot,
+    ) -> Vec<(Option<Arc<Entry>>, Option<Arc<Entry>>)> {
+        let kinds = self.state.kinds().chain(earlier.state.kinds());
+        let kinds: BTreeSet<_> = kinds.map(|(kind, _)| kind).collect();
+        let mut changes = Vec::new();
+        for kind in kinds {
+            let objects = |of: &Snapshot| of.state.kind(kind).cloned().unwrap_or_default();
+            let (from, to) = (objects(earlier), objects(self));
+            let owned = view::changes(&from, &to).map(|(old, new)| (old.cloned(), new.cloned()));
+            changes.extend(owned);
+        }
+        changes
     }
 
     /// Brings all views up to this snapshot, and drops those that were not read during `idle_limit` calls. It may take long.

@@ -16,13 +16,16 @@ static BY_HOSTNAME: Index<Pod> = Index::new(|pod| {
 });
 
 #[derive(Clone, Default)]
-struct Bytes(usize);
+struct Bytes(usize, Additions);
+
+type Additions = usize;
 
 impl View for Bytes {
     type Kind = Pod;
 
     fn add(&mut self, entry: &Arc<Entry>) {
         self.0 += entry.json.len();
+        self.1 += 1;
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
@@ -171,12 +174,14 @@ fn a_change_and_a_lookup_read_as_much_beside_many_objects_as_beside_few() {
                 .count()
         };
         assert_eq!(found(&state), 0);
+        assert_eq!(snapshot(&state).view::<Bytes>().1, unrelated);
         put(
             &mut state,
             Pod::row().key("a", "p5x"),
             r#""all":"yes","app":"web""#,
             "null",
         );
+        assert_eq!(snapshot(&state).view::<Bytes>().1, unrelated + 1);
         let before = visits();
         assert_eq!(found(&state), 1);
         visits() - before
