@@ -41,7 +41,7 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let catalog = cluster.catalog();
     let mut plan = Plan::nothing();
-    let existing: Vec<_> = cluster.all::<APIService>(None).collect::<Result<_, _>>()?;
+    let existing: Vec<_> = cluster.small::<APIService>(None).collect();
     let stored = catalog.rows().map(|row| {
         (
             (row.group.as_str(), row.version.as_str()),

@@ -117,6 +117,16 @@ impl Cluster {
         self.0.select(&K::row().prefix(Some(namespace)), selector)
     }
 
+    /// As [`Cluster::select`], among the objects without a controller.
+    pub fn select_orphans<'a, 's, K: Kind>(
+        &'a self,
+        namespace: &str,
+        selector: &'s Selector,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's, K> {
+        self.0
+            .select_orphans(&K::row().prefix(Some(namespace)), selector)
+    }
+
     /// The objects of all kinds that have an owner reference to this group and kind.
     pub fn owned_by_kind(&self, group: &str, kind: &str) -> Vec<&Arc<Entry>> {
         let term = format!("{group}/{kind}");

@@ -1,27 +1,31 @@
 //! Deletes Events an hour after they last happened, in bounded batches: in the log, so that replicas agree.
 //!
-//! Upstream leaves this to etcd's leases (`--event-ttl`). There is one key; it looks once a minute.
+//! Upstream leaves this to etcd's leases (`--event-ttl`). There is one key; it is reconciled once a minute.
 
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, time};
-use caravel_store::{Entry, Undecodable};
+use caravel_store::{Entry, Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, Namespace};
 
 use crate::action::{Action, Deletion, Plan};
 use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, on};
+use crate::time_index;
 
 pub const CONTROLLER: Controller = Controller {
     name: "event-expiry",
     // Exempt from webhooks and policies, which could otherwise keep Events for ever.
     identity: "system:apiserver",
     workers: 1,
-    // There is always a namespace, so the first look comes at the start.
+    // There is always a namespace, so the first reconcile comes at the start.
     wakes: &[on::<Namespace>(|_| vec![ObjectName::cluster("events")])],
     reconcile,
 };
+
+static BY_CREATION: Index<Event> =
+    Index::of_meta(|meta| vec![time_index::term("", meta.created.unwrap_or(Timestamp::MIN))]);
 
 const BATCH: usize = 256;
 const PERIOD: i64 = 60;
@@ -32,12 +36,10 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let before = time::after(context.now, -context.settings.event_ttl_seconds);
-    let expired = |entry: &&Arc<Entry>| {
-        entry.meta.created.is_none_or(|created| created <= before)
-            && last_seen(entry).is_none_or(|seen| seen <= before)
-    };
+    let expired = |entry: &&Arc<Entry>| last_seen(entry).is_none_or(|seen| seen <= before);
+    let old = time_index::until("", before);
     let expired = cluster
-        .list(&Event::row().prefix(None))
+        .lookup_range(&BY_CREATION, &old.start..&old.end)
         .filter(expired)
         .take(BATCH)
         .map(|entry| Action::Delete {

@@ -19,7 +19,7 @@ pub const CONTROLLER: Controller = Controller {
 
 const SWEEP_SECONDS: i64 = 15;
 
-/// The errand, if the cluster has an extension server that may hold objects. Those of the metrics APIs hold none.
+/// The operation, if the cluster has an extension server that may hold objects. Those of the metrics APIs hold none.
 pub(crate) fn operation(
     cluster: &Cluster,
     context: &ReconcileContext<'_>,
@@ -32,7 +32,7 @@ pub(crate) fn operation(
             .iter()
             .any(|(own, _)| *own == group)
     };
-    let mut all = cluster.all::<APIService>(None).flatten();
+    let mut all = cluster.small::<APIService>(None);
     all.any(|api| service(&api).is_some() && !is_metrics(group_version(&api).0))
         .then_some(Action::Extensions(operation))
 }

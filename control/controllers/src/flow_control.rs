@@ -49,8 +49,8 @@ fn reconcile(
         })?);
     }
     if actions.is_empty() {
-        for schema in cluster.all::<FlowSchema>(None) {
-            actions.extend(dangling(cluster, &*schema?, context.now));
+        for schema in cluster.small::<FlowSchema>(None) {
+            actions.extend(dangling(cluster, &schema, context.now));
         }
     }
     Ok(Plan::of(actions))

@@ -27,6 +27,7 @@ pub mod identity;
 pub mod namespace;
 pub mod network;
 pub mod node;
+mod offload;
 pub mod outcomes;
 pub mod ownership;
 pub mod policy;
@@ -44,6 +45,7 @@ pub mod tasks;
 mod tenant_tests;
 #[cfg(test)]
 mod testing;
+mod time_index;
 mod wakes;
 pub mod workload;
 

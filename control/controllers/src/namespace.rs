@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::{ApiError, Kind, ObjectName, RowRef, time};
-use caravel_store::{Entry, Undecodable};
+use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
@@ -33,9 +33,11 @@ const FINALIZER: &str = "kubernetes";
 /// Objects deleted by one plan.
 const BATCH: usize = 500;
 
+static TERMINATING: Index<Namespace> =
+    Index::of_meta(|meta| meta.deletion.map(|_| String::new()).into_iter().collect());
+
 fn all_dying(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let all = changed.cluster.list(&Namespace::row().prefix(None));
-    let dying = all.filter(|entry| entry.meta.is_terminating());
+    let dying = changed.cluster.lookup(&TERMINATING, None, "");
     dying.map(|entry| entry.key.object()).collect()
 }
 

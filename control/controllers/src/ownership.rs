@@ -2,11 +2,11 @@
 //!
 //! Controllers use these functions in place of `Cluster::owned_by` and `Cluster::by_uid`, which know only the UID.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
 use std::sync::Arc;
 
 use caravel_api::{Kind, Meta};
-use caravel_store::{Entry, Undecodable};
+use caravel_store::Entry;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// An object that may have dependents.
@@ -57,9 +57,9 @@ impl<'a> OwnerId<'a> {
             .filter(move |entry| kind.contains(&entry.key))
     }
 
-    /// Its dependents of one kind.
-    pub fn owned<K: Kind>(self, cluster: &'a Cluster) -> Result<Vec<Arc<K>>, Undecodable> {
-        self.entries::<K>(cluster).map(Entry::decode).collect()
+    /// Its decodable dependents of one kind.
+    pub fn owned<K: Kind>(self, cluster: &'a Cluster) -> Vec<Arc<K>> {
+        decoded(self.entries::<K>(cluster)).collect()
     }
 }
 

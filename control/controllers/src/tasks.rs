@@ -1,15 +1,12 @@
-//! The loop that runs every controller: queues keys, decides on a snapshot, carries out, waits for what it
-//! wrote, and looks again. Runs only while this replica leads, under that leadership's epoch.
-//!
-//! The only place of this crate where tasks are spawned.
+//! Runs every controller on the leader, under its epoch: takes a key from the work queue, reconciles it against a snapshot,
+//! executes the plan, and waits until its own writes are visible before that key is reconciled again.
 
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{ObjectName, clock, time};
-use caravel_store::{Epoch, Store};
+use caravel_store::{Epoch, Store, Undecodable};
 use jiff::Timestamp;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -22,6 +19,7 @@ use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext};
 use crate::events::EventRecord;
 use crate::executor::Executor;
+use crate::offload::{Offload, Panicked};
 use crate::outcomes::Outcomes;
 use crate::queue::Queue;
 use crate::recorder;
@@ -31,16 +29,17 @@ use crate::wakes::{Inbox, Wakes};
 
 /// How long to wait until this replica shows what it wrote.
 const SHOWN_WITHIN: Duration = Duration::from_secs(10);
-/// How often it is looked whether nodes can be heard at all.
+/// How often to check whether nodes can write at all.
 const LISTEN: Duration = Duration::from_secs(1);
 
-struct World {
+struct Leadership {
     store: Store,
     executor: Arc<dyn Executor>,
     settings: Settings,
     epoch: Epoch,
     since: Timestamp,
     sightings: Sightings,
+    offload: Offload,
     events: mpsc::Sender<EventRecord>,
 }
 
@@ -54,7 +53,7 @@ pub async fn run(
     run_controllers(CONTROLLERS, store, executor, settings, cancel).await;
 }
 
-/// As [`run`], with another list of controllers (the scheduler's, a test's).
+/// As [`run`], with another list of controllers (a test's).
 pub async fn run_controllers(
     controllers: &'static [Controller],
     store: Store,
@@ -69,7 +68,7 @@ pub async fn run_controllers(
     let mut leadership = store.leadership();
     loop {
         let epoch = *leadership.borrow_and_update();
-        let mut reign = JoinSet::new();
+        let mut tasks = JoinSet::new();
         if let Some(epoch) = epoch {
             tracing::info!(
                 ?epoch,
@@ -77,37 +76,38 @@ pub async fn run_controllers(
                 "this server leads: starting the controllers"
             );
             let (events, records) = mpsc::channel(recorder::WAITING);
-            let world = Arc::new(World {
+            let leader = Arc::new(Leadership {
                 store: store.clone(),
                 executor: executor.clone(),
                 settings: settings.clone(),
                 epoch,
                 since: time::now(),
                 sightings: Sightings::new(settings.sight()),
+                offload: Offload::new(),
                 events,
             });
-            reign.spawn(recorder::record(
+            tasks.spawn(recorder::record(
                 store.clone(),
                 executor.clone(),
                 epoch,
                 records,
             ));
-            reign.spawn(listen(world.clone()));
+            tasks.spawn(listen(leader.clone()));
             let mut wakes = Wakes::default();
             for controller in controllers {
-                reign.spawn(control(
+                tasks.spawn(control(
                     controller,
-                    world.clone(),
+                    leader.clone(),
                     wakes.subscribe(controller),
                 ));
             }
-            reign.spawn(wakes.follow(store.clone()));
+            tasks.spawn(wakes.follow(store.clone()));
         }
         let ended = tokio::select! {
             () = cancel.cancelled() => true,
             changed = leadership.changed() => changed.is_err(),
         };
-        reign.shutdown().await;
+        tasks.shutdown().await;
         if ended {
             return;
         }
@@ -115,13 +115,15 @@ pub async fn run_controllers(
 }
 
 /// No node is silent while none can write: without a majority, or with full disks. Afterwards each has its whole time again.
-async fn listen(world: Arc<World>) {
+async fn listen(leader: Arc<Leadership>) {
     loop {
         let now = Instant::now();
-        if world.store.takes_writes() {
-            world.sightings.note(world.store.snapshot().revision(), now);
+        if leader.store.takes_writes() {
+            leader
+                .sightings
+                .note(leader.store.snapshot().revision(), now);
         } else {
-            world.sightings.forgive(now);
+            leader.sightings.forgive(now);
         }
         sleep(LISTEN).await;
     }
@@ -160,9 +162,9 @@ struct Worked {
     took: Duration,
 }
 
-async fn control(controller: &'static Controller, world: Arc<World>, inbox: Arc<Inbox>) {
+async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox: Arc<Inbox>) {
     let mut queue = Queue::default();
-    let metric = world.settings.queues.of(controller.name);
+    let metric = leader.settings.queues.of(controller.name);
     let mut last: BTreeMap<ObjectName, Last> = BTreeMap::new();
     let mut workers: JoinSet<Worked> = JoinSet::new();
 
@@ -170,7 +172,7 @@ async fn control(controller: &'static Controller, world: Arc<World>, inbox: Arc<
         queue.wake(Instant::now());
         while let Some(key) = queue.take(controller.workers) {
             let last = last.remove(&key).unwrap_or_default();
-            workers.spawn(work(controller, world.clone(), key, last));
+            workers.spawn(work(controller, leader.clone(), key, last));
         }
         queue.tell(&metric);
         let due = [queue.note_stalls(Instant::now()), queue.next_due()]
@@ -197,13 +199,20 @@ async fn control(controller: &'static Controller, world: Arc<World>, inbox: Arc<
 
 async fn work(
     controller: &'static Controller,
-    world: Arc<World>,
+    leader: Arc<Leadership>,
     key: ObjectName,
     mut last: Last,
 ) -> Worked {
     let began = Instant::now();
-    let snapshot = Cluster::from(world.store.snapshot());
-    let Some(plan) = decide(controller, &world, &snapshot, &key, &last.outcomes(began)) else {
+    let decision = {
+        let (leader, key, outcomes) = (leader.clone(), key.clone(), last.outcomes(began));
+        move || decide(controller, &leader, &key, &outcomes)
+    };
+    let plan = leader.offload.run(decision).await.unwrap_or_else(|Panicked| {
+        tracing::error!(controller = controller.name, %key, "the reconcile panicked; this is a bug");
+        None
+    });
+    let Some(plan) = plan else {
         return Worked {
             key,
             last,
@@ -212,25 +221,24 @@ async fn work(
             took: began.elapsed(),
         };
     };
-    drop(snapshot);
     last.since.retain(|what, _| plan.waits.contains(what));
     for what in plan.waits {
         last.since.entry(what).or_insert(began);
     }
     let again = plan.again_at.map(instant);
     let carry_out = CarryOut {
-        executor: &*world.executor,
-        epoch: world.epoch,
+        executor: &*leader.executor,
+        epoch: leader.epoch,
         identity: controller.identity,
-        events: &world.events,
+        events: &leader.events,
     };
     let mut done = carry_out.plan(plan.actions).await;
     done.outcomes.tried = plan.tried;
     if done.unknown {
         // What may have happened must be seen before the next decision.
-        let _ = world.store.fresh_snapshot().await;
+        let _ = leader.store.fresh_snapshot().await;
     }
-    let _ = world
+    let _ = leader
         .store
         .at_least(done.revision, Instant::now() + SHOWN_WITHIN)
         .await;
@@ -247,36 +255,27 @@ async fn work(
 
 fn decide(
     controller: &Controller,
-    world: &World,
-    snapshot: &Cluster,
+    leader: &Leadership,
     key: &ObjectName,
     last: &Outcomes,
 ) -> Option<crate::Plan> {
+    let snapshot = Cluster::from(leader.store.snapshot());
     let (at, now) = (Instant::now(), time::now());
-    world.sightings.note(snapshot.revision(), at);
+    leader.sightings.note(snapshot.revision(), at);
     let context = ReconcileContext {
         last,
         now,
-        settings: &world.settings,
-        since: world.since,
+        settings: &leader.settings,
+        since: leader.since,
         seen: &|revision| {
-            let age = world.sightings.age(revision, at).as_secs();
+            let age = leader.sightings.age(revision, at).as_secs();
             time::after(now, -i64::try_from(age).unwrap_or(i64::MAX))
         },
     };
-    match catch_unwind(AssertUnwindSafe(|| {
-        (controller.reconcile)(snapshot, key, &context)
-    })) {
-        Ok(Ok(plan)) => Some(plan),
-        Ok(Err(error)) => {
-            tracing::error!(controller = controller.name, %key, %error, "cannot decide");
-            None
-        }
-        Err(_) => {
-            tracing::error!(controller = controller.name, %key, "the decision panicked; this is a bug");
-            None
-        }
-    }
+    let log = |error: &Undecodable| tracing::error!(controller = controller.name, %key, %error, "cannot reconcile");
+    (controller.reconcile)(&snapshot, key, &context)
+        .inspect_err(log)
+        .ok()
 }
 
 fn instant(at: Timestamp) -> Instant {

@@ -6,15 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{KeyRange, ObjectName};
-use caravel_store::{EventKind, Store, WatchItem};
+use caravel_store::{Event, EventKind, Snapshot, Store, Watch, WatchItem};
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::coop::consume_budget;
 
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, Wake};
+use crate::offload::Offload;
 
-/// Before a watch that was refused is asked for again.
+/// Events handled in one trip to a blocking thread.
+const BATCH: usize = 256;
+/// The delay before a refused watch is retried.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
 
 /// The keys that one controller has not taken yet. Each stands there once, so the number of objects bounds it.
@@ -50,38 +53,51 @@ impl Wakes {
 
     /// Never returns. After a watch that fell behind, everything counts as changed.
     pub async fn follow(self, store: Store) {
+        let wakes = Arc::new(self);
+        let offload = Offload::new();
         loop {
             let snapshot = store.snapshot();
-            let cluster = Cluster::from(snapshot.clone());
-            let Ok(mut watch) = store.watch(KeyRange::all(), cluster.revision()).await else {
+            let Ok(mut watch) = store.watch(KeyRange::all(), snapshot.revision()).await else {
                 tokio::time::sleep(WATCH_AGAIN).await;
                 continue;
             };
-            for entry in snapshot.list(&KeyRange::all()).collect::<Vec<_>>() {
-                self.tell(&Changed {
-                    entry,
-                    previous: None,
-                    deleted: false,
-                    cluster: &cluster,
-                });
-                consume_budget().await;
-            }
-            drop((snapshot, cluster));
-            while let Ok(item) = watch.next().await {
-                if let WatchItem::Event(event) = item {
-                    self.tell(&Changed {
-                        entry: &event.entry,
-                        previous: event.previous.as_ref(),
-                        deleted: event.kind == EventKind::Deleted,
-                        cluster: &store.snapshot().into(),
-                    });
-                }
-                consume_budget().await;
+            let all = wakes.clone();
+            // Panics are caught for each wake.
+            let _ = offload.run(move || all.dispatch_all(&snapshot)).await;
+            while let Some(events) = next_batch(&mut watch).await {
+                let wakes = wakes.clone();
+                let cluster = Cluster::from(store.snapshot());
+                let _ = offload
+                    .run(move || wakes.dispatch_events(&events, &cluster))
+                    .await;
             }
         }
     }
 
-    fn tell(&self, changed: &Changed<'_>) {
+    fn dispatch_all(&self, snapshot: &Snapshot) {
+        let cluster = Cluster::from(snapshot.clone());
+        for entry in snapshot.list(&KeyRange::all()) {
+            self.dispatch(&Changed {
+                entry,
+                previous: None,
+                deleted: false,
+                cluster: &cluster,
+            });
+        }
+    }
+
+    fn dispatch_events(&self, events: &[Arc<Event>], cluster: &Cluster) {
+        for event in events {
+            self.dispatch(&Changed {
+                entry: &event.entry,
+                previous: event.previous.as_ref(),
+                deleted: event.kind == EventKind::Deleted,
+                cluster,
+            });
+        }
+    }
+
+    fn dispatch(&self, changed: &Changed<'_>) {
         let key = &changed.entry.key;
         for (wake, inbox) in [key.kind_prefix(), ""]
             .into_iter()
@@ -99,4 +115,22 @@ impl Wakes {
             }
         }
     }
+}
+
+/// Waits for an event, and adds those that are ready behind it. `None` when the watch has ended.
+async fn next_batch(watch: &mut Watch) -> Option<Vec<Arc<Event>>> {
+    let mut events = Vec::new();
+    while events.len() < BATCH {
+        let item = if events.is_empty() {
+            watch.next().await
+        } else if let Some(ready) = watch.next().now_or_never() {
+            ready
+        } else {
+            break;
+        };
+        if let WatchItem::Event(event) = item.ok()? {
+            events.push(event);
+        }
+    }
+    Some(events)
 }

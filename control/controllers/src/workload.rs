@@ -1,6 +1,6 @@
 //! Controllers of what keeps pods running, and what they share.
 
-pub mod claim;
+pub mod adoption;
 pub mod daemon_set;
 pub mod deployment;
 pub mod history;
@@ -13,3 +13,5 @@ pub mod revision;
 pub mod scaling;
 pub mod stateful_set;
 pub mod template;
+
+pub use adoption as claim;

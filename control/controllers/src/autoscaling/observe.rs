@@ -47,8 +47,8 @@ pub async fn observe(
         .as_ref()
         .map_err(Clone::clone)
         .and_then(|selector| {
-            let mut selectors = selectors.lock();
-            selectors.insert(own.clone(), selector.clone());
+            selectors.lock().insert(own, selector);
+            let selectors = selectors.lock().trie();
             selection::pods(
                 cluster,
                 own,

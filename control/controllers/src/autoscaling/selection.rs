@@ -4,16 +4,45 @@
 //! `pkg/controller/podautoscaler/horizontal.go`.
 
 use crate::cluster::Cluster;
-use std::collections::BTreeMap;
+use crate::selectors::SelectorTrie;
+use caravel_store::Index;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Selector};
 use caravel_store::Entry;
-use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalPodAutoscaler};
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::Pod;
 
 /// What each autoscaler's target selects, as last seen.
-pub type Selectors = BTreeMap<ObjectName, Selector>;
+#[derive(Default)]
+pub struct Selectors {
+    by_name: BTreeMap<ObjectName, Selector>,
+    trie: SelectorTrie,
+}
+
+impl Selectors {
+    pub fn insert(&mut self, name: &ObjectName, selector: &Selector) {
+        if self.by_name.get(name) != Some(selector) {
+            self.remove(name);
+            self.trie.insert(name, selector);
+            self.by_name.insert(name.clone(), selector.clone());
+        }
+    }
+
+    pub fn remove(&mut self, name: &ObjectName) {
+        if let Some(old) = self.by_name.remove(name) {
+            self.trie.remove(name, &old);
+        }
+    }
+
+    /// A copy in O(1), to search without the lock.
+    pub fn trie(&self) -> SelectorTrie {
+        self.trie.clone()
+    }
+}
+
+static BY_TARGET: Index<HorizontalPodAutoscaler> = Index::new(|hpa| vec![target(hpa)]);
 
 pub const AMBIGUOUS: &str = "AmbiguousSelector";
 
@@ -57,25 +86,21 @@ pub fn pods(
     hpa: &HorizontalPodAutoscaler,
     text: &str,
     selector: &Selector,
-    selectors: &Selectors,
+    selectors: &SelectorTrie,
 ) -> Result<Vec<Arc<Pod>>, Unselected> {
-    let entries = cluster.list(&Pod::row().prefix(Some(&own.namespace)));
-    let entries: Vec<&Arc<Entry>> = entries
-        .filter(|entry| selector.matches(&entry.meta.labels))
-        .collect();
-    let others = cluster.all::<HorizontalPodAutoscaler>(Some(&own.namespace));
-    let rival = others.filter_map(Result::ok).find(|other| {
-        let name = crate::action::name_of(&**other);
-        let shares = || {
-            let selector = selectors.get(&name);
-            selector.is_some_and(|selector| {
-                entries.iter().any(|pod| selector.matches(&pod.meta.labels))
-            })
-        };
-        name != *own && (same(&other.spec.scale_target_ref, &hpa.spec.scale_target_ref) || shares())
-    });
-    if let Some(rival) = rival {
-        let rival = crate::action::name_of(&*rival);
+    let entries: Vec<&Arc<Entry>> = cluster.select::<Pod>(&own.namespace, selector).collect();
+    let same_target = cluster.lookup(&BY_TARGET, Some(&own.namespace), &target(hpa));
+    let labels: BTreeSet<_> = entries.iter().map(|pod| &pod.meta.labels).collect();
+    let same_pods = labels
+        .into_iter()
+        .flat_map(|labels| selectors.matching(&own.namespace, labels));
+    let exists = |name: &ObjectName| {
+        cluster
+            .entry(&HorizontalPodAutoscaler::row().key(&name.namespace, &name.name))
+            .is_some()
+    };
+    let rivals = same_target.map(|entry| entry.key.object()).chain(same_pods);
+    if let Some(rival) = rivals.filter(|name| name != own && exists(name)).min() {
         let message = format!(
             "pods by selector {text} are controlled by more than one HPA (e.g. [{own} {rival}])"
         );
@@ -93,11 +118,10 @@ pub fn pods(
         .collect())
 }
 
-/// Do both mean one object? Versions of a group are the same objects.
-fn same(a: &CrossVersionObjectReference, b: &CrossVersionObjectReference) -> bool {
-    let group = |reference: &CrossVersionObjectReference| {
-        let version = reference.api_version.as_deref().unwrap_or_default();
-        caravel_api::kinds::split_api_version(version).0.to_owned()
-    };
-    (&a.kind, &a.name) == (&b.kind, &b.name) && group(a) == group(b)
+/// The object that it scales. Versions of a group are the same objects.
+fn target(hpa: &HorizontalPodAutoscaler) -> String {
+    let target = &hpa.spec.scale_target_ref;
+    let version = target.api_version.as_deref().unwrap_or_default();
+    let (group, _) = caravel_api::kinds::split_api_version(version);
+    format!("{group}/{}/{}", target.kind, target.name)
 }

@@ -20,7 +20,7 @@ use crate::controller::{Controller, ReconcileContext, its_controller, itself, on
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
 use crate::ownership::OwnerId;
-use crate::workload::claim;
+use crate::workload::adoption;
 use daylight_saving::Timetable;
 
 mod daylight_saving;
@@ -349,7 +349,7 @@ impl Cron<'_> {
                 namespace: metadata.namespace.clone(),
                 labels: from.labels,
                 annotations: Some(annotations),
-                owner_references: Some(vec![claim::controller_reference(self.object)]),
+                owner_references: Some(vec![adoption::controller_reference(self.object)]),
                 ..ObjectMeta::default()
             },
             spec: template.spec,

@@ -6,17 +6,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::{ObjectName, Selector};
+use caravel_api::ObjectName;
 use caravel_store::Undecodable;
 use k8s_openapi::api::batch::v1::{Job, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::action::{Action, Note, Plan, name_of, reference};
+use crate::action::{Action, Note, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
+use crate::controller::{Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
-use crate::workload::{claim, pods};
+use crate::selectors::Selects;
+use crate::workload::adoption::controller_or_adopters;
+use crate::workload::{adoption, pods};
 
 pub mod backoff;
 pub mod conditions;
@@ -39,38 +41,11 @@ pub const CONTROLLER: Controller = Controller {
     name: "job",
     identity: IDENTITY,
     workers: 5,
-    wakes: &[
-        on::<Job>(itself),
-        on::<Pod>(its_controller::<Job>),
-        on::<Pod>(orphan_matches),
-    ],
+    wakes: &[on::<Job>(itself), on::<Pod>(controller_or_adopters::<Job>)],
     reconcile,
 };
 
 const IDENTITY: &str = "job-controller";
-
-/// Jobs that may adopt a pod that has no controller.
-fn orphan_matches(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let meta = changed.meta();
-    if changed.deleted || meta.controller().is_some() || meta.labels.is_empty() {
-        return Vec::new();
-    }
-    let jobs = changed
-        .cluster
-        .all::<Job>(Some(&meta.namespace))
-        .filter_map(Result::ok);
-    jobs.filter(|job| selector(job).matches(&meta.labels))
-        .map(|job| name_of(&*job))
-        .collect()
-}
-
-fn selector(job: &Job) -> Selector {
-    let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    Selector::from_label_selector(selector)
-        .ok()
-        .filter(|selector| !selector.is_empty())
-        .unwrap_or_else(Selector::nothing)
-}
 
 fn selects_its_template(job: &Job) -> bool {
     let template = job
@@ -78,7 +53,8 @@ fn selects_its_template(job: &Job) -> bool {
         .as_ref()
         .and_then(|spec| spec.template.metadata.as_ref());
     let labels = template.and_then(|meta| meta.labels.as_ref());
-    selector(job).matches(labels.unwrap_or(&Default::default()))
+    job.selector()
+        .matches(labels.unwrap_or(&Default::default()))
 }
 
 /// Whether it is this Job's reconcile, or another manager, that removes the finalizer of a pod that the Job controls.
@@ -91,7 +67,7 @@ pub(super) fn tracks(job: &Job, labels: &BTreeMap<String, String>) -> bool {
     }
     // A terminating Job neither counts nor releases a pod that it no longer selects, and neither does an invalid one.
     job.metadata.deletion_timestamp.is_none()
-        || (selects_its_template(job) && selector(job).matches(labels))
+        || (selects_its_template(job) && job.selector().matches(labels))
 }
 
 fn reconcile(
@@ -105,20 +81,15 @@ fn reconcile(
     if work::is_managed_elsewhere(&job) || conditions::is_finished(&job) {
         return Ok(Plan::nothing());
     }
-    let selector = selector(&job);
+    let selector = job.selector();
     if !selects_its_template(&job) {
         // Stored by an earlier release. Each pod that it made would be released, and made again.
         let message = "the selector is empty: create the Job again with one".to_owned();
         let event = EventRecord::warning(reference(&*job), IDENTITY, "InvalidSelector", message);
         return Ok(Plan::of(vec![Action::Emit(event)]));
     }
-    let candidates = claim::candidates::<Pod>(
-        cluster,
-        &key.namespace,
-        job.metadata.uid.as_deref().unwrap_or_default(),
-        &selector,
-    )?;
-    let claimed = claim::claim_held(
+    let candidates = adoption::candidates::<Pod, _>(cluster, &*job, &selector);
+    let claimed = adoption::claim_held(
         candidates,
         &*job,
         &selector,

@@ -12,7 +12,7 @@ use crate::action::Plan;
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::ownership::OwnerId;
-use crate::workload::claim::controller_of;
+use crate::workload::adoption::controller_of;
 
 pub const CONTROLLER: Controller = Controller {
     name: "job-orphan-pod",

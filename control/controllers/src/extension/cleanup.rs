@@ -4,7 +4,7 @@
 //! collector takes no owner for gone whose kind it does not know.
 
 use caravel_api::definition::Definition;
-use caravel_api::{KeyRange, Kind, ObjectName, RowRef, time};
+use caravel_api::{Kind, ObjectName, RowRef, time};
 use caravel_store::{Entry, Undecodable};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::Value;
@@ -62,7 +62,7 @@ fn reconcile(
     let row = catalog.reaching(&key.name);
     if let Some(row) = row.filter(|_| definition.has("Established")) {
         let range = row.prefix(None);
-        if cluster.list(&range).next().is_some() {
+        if cluster.count_of(&row, None) > 0 {
             let doing = "CustomResource deletion is in progress";
             let said = Said::new("Terminating", true, "InstanceDeletionInProgress", doing);
             if !said.stands_in(definition) {
@@ -70,7 +70,7 @@ fn reconcile(
                 plan.actions.extend(with_status(cluster, key, say));
             }
             let doomed = cluster
-                .list(&range)
+                .contents_to_delete(&range)
                 .filter(|entry| !entry.meta.is_terminating());
             plan.actions
                 .extend(doomed.take(BATCH).map(|entry| delete(&row, entry)));
@@ -108,10 +108,9 @@ fn has_orphans(cluster: &Cluster, definition: &Definition) -> bool {
         let rest = version.strip_prefix(group.as_str());
         rest.is_some_and(|rest| rest.starts_with('/'))
     };
-    cluster.list(&KeyRange::all()).any(|entry| {
+    cluster.owned_by_kind(group, kind).into_iter().any(|entry| {
         let mut owners = entry.meta.owners.iter();
         !entry.meta.is_terminating()
-            && !entry.meta.owners.is_empty()
             && owners.all(|owner| {
                 owner.kind == *kind
                     && is_ours(&owner.api_version)

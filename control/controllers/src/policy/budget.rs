@@ -2,12 +2,13 @@
 //!
 //! An eviction deletes its pod and lowers the budget in one transaction, so only other clients write `status.disruptedPods`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, Selector, time};
+use caravel_api::{Kind, ObjectName, time};
 use caravel_pod::status::{is_active, is_ready};
 use caravel_store::{Entry, Undecodable};
+use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{
     PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus,
@@ -18,9 +19,10 @@ use serde_json::Value;
 
 use crate::action::{Action, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, neighbours, on, on_any};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
 use crate::events::EventRecord;
-use crate::ownership;
+use crate::ownership::{self, OwnerId};
+use crate::selectors::{Selects, selecting};
 use crate::workload::scaling::resolve;
 
 pub const CONTROLLER: Controller = Controller {
@@ -29,7 +31,7 @@ pub const CONTROLLER: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<PodDisruptionBudget>(itself),
-        on::<Pod>(neighbours::<PodDisruptionBudget>),
+        on::<Pod>(selecting_pod),
         on_any(scaled),
     ],
     reconcile,
@@ -38,15 +40,37 @@ pub const CONTROLLER: Controller = Controller {
 /// Seconds for which a pod listed in `status.disruptedPods` is expected to be deleted.
 const DELETION_TIMEOUT: i64 = 120;
 
-fn scaled(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if changed
+/// The budgets that select a pod, now or before.
+fn selecting_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let mut budgets = selecting::<PodDisruptionBudget>(changed.cluster, changed.meta());
+    if let Some(old) = changed
         .previous
-        .is_some_and(|old| old.meta.generation != changed.meta().generation)
+        .filter(|old| old.meta.labels != changed.meta().labels)
     {
-        neighbours::<PodDisruptionBudget>(changed)
-    } else {
-        Vec::new()
+        budgets.extend(selecting::<PodDisruptionBudget>(changed.cluster, &old.meta));
     }
+    budgets
+}
+
+/// The budgets of the pods of a workload whose replicas may now count differently.
+fn scaled(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let (cluster, meta) = (changed.cluster, changed.meta());
+    let same =
+        |old: &Arc<Entry>| old.meta.generation == meta.generation && old.meta.owners == meta.owners;
+    if (!changed.deleted && changed.previous.is_some_and(same))
+        || cluster.count_of(PodDisruptionBudget::row(), None) == 0
+    {
+        return Vec::new();
+    }
+    let workload = OwnerId::of(meta);
+    let sets = workload.entries::<ReplicaSet>(cluster);
+    let owners = sets.map(|set| OwnerId::of(&set.meta)).chain([workload]);
+    let mut seen = BTreeSet::new();
+    owners
+        .flat_map(|owner| owner.entries::<Pod>(cluster))
+        .filter(|pod| seen.insert((&pod.meta.namespace, &pod.meta.labels)))
+        .flat_map(|pod| selecting::<PodDisruptionBudget>(cluster, &pod.meta))
+        .collect()
 }
 
 fn reconcile(
@@ -61,18 +85,15 @@ fn reconcile(
         budget.spec.clone().unwrap_or_default(),
         budget.status.clone().unwrap_or_default(),
     );
-    let selector = spec
-        .selector
-        .as_ref()
-        .and_then(|selector| Selector::from_label_selector(Some(selector)).ok())
-        .unwrap_or_else(Selector::nothing);
-    let pods: Vec<_> = cluster
-        .list(&Pod::row().prefix(Some(&key.namespace)))
-        .filter(|pod| selector.matches(&pod.meta.labels))
-        .collect();
+    let selector = budget.selector();
+    let pods: Vec<_> = cluster.select::<Pod>(&key.namespace, &selector).collect();
     let (mut healthy, mut disrupted, mut plan) = (0, BTreeMap::new(), Plan::nothing());
     for entry in &pods {
-        let (pod, name) = (entry.decode::<Pod>()?, &entry.meta.name);
+        // One that cannot be decoded is not healthy.
+        let Ok(pod) = entry.decode::<Pod>() else {
+            continue;
+        };
+        let name = &entry.meta.name;
         if let Some(since) = old.disrupted_pods.as_ref().and_then(|all| all.get(name))
             && let until = time::after(since.0, DELETION_TIMEOUT)
             && until > context.now

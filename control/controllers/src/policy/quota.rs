@@ -3,20 +3,26 @@
 //! Admission raises `status.used` together with each object, so a count that missed one is refused as stale.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, Quantity};
 use caravel_pod::resources::{self, ResourceList};
 use caravel_registry::policy::{extended_usage, usage};
-use caravel_store::Undecodable;
+use caravel_store::{Entry, Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
 };
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 
-use crate::action::{Action, Plan};
-use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, neighbours, on, on_any};
+use crate::action::{Action, Plan, name_of};
+use crate::cluster::{Cluster, decoded};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
+use crate::time_index;
+
+mod totals;
+
+use totals::Totals;
 
 pub const CONTROLLER: Controller = Controller {
     name: "resourcequota",
@@ -24,26 +30,50 @@ pub const CONTROLLER: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<ResourceQuota>(itself),
-        on::<Pod>(neighbours::<ResourceQuota>),
-        on::<Service>(neighbours::<ResourceQuota>),
-        on::<PersistentVolumeClaim>(neighbours::<ResourceQuota>),
-        on::<DeviceClass>(every_quota),
-        on_any(came_or_went),
+        on::<Pod>(quotas_of_namespace),
+        on::<Service>(quotas_of_namespace),
+        on::<PersistentVolumeClaim>(quotas_of_namespace),
+        on::<ResourceClaim>(quotas_of_namespace),
+        on::<DeviceClass>(|changed| quotas(changed.cluster, None)),
+        on_any(created_or_deleted),
     ],
     reconcile,
 };
 
-fn came_or_went(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if changed.deleted || changed.previous.is_none() {
-        neighbours::<ResourceQuota>(changed)
+/// Terminating pods, by namespace and the time at which they stop counting.
+static BY_EXPIRY: Index<Pod> = Index::of_entry(|entry| {
+    let expiry = entry.meta.deletion.and_then(|_| expiry(entry));
+    let term = expiry.map(|at| time_index::term(&entry.meta.namespace, at));
+    term.into_iter().collect()
+});
+
+/// Claims that ask for devices.
+static WITH_REQUESTS: Index<ResourceClaim> = Index::new(|claim| {
+    let devices = claim.spec.as_ref().and_then(|spec| spec.devices.as_ref());
+    let requests = devices.and_then(|devices| devices.requests.as_ref());
+    requests.map(|_| String::new()).into_iter().collect()
+});
+
+fn expiry(pod: &Arc<Entry>) -> Option<Timestamp> {
+    usage::counts_until(&*pod.decode().ok()?)
+}
+
+fn quotas(cluster: &Cluster, namespace: Option<&str>) -> Vec<ObjectName> {
+    let quotas = cluster.small::<ResourceQuota>(namespace);
+    quotas.map(|quota| name_of(&*quota)).collect()
+}
+
+fn quotas_of_namespace(changed: &Changed<'_>) -> Vec<ObjectName> {
+    quotas(changed.cluster, Some(&changed.meta().namespace))
+}
+
+fn created_or_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let counts = changed.deleted || changed.previous.is_none();
+    if counts && !changed.meta().namespace.is_empty() {
+        quotas_of_namespace(changed)
     } else {
         Vec::new()
     }
-}
-
-fn every_quota(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let all = changed.cluster.list(&ResourceQuota::row().prefix(None));
-    all.map(|entry| entry.key.object()).collect()
 }
 
 fn reconcile(
@@ -54,29 +84,42 @@ fn reconcile(
     let Some(quota) = cluster.get::<ResourceQuota>(key)? else {
         return Ok(Plan::nothing());
     };
-    let (namespace, now, mut plan) = (Some(key.namespace.as_str()), context.now, Plan::nothing());
-    let mut all = sum::<Pod>(cluster, &quota, now)?;
-    all.extend(sum::<Service>(cluster, &quota, now)?);
-    all.extend(sum::<PersistentVolumeClaim>(cluster, &quota, now)?);
-    all.extend(sum::<ResourceClaim>(cluster, &quota, now)?);
+    let namespace = key.namespace.as_str();
+    let scopes = usage::scopes(&quota);
+    let mut plan = Plan::nothing();
+    let mut all = pod_totals(cluster, namespace, context.now, &mut plan).of(namespace, &scopes);
+    all.extend(cluster.view::<Totals<Service>>().of(namespace, &scopes));
+    all.extend(
+        cluster
+            .view::<Totals<PersistentVolumeClaim>>()
+            .of(namespace, &scopes),
+    );
+    all.extend(
+        cluster
+            .view::<Totals<ResourceClaim>>()
+            .of(namespace, &scopes),
+    );
     let hard = quota.spec.as_ref().and_then(|spec| spec.hard.clone());
     let mut used: ResourceList = hard
         .iter()
         .flatten()
         .map(|(name, _)| (name.clone(), Quantity::from_value(0)))
         .collect();
-    if usage::scopes(&quota).is_empty() {
-        resources::add(&mut all, &as_extended(cluster, namespace, now)?);
+    if scopes.is_empty() {
+        if used
+            .keys()
+            .any(|name| name.starts_with("requests.") && name.contains('/'))
+        {
+            resources::add(&mut all, &as_extended(cluster, namespace, context.now));
+        }
         for row in cluster.catalog().stored().filter(|row| {
             row.is_namespaced()
                 && usage::of_count(row, 0)
                     .keys()
                     .any(|name| used.contains_key(name))
         }) {
-            all.extend(usage::of_count(
-                row,
-                cluster.count(&row.prefix(namespace)) as i64,
-            ));
+            let count = cluster.count_of(row, Some(namespace));
+            all.extend(usage::of_count(row, count as i64));
         }
     }
     all.retain(|name, _| used.contains_key(name));
@@ -91,27 +134,28 @@ fn reconcile(
             ..(*quota).clone()
         }));
     }
-    for entry in cluster
-        .list(&Pod::row().prefix(namespace))
-        .filter(|entry| entry.meta.is_terminating())
-    {
-        if let Some(until) = usage::counts_until(&*entry.decode()?).filter(|until| *until > now) {
-            plan.again(until);
-        }
-    }
     Ok(plan)
 }
 
+/// The totals without the pods whose grace period has expired. Requeues for the next one.
+fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Plan) -> Totals<Pod> {
+    let mut totals = Arc::unwrap_or_clone(cluster.view::<Totals<Pod>>());
+    let terms = time_index::until(namespace, Timestamp::MAX);
+    for pod in cluster.lookup_range(&BY_EXPIRY, &terms.start..&terms.end) {
+        if let Some(later) = expiry(pod).filter(|at| *at > now) {
+            plan.again(later);
+            break;
+        }
+        totals.release(pod);
+    }
+    totals
+}
+
 /// Anyone can mark a claim as made for a pod, so a pod pays for one at most.
-fn as_extended(
-    cluster: &Cluster,
-    namespace: Option<&str>,
-    now: Timestamp,
-) -> Result<ResourceList, Undecodable> {
+fn as_extended(cluster: &Cluster, namespace: &str, now: Timestamp) -> ResourceList {
     let (mut used, mut paid) = (ResourceList::new(), HashSet::new());
     let class = |name: &str| cluster.get(&ObjectName::cluster(name)).ok().flatten();
-    for claim in cluster.all::<ResourceClaim>(namespace) {
-        let claim = claim?;
+    for claim in decoded::<ResourceClaim, _>(cluster.lookup(&WITH_REQUESTS, Some(namespace), "")) {
         let uid = extended_usage::made_for(&claim).filter(|uid| paid.insert((*uid).to_owned()));
         let pod = uid.and_then(|uid| {
             cluster
@@ -125,20 +169,5 @@ fn as_extended(
             &extended_usage::of_claim(&claim, class, pod.as_deref(), now),
         );
     }
-    Ok(used)
-}
-
-fn sum<K: Kind>(
-    cluster: &Cluster,
-    quota: &ResourceQuota,
-    now: Timestamp,
-) -> Result<ResourceList, Undecodable> {
-    let (scopes, mut used) = (usage::scopes(quota), ResourceList::new());
-    for object in cluster.all::<K>(quota.metadata.namespace.as_deref()) {
-        let object = object?;
-        if usage::covers(&scopes, &*object) {
-            resources::add(&mut used, &usage::of_object(K::row(), &*object, now));
-        }
-    }
-    Ok(used)
+    used
 }

@@ -23,11 +23,12 @@ pub const CONTROLLER: Controller = Controller {
 const TARGET: &str = "DisruptionTarget";
 const STALE_SECONDS: i64 = 120;
 
-/// By its text, since every change of every pod passes here.
 fn mentions(changed: &Changed<'_>) -> Vec<ObjectName> {
-    match memchr::memmem::find(&changed.entry.json, TARGET.as_bytes()) {
-        Some(_) => itself(changed),
-        None => Vec::new(),
+    let pod = changed.entry.decode::<Pod>();
+    if pod.is_ok_and(|pod| condition(&pod, TARGET).is_some()) {
+        itself(changed)
+    } else {
+        Vec::new()
     }
 }
 

@@ -6,24 +6,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use caravel_api::{ObjectName, Selector};
+use caravel_api::ObjectName;
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::action::{Action, Note, Plan, name_of, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
+use crate::selectors::Selects;
+use crate::workload::adoption::controller_or_adopters;
 use crate::workload::revision::{self, Revisions, SetChange, Wanted};
-use crate::workload::{claim, pods};
+use crate::workload::{adoption, pods};
 
 pub mod manage;
 pub mod nodes;
 pub mod rollout;
 
-use nodes::{Fitness, target};
+use nodes::{Fitness, Placements, target};
 
 pub const CONTROLLER: Controller = Controller {
     name: "daemonset",
@@ -31,9 +33,8 @@ pub const CONTROLLER: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<DaemonSet>(itself),
-        on::<Pod>(its_controller::<DaemonSet>),
-        on::<Pod>(orphan_matches),
-        on::<ControllerRevision>(its_controller::<DaemonSet>),
+        on::<Pod>(controller_or_adopters::<DaemonSet>),
+        on::<ControllerRevision>(controller_or_adopters::<DaemonSet>),
         on::<Node>(all_sets),
     ],
     reconcile,
@@ -42,21 +43,6 @@ pub const CONTROLLER: Controller = Controller {
 const IDENTITY: &str = "daemonset-controller";
 /// Pods created or deleted by one plan.
 const BURST: usize = 250;
-
-/// Sets that may adopt a pod that has no controller.
-fn orphan_matches(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let meta = changed.meta();
-    if changed.deleted || meta.controller().is_some() || meta.labels.is_empty() {
-        return Vec::new();
-    }
-    let sets = changed
-        .cluster
-        .all::<DaemonSet>(Some(&meta.namespace))
-        .filter_map(Result::ok);
-    sets.filter(|set| selector(set).matches(&meta.labels))
-        .map(|set| name_of(&*set))
-        .collect()
-}
 
 /// All of them, when a node comes or goes or is another one to those who place pods.
 fn all_sets(changed: &Changed<'_>) -> Vec<ObjectName> {
@@ -69,19 +55,8 @@ fn all_sets(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted && changed.previous.is_some_and(same) {
         return Vec::new();
     }
-    let sets = changed
-        .cluster
-        .all::<DaemonSet>(None)
-        .filter_map(Result::ok);
+    let sets = changed.cluster.small::<DaemonSet>(None);
     sets.map(|set| name_of(&*set)).collect()
-}
-
-/// Nothing, where the selector cannot be read or is empty: validation lets neither in.
-fn selector(set: &DaemonSet) -> Selector {
-    Selector::from_label_selector(Some(&set.spec.selector))
-        .ok()
-        .filter(|selector| !selector.is_empty())
-        .unwrap_or_else(Selector::nothing)
 }
 
 /// A node, whether the set's pods should be there, and those that are.
@@ -137,10 +112,9 @@ fn reconcile(
     if set.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace) {
         return Ok(Plan::nothing());
     }
-    let selector = selector(&set);
-    let uid = set.metadata.uid.as_deref().unwrap_or_default();
-    let candidates = claim::candidates::<Pod>(cluster, &key.namespace, uid, &selector)?;
-    let claimed = claim::claim(candidates, &*set, &selector, |_| true);
+    let selector = set.selector();
+    let candidates = adoption::candidates::<Pod, _>(cluster, &*set, &selector);
+    let claimed = adoption::claim(candidates, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
@@ -153,7 +127,7 @@ fn reconcile(
             .and_then(|status| status.collision_count),
         label: revision::HASH,
     };
-    let revisions = match revision::sync(cluster, &*set, &wanted)? {
+    let revisions = match revision::sync(cluster, &*set, &wanted) {
         SetChange::First(actions) => return Ok(Plan::of(actions)),
         SetChange::Collision => {
             let mut status = set.status.clone().unwrap_or_default();
@@ -164,7 +138,7 @@ fn reconcile(
     };
     let mut plan = Plan::nothing();
     plan.tried = context.last.tried.clone();
-    let (places, strays) = places(cluster, &set, &claimed.mine)?;
+    let (places, strays) = places(cluster, &set, &claimed.mine);
     let labels = revisions.current.metadata.labels.as_ref();
     let daemon = Daemon {
         set: &set,
@@ -208,11 +182,7 @@ fn with_status(set: &DaemonSet, status: DaemonSetStatus) -> Action {
 }
 
 /// Every node with the set's pods there; and pods that wait for a node that is gone, which nobody else would remove.
-fn places(
-    cluster: &Cluster,
-    set: &DaemonSet,
-    mine: &[Arc<Pod>],
-) -> Result<(Vec<NodePods>, Vec<Arc<Pod>>), Undecodable> {
+fn places(cluster: &Cluster, set: &DaemonSet, mine: &[Arc<Pod>]) -> (Vec<NodePods>, Vec<Arc<Pod>>) {
     let rules = nodes::Rules::of(set);
     let mut by_node: BTreeMap<&str, Vec<Arc<Pod>>> = BTreeMap::new();
     // One that has ended and is deleted is only waited for by its finalizers.
@@ -223,23 +193,22 @@ fn places(
         }
     }
     let mut places = Vec::new();
-    for node in cluster.all::<Node>(None) {
-        let node = node?;
-        let name = node.metadata.name.clone().unwrap_or_default();
+    for (name, node) in &cluster.view::<Placements>().0 {
+        let name = name.clone();
         let mut pods = by_node.remove(name.as_str()).unwrap_or_default();
         pods.sort_by_cached_key(|pod| {
             let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
             (!nodes::is_bound(pod), created, pod.metadata.name.clone())
         });
         places.push(NodePods {
-            fitness: rules.judge(&node),
+            fitness: rules.judge(node),
             node: name,
             pods,
         });
     }
     let strays = by_node.into_values().flatten();
     let strays = strays.filter(|pod| !nodes::is_bound(pod) && pods::is_active(pod));
-    Ok((places, strays.collect()))
+    (places, strays.collect())
 }
 
 fn carry_out(daemon: &Daemon<'_>, moves: Moves) -> Vec<Action> {

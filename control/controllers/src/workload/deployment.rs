@@ -5,19 +5,21 @@
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, Selector};
+use caravel_api::{Kind, ObjectName};
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::action::{Action, Note, Plan, name_of, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
 use crate::outcomes::Verb;
 use crate::ownership::OwnerId;
-use crate::workload::{claim, history, pods, progress, scaling};
+use crate::selectors::Selects;
+use crate::workload::adoption::controller_or_adopters;
+use crate::workload::{adoption, history, pods, progress, scaling};
 
 pub const CONTROLLER: Controller = Controller {
     name: "deployment",
@@ -25,28 +27,13 @@ pub const CONTROLLER: Controller = Controller {
     workers: 5,
     wakes: &[
         on::<Deployment>(itself),
-        on::<ReplicaSet>(its_controller::<Deployment>),
-        on::<ReplicaSet>(orphan_matches),
+        on::<ReplicaSet>(controller_or_adopters::<Deployment>),
         on::<Pod>(of_ended_pod),
     ],
     reconcile,
 };
 
 const IDENTITY: &str = "deployment-controller";
-
-fn orphan_matches(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let meta = changed.meta();
-    if changed.deleted || meta.controller().is_some() || meta.labels.is_empty() {
-        return Vec::new();
-    }
-    let all = changed
-        .cluster
-        .all::<Deployment>(Some(&meta.namespace))
-        .filter_map(Result::ok);
-    all.filter(|deployment| selector(deployment).matches(&meta.labels))
-        .map(|deployment| name_of(&*deployment))
-        .collect()
-}
 
 /// Recreate waits until the last old pod is gone.
 fn of_ended_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
@@ -71,14 +58,6 @@ fn of_ended_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
             .map(|owner| ObjectName::new(set.meta.namespace.clone(), owner.name.clone()))
     });
     deployment.into_iter().collect()
-}
-
-fn selector(deployment: &Deployment) -> Selector {
-    let selector = Selector::from_label_selector(Some(&deployment.spec.selector));
-    selector
-        .ok()
-        .filter(|selector| !selector.is_empty())
-        .unwrap_or_else(Selector::nothing)
 }
 
 /// One of the Deployment's sets, as the plan would have it.
@@ -331,14 +310,9 @@ fn reconcile(
     let Some(deployment) = cluster.get::<Deployment>(key)? else {
         return Ok(Plan::nothing());
     };
-    let selector = selector(&deployment);
-    let candidates = claim::candidates::<ReplicaSet>(
-        cluster,
-        &key.namespace,
-        deployment.metadata.uid.as_deref().unwrap_or_default(),
-        &selector,
-    )?;
-    let claimed = claim::claim(candidates, &*deployment, &selector, |_| true);
+    let selector = deployment.selector();
+    let candidates = adoption::candidates::<ReplicaSet, _>(cluster, &*deployment, &selector);
+    let claimed = adoption::claim(candidates, &*deployment, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
@@ -370,7 +344,7 @@ fn reconcile(
             return Ok(rollout.create_new(cluster, context));
         }
         scaled = scaling::roll(&mut rollout);
-    } else if !scaling::stop_old(&mut rollout) && !old_pods_run(cluster, &rollout)? {
+    } else if !scaling::stop_old(&mut rollout) && !old_pods_run(cluster, &rollout) {
         if rollout.new.is_none() {
             return Ok(rollout.create_new(cluster, context));
         }
@@ -397,17 +371,16 @@ fn is_scaling(rollout: &Rollout<'_>) -> bool {
         .any(|desired| desired != scaling::wanted(rollout.deployment))
 }
 
-fn old_pods_run(cluster: &Cluster, rollout: &Rollout<'_>) -> Result<bool, Undecodable> {
-    for at in rollout.old_by_age() {
-        if OwnerId::from(&rollout.sets[at].object.metadata)
-            .owned::<Pod>(cluster)?
-            .iter()
-            .any(|pod| !pods::is_terminal(pod))
-        {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+/// A pod that cannot be decoded may still run.
+fn old_pods_run(cluster: &Cluster, rollout: &Rollout<'_>) -> bool {
+    rollout.old_by_age().into_iter().any(|at| {
+        let mut pods = OwnerId::from(&rollout.sets[at].object.metadata).entries::<Pod>(cluster);
+        pods.any(|entry| {
+            !entry
+                .decode::<Pod>()
+                .is_ok_and(|pod| pods::is_terminal(&pod))
+        })
+    })
 }
 
 fn clean_up(rollout: &Rollout<'_>, plan: &mut Plan) {

@@ -10,7 +10,7 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
-use crate::workload::claim;
+use crate::workload::adoption;
 
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
 pub const HISTORY: &str = "deployment.kubernetes.io/revision-history";
@@ -120,7 +120,7 @@ pub fn new_set(deployment: &Deployment, replicas: i32) -> ReplicaSet {
             name: Some(format!("{}-{hash}", base.trim_end_matches('.'))),
             namespace: deployment.metadata.namespace.clone(),
             labels: Some(labels),
-            owner_references: Some(vec![claim::controller_reference(deployment)]),
+            owner_references: Some(vec![adoption::controller_reference(deployment)]),
             ..ObjectMeta::default()
         },
         ..ReplicaSet::default()

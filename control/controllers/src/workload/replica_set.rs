@@ -12,12 +12,14 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::action::{Action, Note, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
+use crate::controller::{Controller, ReconcileContext, itself, on};
 use crate::deferred::BURST;
 use crate::identity::service_account::is_active;
 use crate::outcomes::Verb;
 use crate::ownership::OwnerId;
-use crate::workload::{claim, pods, ranking, template};
+use crate::selectors::Selects;
+use crate::workload::adoption::controller_or_adopters;
+use crate::workload::{adoption, pods, ranking, template};
 
 pub const CONTROLLER: Controller = Controller {
     name: "replicaset",
@@ -25,34 +27,10 @@ pub const CONTROLLER: Controller = Controller {
     workers: 5,
     wakes: &[
         on::<ReplicaSet>(itself),
-        on::<Pod>(its_controller::<ReplicaSet>),
-        on::<Pod>(orphan_matches),
+        on::<Pod>(controller_or_adopters::<ReplicaSet>),
     ],
     reconcile,
 };
-
-/// Sets that may adopt a pod that has no controller.
-fn orphan_matches(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let meta = changed.meta();
-    if changed.deleted || meta.controller().is_some() || meta.labels.is_empty() {
-        return Vec::new();
-    }
-    let sets = changed
-        .cluster
-        .all::<ReplicaSet>(Some(&meta.namespace))
-        .filter_map(Result::ok);
-    sets.filter(|set| selector(set).matches(&meta.labels))
-        .map(|set| crate::action::name_of(&*set))
-        .collect()
-}
-
-/// Nothing, where the selector cannot be read or is empty: validation lets neither in.
-fn selector(set: &ReplicaSet) -> Selector {
-    Selector::from_label_selector(Some(&set.spec.selector))
-        .ok()
-        .filter(|selector| !selector.is_empty())
-        .unwrap_or_else(Selector::nothing)
-}
 
 fn reconcile(
     cluster: &Cluster,
@@ -80,14 +58,9 @@ pub fn keep<O: Kind>(
     context: &ReconcileContext<'_>,
     write: impl Fn(ReplicaSetStatus) -> Option<Action>,
 ) -> Result<Plan, Undecodable> {
-    let selector = selector(set);
-    let candidates = claim::candidates::<Pod>(
-        cluster,
-        set.metadata.namespace.as_deref().unwrap_or_default(),
-        set.metadata.uid.as_deref().unwrap_or_default(),
-        &selector,
-    )?;
-    let claimed = claim::claim(candidates, owner, &selector, pods::is_active);
+    let selector = set.selector();
+    let candidates = adoption::candidates::<Pod, _>(cluster, owner, &selector);
+    let claimed = adoption::claim(candidates, owner, &selector, pods::is_active);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
@@ -101,7 +74,7 @@ pub fn keep<O: Kind>(
     let status = status(set, &active, &claimed.mine, context, &mut plan);
     plan.actions.extend(write(status));
     if set.metadata.deletion_timestamp.is_none() {
-        scale(cluster, owner, set, &active, context, &mut plan)?;
+        scale(cluster, owner, set, &active, context, &mut plan);
     }
     if context.last.refused.is_empty() {
         // Pods first. After a refusal the status that tells of it goes first: another refusal ends the plan.
@@ -124,7 +97,7 @@ fn scale<O: Kind>(
     active: &[Arc<Pod>],
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
-) -> Result<(), Undecodable> {
+) {
     let wanted = wanted(set);
     let note = Note {
         about: reference(owner),
@@ -148,7 +121,7 @@ fn scale<O: Kind>(
     }
     if active.len() > wanted {
         let mut ranked = active.to_vec();
-        ranking::sort(&mut ranked, &related(cluster, set, active)?, context.now);
+        ranking::sort(&mut ranked, &related(cluster, set, active), context.now);
         let note = Note {
             about: reference(owner),
             done: ("SuccessfulDelete", "Deleted pod: {name}".to_owned()),
@@ -158,17 +131,12 @@ fn scale<O: Kind>(
         plan.actions
             .extend(surplus.map(|pod| Action::delete(&**pod).noted(note.clone())));
     }
-    Ok(())
 }
 
 /// The pods of all sets that the same Deployment owns.
-fn related(
-    cluster: &Cluster,
-    set: &ReplicaSet,
-    own: &[Arc<Pod>],
-) -> Result<Vec<Arc<Pod>>, Undecodable> {
-    let Some(owner) = claim::controller_of(&set.metadata) else {
-        return Ok(own.to_vec());
+fn related(cluster: &Cluster, set: &ReplicaSet, own: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+    let Some(owner) = adoption::controller_of(&set.metadata) else {
+        return own.to_vec();
     };
     let deployment = OwnerId {
         uid: &owner.uid,
@@ -176,9 +144,9 @@ fn related(
     };
     let mut related = Vec::new();
     for entry in deployment.entries::<ReplicaSet>(cluster) {
-        related.extend(OwnerId::of(&entry.meta).owned::<Pod>(cluster)?);
+        related.extend(OwnerId::of(&entry.meta).owned::<Pod>(cluster));
     }
-    Ok(related)
+    related
 }
 
 fn status(

@@ -2,7 +2,7 @@
 //!
 //! Follows `pkg/controller/replication`, which does so too.
 
-use caravel_api::{ObjectName, Selector};
+use caravel_api::ObjectName;
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{
     ReplicaSet, ReplicaSetCondition, ReplicaSetSpec, ReplicaSetStatus,
@@ -12,9 +12,10 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::action::{Action, Plan, name_of};
+use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
+use crate::controller::{Controller, ReconcileContext, itself, on};
+use crate::workload::adoption::controller_or_adopters;
 use crate::workload::replica_set;
 
 pub const CONTROLLER: Controller = Controller {
@@ -23,35 +24,10 @@ pub const CONTROLLER: Controller = Controller {
     workers: 5,
     wakes: &[
         on::<ReplicationController>(itself),
-        on::<Pod>(its_controller::<ReplicationController>),
-        on::<Pod>(orphan_matches),
+        on::<Pod>(controller_or_adopters::<ReplicationController>),
     ],
     reconcile,
 };
-
-/// Controllers that may adopt a pod that has none.
-fn orphan_matches(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let meta = changed.meta();
-    if changed.deleted || meta.controller().is_some() || meta.labels.is_empty() {
-        return Vec::new();
-    }
-    let all = changed
-        .cluster
-        .all::<ReplicationController>(Some(&meta.namespace))
-        .filter_map(Result::ok);
-    let selects = |controller: &ReplicationController| {
-        let selector = controller
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.selector.as_ref());
-        selector.is_some_and(|labels| {
-            !labels.is_empty() && Selector::from_map(labels).matches(&meta.labels)
-        })
-    };
-    all.filter(|controller| selects(controller))
-        .map(|controller| name_of(&*controller))
-        .collect()
-}
 
 fn reconcile(
     cluster: &Cluster,

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use caravel_api::{Kind, Selector};
-use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -15,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::action::Action;
 use crate::cluster::Cluster;
-use crate::workload::{claim, history};
+use crate::workload::{adoption, history};
 
 /// The label by which a pod tells its revision.
 pub const HASH: &str = "controller-revision-hash";
@@ -49,19 +48,13 @@ pub struct Wanted<'a> {
 }
 
 /// Finds the revisions of `owner`, and makes, renumbers or adopts them where that is due.
-pub fn sync<O: Kind>(
-    cluster: &Cluster,
-    owner: &O,
-    wanted: &Wanted<'_>,
-) -> Result<SetChange, Undecodable> {
+pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &Wanted<'_>) -> SetChange {
     let metadata = owner.metadata();
     let namespace = metadata.namespace.as_deref().unwrap_or_default();
-    let uid = metadata.uid.as_deref().unwrap_or_default();
-    let candidates =
-        claim::candidates::<ControllerRevision>(cluster, namespace, uid, wanted.selector)?;
-    let claimed = claim::claim(candidates, owner, wanted.selector, |_| true);
+    let candidates = adoption::candidates::<ControllerRevision, O>(cluster, owner, wanted.selector);
+    let claimed = adoption::claim(candidates, owner, wanted.selector, |_| true);
     if !claimed.actions.is_empty() {
-        return Ok(SetChange::First(claimed.actions));
+        return SetChange::First(claimed.actions);
     }
     let mut all = claimed.mine;
     all.sort_by_key(|revision| (number(revision), revision.metadata.name.clone()));
@@ -77,17 +70,17 @@ pub fn sync<O: Kind>(
         let new = new(owner, wanted, next);
         let name = new.metadata.name.as_deref().unwrap_or_default();
         let taken = cluster.entry(&ControllerRevision::row().key(namespace, name));
-        return Ok(match taken {
+        return match taken {
             Some(_) => SetChange::Collision,
             None => SetChange::First(vec![Action::create(&new)]),
-        });
+        };
     };
     if number(&current) < next {
         let mut renumbered = (*current).clone();
         renumbered.revision = Some(next);
-        return Ok(SetChange::First(vec![Action::update(&renumbered)]));
+        return SetChange::First(vec![Action::update(&renumbered)]);
     }
-    Ok(SetChange::Ready(Revisions { current, old: all }))
+    SetChange::Ready(Revisions { current, old: all })
 }
 
 pub fn number(revision: &ControllerRevision) -> i64 {
@@ -121,7 +114,7 @@ fn new<O: Kind>(owner: &O, wanted: &Wanted<'_>, number: i64) -> ControllerRevisi
             namespace: metadata.namespace.clone(),
             labels: Some(labels),
             annotations: metadata.annotations.clone(),
-            owner_references: Some(vec![claim::controller_reference(owner)]),
+            owner_references: Some(vec![adoption::controller_reference(owner)]),
             ..ObjectMeta::default()
         },
         data: RawExtension(patch(wanted.template)),
@@ -191,7 +184,7 @@ mod tests {
             let set = set(image);
             let selector = Selector::from_label_selector(Some(&set.spec.selector)).unwrap();
             let step = sync(&store.snapshot().into(), &set, &wanted(&set, &selector));
-            let told = match step.unwrap() {
+            let told = match step {
                 SetChange::First(actions) => {
                     match &actions.into_iter().map(Action::built).collect::<Vec<_>>()[..] {
                         [Action::Create { object, .. }] => format!("create {}", object["revision"]),

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use caravel_api::{ObjectName, Selector};
-use caravel_store::Undecodable;
+use caravel_api::ObjectName;
+use caravel_store::{Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, RollingUpdateStatefulSetStrategy, StatefulSet, StatefulSetSpec,
@@ -15,12 +15,14 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
-use crate::action::{Action, Plan, name_of};
+use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::identity::service_account::is_active;
+use crate::selectors::Selects;
+use crate::workload::adoption::controller_or_adopters;
 use crate::workload::revision::{self, Revisions, SetChange, Wanted};
-use crate::workload::{claim, pods};
+use crate::workload::{adoption, pods};
 
 mod claims;
 mod manage;
@@ -37,9 +39,8 @@ pub const CONTROLLER: Controller = Controller {
     workers: 5,
     wakes: &[
         on::<StatefulSet>(itself),
-        on::<Pod>(its_controller::<StatefulSet>),
-        on::<Pod>(orphan_matches),
-        on::<ControllerRevision>(its_controller::<StatefulSet>),
+        on::<Pod>(controller_or_adopters::<StatefulSet>),
+        on::<ControllerRevision>(controller_or_adopters::<StatefulSet>),
         on::<PersistentVolumeClaim>(its_set),
     ],
     reconcile,
@@ -49,45 +50,24 @@ const IDENTITY: &str = "statefulset-controller";
 /// By which a revision tells its hash.
 const HASH: &str = "controller.kubernetes.io/hash";
 
-/// Sets that may adopt a pod that has no controller.
-fn orphan_matches(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let meta = changed.meta();
-    if changed.deleted || meta.controller().is_some() || meta.labels.is_empty() {
-        return Vec::new();
-    }
-    sets(changed, |set| {
-        member::ordinal(set, &meta.name).is_some() && selector(&set.spec).matches(&meta.labels)
-    })
-}
-
-/// Sets that a claim is made for: only its name tells.
-fn its_set(changed: &Changed<'_>) -> Vec<ObjectName> {
-    sets(changed, |set| {
-        let mut templates = set.spec.volume_claim_templates.iter().flatten();
-        templates.any(|template| {
-            let template = template.metadata.name.as_deref().unwrap_or_default();
-            let rest = changed.meta().name.strip_prefix(template);
-            let pod = rest.and_then(|rest| rest.strip_prefix('-'));
-            pod.is_some_and(|pod| member::ordinal(set, pod).is_some())
-        })
-    })
-}
-
-fn sets(changed: &Changed<'_>, concerned: impl Fn(&StatefulSet) -> bool) -> Vec<ObjectName> {
-    let namespace = &changed.meta().namespace;
-    let sets = changed.cluster.all::<StatefulSet>(Some(namespace));
-    sets.filter_map(Result::ok)
-        .filter(|set| concerned(set))
-        .map(|set| name_of(&*set))
+/// Sets by the names of their claims, without the ordinal.
+static BY_CLAIM_PREFIX: Index<StatefulSet> = Index::new(|set| {
+    let name = set.metadata.name.as_deref().unwrap_or_default();
+    let templates = set.spec.volume_claim_templates.iter().flatten();
+    let templates = templates.map(|template| template.metadata.name.as_deref().unwrap_or_default());
+    templates
+        .map(|template| format!("{template}-{name}"))
         .collect()
-}
+});
 
-/// Nothing, where the selector cannot be read or is empty: validation lets neither in.
-fn selector(spec: &StatefulSetSpec) -> Selector {
-    Selector::from_label_selector(Some(&spec.selector))
-        .ok()
-        .filter(|selector| !selector.is_empty())
-        .unwrap_or_else(Selector::nothing)
+/// The sets that a claim was made for: only its name tells.
+fn its_set(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let meta = changed.meta();
+    let prefix = meta.name.rsplit_once('-').map_or("", |(prefix, _)| prefix);
+    let sets = changed
+        .cluster
+        .lookup(&BY_CLAIM_PREFIX, Some(&meta.namespace), prefix);
+    sets.map(|set| set.key.object()).collect()
 }
 
 /// A StatefulSet and its pods, as one look finds them.
@@ -162,13 +142,12 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let spec = &set.spec;
-    let selector = selector(spec);
-    let uid = set.metadata.uid.as_deref().unwrap_or_default();
+    let selector = set.selector();
     let ordinal =
         |pod: &Pod| member::ordinal(&set, pod.metadata.name.as_deref().unwrap_or_default());
-    let mut candidates = claim::candidates::<Pod>(cluster, &key.namespace, uid, &selector)?;
+    let mut candidates = adoption::candidates::<Pod, _>(cluster, &*set, &selector);
     candidates.retain(|pod| ordinal(pod).is_some());
-    let claimed = claim::claim(candidates, &*set, &selector, |_| true);
+    let claimed = adoption::claim(candidates, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
@@ -183,7 +162,7 @@ fn reconcile(
     let Revisions {
         current: update,
         old,
-    } = match revision::sync(cluster, &*set, &wanted)? {
+    } = match revision::sync(cluster, &*set, &wanted) {
         SetChange::Ready(revisions) => revisions,
         _ if ends => return Ok(Plan::nothing()),
         SetChange::First(actions) => return Ok(Plan::of(actions)),

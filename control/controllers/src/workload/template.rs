@@ -6,7 +6,7 @@ use caravel_api::{Kind, names};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::workload::claim;
+use crate::workload::adoption;
 
 /// A new pod that `owner` controls, to be named after it.
 pub fn pod<O: Kind>(owner: &O, template: &PodTemplateSpec) -> Pod {
@@ -26,7 +26,7 @@ pub fn pod<O: Kind>(owner: &O, template: &PodTemplateSpec) -> Pod {
             labels: from.labels,
             annotations: from.annotations,
             finalizers: from.finalizers,
-            owner_references: Some(vec![claim::controller_reference(owner)]),
+            owner_references: Some(vec![adoption::controller_reference(owner)]),
             ..ObjectMeta::default()
         },
         spec: template.spec.clone(),

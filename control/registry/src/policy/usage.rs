@@ -58,38 +58,83 @@ pub fn scopes(quota: &ResourceQuota) -> Vec<Scope> {
 
 /// Whether a quota of these scopes covers the object.
 pub fn covers(scopes: &[Scope], object: &dyn Any) -> bool {
-    let pod = object
-        .downcast_ref::<Pod>()
-        .and_then(|pod| pod.spec.as_ref());
-    let claim = object.downcast_ref::<PersistentVolumeClaim>();
-    scopes
-        .iter()
-        .all(|scope| match (scope.scope_name.as_str(), pod, claim) {
-            ("Terminating", Some(pod), _) => pod.active_deadline_seconds.is_some(),
-            ("NotTerminating", Some(pod), _) => pod.active_deadline_seconds.is_none(),
-            ("BestEffort", Some(pod), _) => qos::class(pod) == "BestEffort",
-            ("NotBestEffort", Some(pod), _) => qos::class(pod) != "BestEffort",
-            ("CrossNamespacePodAffinity", Some(pod), _) => crosses_namespaces(pod),
-            ("PriorityClass", Some(pod), _) => selects(scope, pod.priority_class_name.as_ref()),
-            ("VolumeAttributesClass", _, Some(claim)) => selects_claim(scope, claim),
-            _ => false,
-        })
+    scopes.is_empty() || ScopeFacts::of(object).covered_by(scopes)
 }
 
-/// While a volume is modified, its claim counts for the current class, the target and the desired one.
-fn selects_claim(scope: &Scope, claim: &PersistentVolumeClaim) -> bool {
-    let status = claim.status.as_ref();
-    let modifying = status.and_then(|it| it.modify_volume_status.as_ref());
-    let classes = [
-        claim
-            .spec
-            .as_ref()
-            .and_then(|it| it.volume_attributes_class_name.as_ref()),
-        status.and_then(|it| it.current_volume_attributes_class_name.as_ref()),
-        modifying.and_then(|it| it.target_volume_attributes_class_name.as_ref()),
-    ];
-    let mut classes = classes.into_iter().flatten().filter(|it| !it.is_empty());
-    selects(scope, classes.next()) || classes.any(|class| selects(scope, Some(class)))
+/// All that a quota's scopes can ask about an object.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ScopeFacts {
+    /// Only a quota without scopes covers it. Sorts first.
+    Other,
+    Pod {
+        has_deadline: bool,
+        best_effort: bool,
+        crosses_namespaces: bool,
+        priority_class: Option<String>,
+    },
+    /// While a volume is modified, its claim counts for the current attributes class, the target and the desired one.
+    Claim { classes: Vec<String> },
+}
+
+impl ScopeFacts {
+    pub fn of(object: &dyn Any) -> Self {
+        if let Some(spec) = object
+            .downcast_ref::<Pod>()
+            .and_then(|pod| pod.spec.as_ref())
+        {
+            return ScopeFacts::Pod {
+                has_deadline: spec.active_deadline_seconds.is_some(),
+                best_effort: qos::class(spec) == "BestEffort",
+                crosses_namespaces: crosses_namespaces(spec),
+                priority_class: spec.priority_class_name.clone(),
+            };
+        }
+        let Some(claim) = object.downcast_ref::<PersistentVolumeClaim>() else {
+            return ScopeFacts::Other;
+        };
+        let status = claim.status.as_ref();
+        let modifying = status.and_then(|status| status.modify_volume_status.as_ref());
+        let classes = [
+            claim
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.volume_attributes_class_name.as_ref()),
+            status.and_then(|status| status.current_volume_attributes_class_name.as_ref()),
+            modifying.and_then(|status| status.target_volume_attributes_class_name.as_ref()),
+        ];
+        let classes = classes
+            .into_iter()
+            .flatten()
+            .filter(|class| !class.is_empty());
+        ScopeFacts::Claim {
+            classes: classes.cloned().collect(),
+        }
+    }
+
+    pub fn covered_by(&self, scopes: &[Scope]) -> bool {
+        scopes
+            .iter()
+            .all(|scope| match (scope.scope_name.as_str(), self) {
+                ("Terminating", Self::Pod { has_deadline, .. }) => *has_deadline,
+                ("NotTerminating", Self::Pod { has_deadline, .. }) => !has_deadline,
+                ("BestEffort", Self::Pod { best_effort, .. }) => *best_effort,
+                ("NotBestEffort", Self::Pod { best_effort, .. }) => !best_effort,
+                (
+                    "CrossNamespacePodAffinity",
+                    Self::Pod {
+                        crosses_namespaces, ..
+                    },
+                ) => *crosses_namespaces,
+                ("PriorityClass", Self::Pod { priority_class, .. }) => {
+                    selects(scope, priority_class.as_ref())
+                }
+                ("VolumeAttributesClass", Self::Claim { classes }) => {
+                    selects(scope, classes.first())
+                        || classes.iter().any(|class| selects(scope, Some(class)))
+                }
+                _ => false,
+            })
+    }
 }
 
 fn selects(scope: &Scope, class: Option<&String>) -> bool {

@@ -3,8 +3,10 @@
 //! Follows `NodeShouldRunDaemonPod` of `pkg/controller/daemon` and `pkg/controller/daemon/util/daemonset_util.go`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use caravel_pod::placement::{NodeRules, is_tolerated};
+use caravel_store::{Entry, View};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Taint, Toleration,
@@ -26,6 +28,30 @@ const TOLERATED: &[(&str, &str)] = &[
 ];
 /// With the node's own network there is no waiting for another one.
 const TOLERATED_ON_HOST: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
+
+/// Every node, reduced to its labels and taints: each DaemonSet reads them all, and whole Nodes would overflow the decode cache.
+#[derive(Clone, Default)]
+pub struct Placements(pub imbl::OrdMap<String, Arc<Node>>);
+
+impl View for Placements {
+    type Kind = Node;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        let Ok(node) = entry.decode::<Node>() else {
+            return;
+        };
+        let mut reduced = Node::default();
+        reduced.metadata.name = Some(entry.meta.name.clone());
+        reduced.metadata.labels = Some(entry.meta.labels.clone());
+        reduced.spec.get_or_insert_default().taints =
+            node.spec.as_ref().and_then(|spec| spec.taints.clone());
+        self.0.insert(entry.meta.name.clone(), Arc::new(reduced));
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.0.remove(&entry.meta.name);
+    }
+}
 
 /// What a DaemonSet's template asks of nodes, worked out once.
 pub struct Rules {

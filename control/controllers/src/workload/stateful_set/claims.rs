@@ -15,7 +15,7 @@ use super::{IDENTITY, Stateful, member};
 use crate::action::{Action, Note, Plan, reference};
 use crate::events::EventRecord;
 use crate::ownership::OwnerId;
-use crate::workload::claim;
+use crate::workload::adoption;
 
 /// Names of templates, and of the claims that a pod has of them.
 pub fn names(set: &StatefulSet, ordinal: i64) -> Vec<(&str, String)> {
@@ -145,14 +145,14 @@ struct Who {
 impl Who {
     fn set(stateful: &Stateful<'_>) -> Self {
         Who {
-            reference: claim::controller_reference(stateful.set),
+            reference: adoption::controller_reference(stateful.set),
         }
     }
 
     /// Without a uid, if there is no such pod.
     fn pod(stateful: &Stateful<'_>, ordinal: i64) -> Self {
         let reference = match stateful.pods.get(&ordinal) {
-            Some(pod) => claim::controller_reference(&**pod),
+            Some(pod) => adoption::controller_reference(&**pod),
             None => OwnerReference {
                 api_version: Pod::row().api_version(),
                 kind: Pod::row().kind.to_owned(),

@@ -1,21 +1,25 @@
-//! Who belongs to whom: adopts what a selector matches and nobody controls, lets go what it no longer matches.
+//! Adoption and release: a workload takes the objects that its selector matches and nobody controls, and releases those that it no
+//! longer matches.
 //!
 //! Follows `pkg/controller/controller_ref_manager.go`. Never touches what another controller owns.
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, Meta, Selector};
-use caravel_store::Undecodable;
+use caravel_api::{Kind, ObjectName, Selector};
+use caravel_store::Entry;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::action::Action;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
+use crate::controller::{Changed, its_controller};
 use crate::deferred::BURST;
+use crate::ownership::OwnerId;
+use crate::selectors::{Selects, selecting};
 
 /// What an owner has, and what must first be done about the rest.
 pub struct Claimed<K> {
     pub mine: Vec<Arc<K>>,
-    /// Adoptions and releases. The plan is these alone when there are any; the next look sees their result.
+    /// Adoptions and releases. The plan is these alone when there are any; the next reconcile sees their result.
     pub actions: Vec<Action>,
 }
 
@@ -40,22 +44,32 @@ pub fn controller_reference<O: Kind>(owner: &O) -> OwnerReference {
     }
 }
 
-/// Objects of kind `K` that `owner` has or might take: nobody else's, judged without decoding the rest.
-pub fn candidates<K: Kind>(
+/// The wake of an owner kind `O` on a kind that it controls: the object's controller, or those who may adopt it.
+pub fn controller_or_adopters<O: Selects>(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let mut owners = its_controller::<O>(changed);
+    if !changed.deleted && changed.meta().controller().is_none() {
+        owners.extend(selecting::<O>(changed.cluster, changed.meta()));
+    }
+    owners
+}
+
+/// The objects of kind `K` that `owner` controls or might adopt, in key order.
+pub fn candidates<K: Kind, O: Kind>(
     cluster: &Cluster,
-    namespace: &str,
-    owner: &str,
+    owner: &O,
     selector: &Selector,
-) -> Result<Vec<Arc<K>>, Undecodable> {
-    let concerns = |meta: &Meta| match meta.controller() {
-        Some(controller) => controller.uid == owner,
-        None => selector.matches(&meta.labels),
+) -> Vec<Arc<K>> {
+    let owner = OwnerId::from(owner.metadata());
+    let controls = |entry: &&Arc<Entry>| {
+        entry
+            .meta
+            .controller()
+            .is_some_and(|controller| controller.uid == owner.uid)
     };
-    cluster
-        .list(&K::row().prefix(Some(namespace)))
-        .filter(|entry| concerns(&entry.meta))
-        .map(|entry| entry.decode::<K>())
-        .collect()
+    let mut entries: Vec<_> = owner.entries::<K>(cluster).filter(controls).collect();
+    entries.extend(cluster.select_orphans::<K>(owner.namespace, selector));
+    entries.sort_by_key(|entry| &entry.key);
+    decoded(entries).collect()
 }
 
 /// `adoptable` says which of the ownerless ones may be taken.

@@ -1,0 +1,19 @@
+//! Index terms that sort by time, for controllers that act on whatever has expired.
+
+use std::ops::Range;
+
+use jiff::Timestamp;
+
+/// Sorts by `group`, then by whole seconds.
+pub fn term(group: &str, at: Timestamp) -> String {
+    of_second(group, at.as_second())
+}
+
+/// The terms of `group` up to and including the second of `last`.
+pub fn until(group: &str, last: Timestamp) -> Range<String> {
+    term(group, Timestamp::MIN)..of_second(group, last.as_second() + 1)
+}
+
+fn of_second(group: &str, second: i64) -> String {
+    format!("{group}/{:012}", second - Timestamp::MIN.as_second())
+}
