@@ -35,6 +35,8 @@ pub mod policy;
 mod property_tests;
 mod queue;
 pub mod recorder;
+#[cfg(test)]
+mod scale_tests;
 pub mod selectors;
 pub mod settings;
 mod sightings;

@@ -1,0 +1,243 @@
+//! Two rules for every controller in [`crate::CONTROLLERS`]: its work does not grow with unrelated objects, and it misses no change.
+//!
+//! A new controller needs objects in `scale_tests/*.yaml` that make it act; `every_controller_is_exercised` fails until then.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use caravel_api::Key;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+use serde_json::{Value, json};
+
+use crate::CONTROLLERS;
+
+mod harness;
+
+use harness::Harness;
+
+/// Objects that a cluster has once.
+const SHARED: &str = include_str!("scale_tests/shared.yaml");
+/// One application with a node of its own. `APP` is its name, and `NUM` its number.
+const APPLICATION: &str = include_str!("scale_tests/application.yaml");
+
+/// Controllers for which every object of a kind is related, and why.
+const MAY_GROW: &[(&str, &str)] = &[];
+
+/// Controllers that the YAML files do not exercise yet. This list may only shrink.
+const WITHOUT_OBJECTS: &[&str] = &[
+    "serviceaccount-token",
+    "clusterrole-aggregation",
+    "service-cidr",
+    "ingress-problems",
+    "pod-gc",
+    "ephemeral-volume",
+    "resource-claim",
+    "resource-claim-release",
+    "device-taint-eviction",
+    "certificatesigningrequest-signing",
+    "certificatesigningrequest-cleaner",
+    "podcertificaterequest-cleaner",
+    "storage-version-migrator",
+];
+
+fn parse(yaml: &str) -> Vec<Value> {
+    let documents = caravel_yaml::documents_to_json(yaml.as_bytes(), &|_| true).unwrap();
+    let with_identity = |json: &Vec<u8>| {
+        let mut object: Value = serde_json::from_slice(json).unwrap();
+        let uid = format!(
+            "{}-{}",
+            object["kind"].as_str().unwrap(),
+            object["metadata"]["name"].as_str().unwrap()
+        );
+        let metadata = &mut object["metadata"];
+        metadata["uid"] = uid.into();
+        metadata["generation"] = 1.into();
+        metadata["creationTimestamp"] = crate::testing::NOW.into();
+        object
+    };
+    documents.iter().map(with_identity).collect()
+}
+
+fn application(number: usize) -> Vec<Value> {
+    let named = APPLICATION.replace("APP", &format!("app{number:03}"));
+    parse(&named.replace("NUM", &number.to_string()))
+}
+
+/// A settled cluster with these applications.
+async fn cluster(numbers: impl IntoIterator<Item = usize>) -> Harness {
+    let mut harness = Harness::new().await;
+    for object in parse(SHARED)
+        .into_iter()
+        .chain(numbers.into_iter().flat_map(application))
+    {
+        harness.put(&object).await;
+    }
+    harness.settle().await;
+    harness
+}
+
+/// The most entries that each controller visits in one wake or reconcile while application 50 is created, changed and deleted.
+async fn peak_visits(others: usize) -> BTreeMap<&'static str, u64> {
+    let mut harness =
+        cluster((1..=others).flat_map(|distance| [50 - distance, 50 + distance])).await;
+    harness.peak_visits.clear();
+    let objects = application(50);
+    for object in &objects {
+        harness.put(object).await;
+    }
+    harness.settle().await;
+    for object in &objects {
+        harness
+            .edit(&harness::key_of(object), |stored| {
+                stored["metadata"]["labels"]["touched"] = "yes".into();
+                stored["metadata"]["generation"] = 2.into();
+            })
+            .await;
+        harness.settle().await;
+    }
+    for object in &objects {
+        harness.delete(&harness::key_of(object)).await;
+        harness.settle().await;
+    }
+    harness.peak_visits
+}
+
+#[tokio::test]
+async fn work_does_not_grow_with_unrelated_objects() {
+    const MANY: usize = 16;
+    let few = peak_visits(1).await;
+    let many = peak_visits(MANY).await;
+    // A scan of one kind adds 2 * (MANY - 1) visits at least. Generated names reorder a few.
+    let grown: Vec<String> = many
+        .iter()
+        .filter(|(name, _)| !MAY_GROW.iter().any(|(exempt, _)| exempt == *name))
+        .map(|(name, visits)| (name, few.get(name).copied().unwrap_or(0), visits))
+        .filter(|(_, before, after)| **after >= before + MANY as u64)
+        .map(|(name, before, after)| format!("{name}: {before} -> {after}"))
+        .collect();
+    assert!(
+        grown.is_empty(),
+        "these controllers scan; give them an index:\n{}",
+        grown.join("\n")
+    );
+}
+
+#[tokio::test]
+async fn every_controller_is_exercised() {
+    let harness = cluster([1]).await;
+    let woken: BTreeSet<&str> = harness.peak_visits.keys().copied().collect();
+    let names = CONTROLLERS.iter().map(|controller| controller.name);
+    let idle: Vec<&str> = names
+        .filter(|name| !woken.contains(name) || !harness.has_reconciled(name))
+        .collect();
+    assert!(
+        idle.iter().all(|name| WITHOUT_OBJECTS.contains(name)),
+        "add objects to scale_tests/*.yaml for {idle:?}"
+    );
+}
+
+/// Changes one stored object, or restores one of `originals`. Returns what it did.
+async fn mutate(harness: &mut Harness, originals: &[Value], random: &mut StdRng) -> String {
+    let original = originals.choose(random).unwrap();
+    let key: Key = harness.keys().choose(random).unwrap().clone();
+    let pick: usize = random.random_range(0..1000);
+    match random.random_range(0..12) {
+        0..3 => {
+            harness.restore(original).await;
+            return format!("restored {}", harness::key_of(original));
+        }
+        3 | 4 => harness.delete(&key).await,
+        5 => {
+            harness
+                .edit(&key, |object| object["metadata"]["labels"] = json!({}))
+                .await
+        }
+        6 => {
+            harness
+                .edit(&key, |object| {
+                    object["metadata"]["labels"]["app"] = format!("app00{}", 1 + pick % 2).into()
+                })
+                .await
+        }
+        7 => {
+            harness
+                .edit(&key, |object| {
+                    object["metadata"]["ownerReferences"] = json!([])
+                })
+                .await
+        }
+        8 => {
+            harness
+                .edit(&key, |object| {
+                    object["metadata"]["deletionTimestamp"] = crate::testing::NOW.into();
+                    object["metadata"]["deletionGracePeriodSeconds"] = 0.into();
+                })
+                .await
+        }
+        9 => {
+            harness
+                .edit(&key, |object| remove_field(object, "spec", pick))
+                .await
+        }
+        10 => {
+            harness
+                .edit(&key, |object| remove_field(object, "status", pick))
+                .await
+        }
+        _ => {
+            harness
+                .edit(&key, |object| object["status"] = "cannot be decoded".into())
+                .await
+        }
+    }
+    format!(
+        "changed {key} to {}",
+        harness.stored(&key).unwrap_or_default()
+    )
+}
+
+fn remove_field(object: &mut Value, part: &str, pick: usize) {
+    let Some(fields) = object[part]
+        .as_object_mut()
+        .filter(|fields| !fields.is_empty())
+    else {
+        return;
+    };
+    let name = fields.keys().nth(pick % fields.len()).unwrap().clone();
+    // The API server keeps these.
+    if !["selector", "template", "containers"].contains(&name.as_str()) {
+        fields.remove(&name);
+    }
+    if part == "spec" {
+        let generation = object["metadata"]["generation"].as_i64().unwrap_or(0);
+        object["metadata"]["generation"] = (generation + 1).into();
+    }
+}
+
+#[tokio::test]
+async fn a_reconcile_that_was_not_woken_would_plan_nothing() {
+    let seeds = std::env::var("CARAVEL_SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
+    let originals = [parse(SHARED), application(1), application(2)].concat();
+    let mut missed: BTreeMap<&str, String> = BTreeMap::new();
+    for seed in 0..seeds {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let mut harness = cluster([1, 2]).await;
+        for _ in 0..60 {
+            let change = mutate(&mut harness, &originals, random).await;
+            harness.settle().await;
+            for (controller, plan) in harness.plans_without_a_wake() {
+                let report =
+                    || format!("{controller}, seed {seed}: {plan}  after it {change:.600}");
+                missed.entry(controller).or_insert_with(report);
+            }
+            harness.settle().await;
+        }
+    }
+    let reports: Vec<String> = missed.into_values().collect();
+    assert!(
+        reports.is_empty(),
+        "these controllers lack a wake:\n{}",
+        reports.join("\n")
+    );
+}

@@ -1,0 +1,234 @@
+//! Runs all controllers step by step on one thread, at a fixed time, and counts what they read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use caravel_api::{Key, KeyRange, ObjectName, kinds};
+use caravel_store::{Change, Entry, Expect, Snapshot, Store, Txn, visits};
+use serde_json::Value;
+
+use crate::controller::Changed;
+use crate::fake::FakeExecutor;
+use crate::testing::{cluster, now};
+use crate::{Action, CONTROLLERS, Cluster, Executor, Outcomes, Plan, ReconcileContext, Settings};
+
+/// Without the API server's defaults and validation, a damaged object may keep a controller busy for ever.
+const MAX_ROUNDS: usize = 25;
+
+/// A controller's place in `CONTROLLERS`, and one of its keys.
+type Item = (usize, ObjectName);
+
+pub struct Harness {
+    store: Store,
+    executor: Arc<FakeExecutor>,
+    settings: Settings,
+    /// The state whose changes have been through the wakes.
+    dispatched: Snapshot,
+    woken: BTreeSet<Item>,
+    /// Every key that was ever reconciled, and whether the runner would come back to it by itself: for a timer or a retry.
+    requeued: BTreeMap<Item, bool>,
+    /// By controller, the most entries visited in one wake or reconcile.
+    pub peak_visits: BTreeMap<&'static str, u64>,
+}
+
+pub fn key_of(object: &Value) -> Key {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let row = kinds::by_api_version(&text(&object["apiVersion"]), &text(&object["kind"])).unwrap();
+    let metadata = &object["metadata"];
+    row.key(&text(&metadata["namespace"]), &text(&metadata["name"]))
+}
+
+fn writes(plan: Plan) -> Vec<Action> {
+    let actions = plan.actions.into_iter();
+    actions
+        .filter(|action| !matches!(action, Action::Emit(_)))
+        .collect()
+}
+
+impl Harness {
+    pub async fn new() -> Self {
+        let (store, executor) = cluster(&[""; 0]).await;
+        Harness {
+            dispatched: store.snapshot(),
+            store,
+            executor,
+            settings: Settings {
+                root_ca: "CA".to_owned(),
+                ..Settings::default()
+            },
+            woken: BTreeSet::new(),
+            requeued: BTreeMap::new(),
+            peak_visits: BTreeMap::new(),
+        }
+    }
+
+    pub fn keys(&self) -> Vec<Key> {
+        let snapshot = self.store.snapshot();
+        snapshot
+            .list(&KeyRange::all())
+            .map(|entry| entry.key.clone())
+            .collect()
+    }
+
+    pub fn stored(&self, key: &Key) -> Option<Value> {
+        let entry = self.store.snapshot().entry(key)?;
+        Some(serde_json::from_slice(&entry.json).unwrap())
+    }
+
+    pub async fn put(&self, object: &Value) {
+        self.executor.put(object).await.unwrap();
+    }
+
+    /// As a client can: an object is deleted before it is created again.
+    pub async fn restore(&mut self, object: &Value) {
+        self.delete(&key_of(object)).await;
+        self.dispatch();
+        self.put(object).await;
+    }
+
+    pub async fn edit(&self, key: &Key, change: impl FnOnce(&mut Value)) {
+        if let Some(mut object) = self.stored(key) {
+            // Those that could not be decoded have a string there.
+            if object["status"].is_string() {
+                object["status"] = serde_json::json!({});
+            }
+            change(&mut object);
+            self.put(&object).await;
+        }
+    }
+
+    pub async fn delete(&self, key: &Key) {
+        let delete = Change::Delete {
+            key: key.clone(),
+            expect: Expect::Any,
+        };
+        self.store.commit(Txn::new().with(delete)).await.unwrap();
+    }
+
+    pub fn has_reconciled(&self, name: &str) -> bool {
+        self.requeued
+            .keys()
+            .any(|(at, _)| CONTROLLERS[*at].name == name)
+    }
+
+    /// Reconciles whatever is woken, until nothing is.
+    pub async fn settle(&mut self) {
+        self.dispatch();
+        for _ in 0..MAX_ROUNDS {
+            for item in self.woken.clone() {
+                self.woken.remove(&item);
+                self.work(item).await;
+            }
+        }
+    }
+
+    /// The writes that keys would plan to which nothing is going to bring the runner back. Those keys are then woken.
+    pub fn plans_without_a_wake(&mut self) -> Vec<(&'static str, String)> {
+        let cluster = Cluster::from(self.store.snapshot());
+        let mut plans = Vec::new();
+        for (item, requeued) in self.requeued.clone() {
+            if requeued || self.woken.contains(&item) {
+                continue;
+            }
+            let actions = self
+                .reconcile(&cluster, &item)
+                .map(writes)
+                .unwrap_or_default();
+            if !actions.is_empty() {
+                plans.push((
+                    CONTROLLERS[item.0].name,
+                    format!("{}: {}", item.1, Plan::of(actions)),
+                ));
+                self.woken.insert(item);
+            }
+        }
+        plans
+    }
+
+    fn reconcile(&self, cluster: &Cluster, (at, key): &Item) -> Option<Plan> {
+        let context = ReconcileContext {
+            last: &Outcomes::default(),
+            now: now(),
+            settings: &self.settings,
+            since: now(),
+            seen: &|_| now(),
+        };
+        (CONTROLLERS[*at].reconcile)(cluster, key, &context).ok()
+    }
+
+    async fn work(&mut self, item: Item) {
+        let cluster = Cluster::from(self.store.snapshot());
+        let (plan, visited) = measured(|| self.reconcile(&cluster, &item));
+        self.note(item.0, visited);
+        let mut requeued = plan.as_ref().is_none_or(|plan| plan.again_at.is_some());
+        let epoch = self.store.leadership().borrow().unwrap();
+        let actions = plan.map(writes).unwrap_or_default();
+        let wrote = !actions.is_empty();
+        for action in actions {
+            if self.executor.apply(epoch, "test", action).await.is_err() {
+                requeued = true;
+                break;
+            }
+        }
+        // An action outside the store, such as one on a node's disk, leaves the plan as it was.
+        requeued |= wrote && self.store.snapshot().revision() == cluster.revision();
+        self.requeued.insert(item, requeued);
+        self.dispatch();
+    }
+
+    fn note(&mut self, at: usize, visited: u64) {
+        let peak = self.peak_visits.entry(CONTROLLERS[at].name).or_default();
+        *peak = visited.max(*peak);
+    }
+
+    fn dispatch(&mut self) {
+        let after = self.store.snapshot();
+        if after.revision() == self.dispatched.revision() {
+            return;
+        }
+        let before = std::mem::replace(&mut self.dispatched, after.clone());
+        let cluster = Cluster::from(after.clone());
+        for (old, new) in after.changes_since(&before) {
+            match (&old, &new) {
+                (Some(old), Some(new)) if old.meta.uid != new.meta.uid => {
+                    self.wake(&cluster, old, Some(old), true);
+                    self.wake(&cluster, new, None, false);
+                }
+                (_, Some(new)) => self.wake(&cluster, new, old.as_ref(), false),
+                (Some(old), None) => self.wake(&cluster, old, Some(old), true),
+                (None, None) => {}
+            }
+        }
+    }
+
+    fn wake(
+        &mut self,
+        cluster: &Cluster,
+        entry: &Arc<Entry>,
+        previous: Option<&Arc<Entry>>,
+        deleted: bool,
+    ) {
+        let changed = Changed {
+            entry,
+            previous,
+            deleted,
+            cluster,
+        };
+        for (at, controller) in CONTROLLERS.iter().enumerate() {
+            for wake in controller.wakes {
+                if (wake.kind)().is_none_or(|kind| kind.prefix(None).contains(&entry.key)) {
+                    let (keys, visited) = measured(|| (wake.keys)(&changed));
+                    // Each woken key is work, too.
+                    self.note(at, visited.max(keys.len() as u64));
+                    self.woken.extend(keys.into_iter().map(|key| (at, key)));
+                }
+            }
+        }
+    }
+}
+
+fn measured<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    let before = visits();
+    let result = work();
+    (result, visits() - before)
+}
