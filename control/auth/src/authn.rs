@@ -75,7 +75,6 @@ pub struct Authenticated {
 pub struct Authenticator {
     authority: Arc<Authority>,
     audiences: Vec<String>,
-    clock: fn() -> SystemTime,
 }
 
 impl std::fmt::Debug for Authenticator {
@@ -90,14 +89,7 @@ impl Authenticator {
         Ok(Self {
             authority,
             audiences,
-            clock: caravel_api::clock::system,
         })
-    }
-
-    /// Under another clock (tests, simulation).
-    #[must_use]
-    pub fn with_clock(self, clock: fn() -> SystemTime) -> Self {
-        Self { clock, ..self }
     }
 
     pub fn authority(&self) -> &Authority {
@@ -240,7 +232,7 @@ impl Authenticator {
     }
 
     fn now(&self) -> u64 {
-        (self.clock)()
+        caravel_api::clock::system()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default()
             .as_secs()

@@ -225,10 +225,6 @@ impl Authority {
         self.cas().cluster.ca.clone()
     }
 
-    pub fn front_proxy_ca(&self) -> Arc<Ca> {
-        self.cas().front_proxy.ca.clone()
-    }
-
     /// What clients and nodes trust, in PEM: `ca.crt`, `certificate-authority-data`. Two certificates during a rotation.
     pub fn ca_pem(&self) -> String {
         self.cas().cluster.bundle()

@@ -14,7 +14,6 @@ use rustls_pki_types::CertificateDer;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// kubeadm's: ten years for authorities, one for what they sign.
 pub const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 pub const LEAF_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);

@@ -14,7 +14,6 @@ use sha2::{Digest as _, Sha256};
 /// Upstream refuses shorter ones (`expirationSeconds` >= 10 minutes) and clips at 2^32 seconds.
 pub const MIN_TTL: u64 = 600;
 pub const MAX_TTL: u64 = 1 << 32;
-pub const DEFAULT_TTL: u64 = 3600;
 /// The token of the volume that every pod gets: asked for an hour and 7 s, valid for a year while clients learn to rotate.
 pub const POD_VOLUME_TTL: u64 = 3607;
 pub const EXTENDED_TTL: u64 = 365 * 24 * 3600;
