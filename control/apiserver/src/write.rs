@@ -8,6 +8,7 @@
 mod create;
 mod delete;
 pub(crate) mod internal;
+mod retry;
 mod review;
 pub(crate) mod service_range;
 mod transaction;

@@ -1,8 +1,9 @@
 //! Deleting an object: at once, after its grace, or when its finalizers are gone.
 //! Upstream: registry/rest/delete.go, registry/generic/registry/store.go (`Delete`, `deletionFinalizersForGarbageCollection`).
 
+use super::retry::Retry;
 use super::transaction::{Commit, Steps};
-use super::{Target, Writer, Written, attempts};
+use super::{Target, Writer, Written};
 use crate::admission::dynamic::{Review, Rounds};
 use crate::admission::{Operation, allocate, lists};
 use crate::conversion;
@@ -145,30 +146,16 @@ impl Writer<'_> {
         target: &Target,
         options: &DeleteOptions,
     ) -> Result<Written, ApiError> {
-        let mut snapshot = self.api.store.snapshot();
-        let mut looked = false;
         let review = self.review(target, Operation::Delete, &|| options.to_json())?;
-        for _ in 0..attempts(review.is_some()) {
-            let tried = self
-                .delete_on(&snapshot, target, options, review.as_deref())
+        let mut retry = Retry::new(self, target, review.is_some());
+        loop {
+            let attempt = self
+                .delete_on(&retry.snapshot, target, options, review.as_deref())
                 .await;
-            let decided = match &tried {
-                Ok(done) => Ok(done.as_ref().ok().map(|written| written.revision)),
-                Err(refusal) => Err(refusal.clone()),
-            };
-            if let Some(fresh) = self
-                .second_look(&mut looked, &decided, snapshot.revision())
-                .await?
-            {
-                snapshot = fresh;
-                continue;
-            }
-            match tried? {
-                Ok(written) => return Ok(written),
-                Err(found) => snapshot = self.newer(found).await?,
+            if let Some(written) = retry.after(attempt).await? {
+                return Ok(written);
             }
         }
-        Err(ApiError::stale(&target.row, &target.name))
     }
 
     async fn delete_on(

@@ -1,8 +1,9 @@
 //! Changing an object that is there: replace, patch, and the subresources that write into it.
 //! Upstream: registry/rest/update.go, registry/generic/registry/store.go (`Update`).
 
+use super::retry::Retry;
 use super::transaction::{Commit, Steps};
-use super::{Target, Writer, Written, attempts, place, zero_values};
+use super::{Target, Writer, Written, place, zero_values};
 use crate::admission::dynamic::Review;
 use crate::admission::{Operation, allocate, lists};
 use crate::conversion;
@@ -75,32 +76,17 @@ impl Writer<'_> {
     where
         E: Into<Edited>,
     {
-        let mut snapshot = self.api.store.snapshot();
-        let mut looked = false;
         let review = self.review(target, Operation::Update, &Default::default)?;
-        for _ in 0..attempts(review.is_some()) {
-            let tried = self
-                .update_on(&snapshot, target, part, review.as_deref(), &mut |current| {
-                    edit(current).map(Into::into)
-                })
+        let mut edit = |current: &Current<'_>| edit(current).map(Into::into);
+        let mut retry = Retry::new(self, target, review.is_some());
+        loop {
+            let attempt = self
+                .update_on(&retry.snapshot, target, part, review.as_deref(), &mut edit)
                 .await;
-            let decided = match &tried {
-                Ok(done) => Ok(done.as_ref().ok().map(|written| written.revision)),
-                Err(refusal) => Err(refusal.clone()),
-            };
-            if let Some(fresh) = self
-                .second_look(&mut looked, &decided, snapshot.revision())
-                .await?
-            {
-                snapshot = fresh;
-                continue;
-            }
-            match tried? {
-                Ok(written) => return Ok(written),
-                Err(found) => snapshot = self.newer(found).await?,
+            if let Some(written) = retry.after(attempt).await? {
+                return Ok(written);
             }
         }
-        Err(ApiError::stale(&target.row, &target.name))
     }
 
     async fn update_on(
