@@ -33,6 +33,8 @@ const HURRY: Duration = Duration::from_secs(5);
 const WHOLE: Duration = Duration::from_secs(60);
 /// Bytes handed over at once: less is under way for one who stops, and what moves is seen sooner.
 const PIECE: usize = 64 * 1024;
+/// Responses are listed under this many locks, so that neither other cores nor a sweep make a request wait.
+const SHARDS: usize = 32;
 
 /// How long an answer may take, where that is not as long as it is large: an extension of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +65,7 @@ impl Client {
 /// All answers that are under way.
 pub(crate) struct Outbox {
     begun: Instant,
-    answers: Mutex<Vec<Weak<Answer>>>,
+    answers: [Mutex<Vec<Weak<Answer>>>; SHARDS],
     bytes: AtomicU64,
     full: AtomicBool,
 }
@@ -85,7 +87,7 @@ impl Outbox {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             begun: Instant::now(),
-            answers: Mutex::default(),
+            answers: Default::default(),
             bytes: AtomicU64::new(0),
             full: AtomicBool::new(false),
         })
@@ -124,7 +126,8 @@ impl Outbox {
             due: AtomicUsize::new(0),
             moved: AtomicU64::new(0),
         });
-        self.answers.lock().push(Arc::downgrade(&answer));
+        let shard = &self.answers[rand::random_range(0..SHARDS)];
+        shard.lock().push(Arc::downgrade(&answer));
         response.map(|body| {
             let sending = Sending {
                 body,
@@ -147,12 +150,14 @@ impl Outbox {
         let full = self.is_over(past);
         self.full.store(full, Relaxed);
         let mut answers = Vec::new();
-        self.answers.lock().retain(|answer| {
-            let answer = answer.upgrade();
-            let lives = answer.is_some();
-            answers.extend(answer);
-            lives
-        });
+        for shard in &self.answers {
+            shard.lock().retain(|answer| {
+                let answer = answer.upgrade();
+                let lives = answer.is_some();
+                answers.extend(answer);
+                lives
+            });
+        }
         answers.retain(|answer| answer.is_stuck(full));
         answers.iter().for_each(|answer| answer.give_up());
         answers.len()

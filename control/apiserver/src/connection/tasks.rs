@@ -24,7 +24,8 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-const MAX_CONNECTIONS: usize = 16_384;
+/// An idle connection takes about 40 KiB. A machine with one core gets as many as one with two.
+const CONNECTIONS_PER_CORE: usize = 8_192;
 const MAX_STREAMS: u32 = 250;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 const HEAD: Duration = Duration::from_secs(20);
@@ -98,7 +99,8 @@ pub(crate) async fn serve(
     shutdown: CancellationToken,
 ) {
     let acceptor = tokio_rustls::TlsAcceptor::from(tls);
-    let limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let limit = Arc::new(Semaphore::new(CONNECTIONS_PER_CORE * cores.max(2)));
     let tracker = TaskTracker::new();
     tracker.spawn(sweep(api.clone(), shutdown.clone()));
     loop {
@@ -189,7 +191,8 @@ async fn connection(
         .max_buf_size(256 * 1024)
         .max_headers(MAX_HEADERS)
         // Not `pipeline_flush`: with it hyper reads a whole answer into memory, however slowly its client takes it.
-        .writev(false);
+        // Queues the body's pieces. Otherwise hyper copies them into a buffer that every connection keeps at its largest size.
+        .writev(true);
     builder
         .http2()
         .timer(TokioTimer::new())
