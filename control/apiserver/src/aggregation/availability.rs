@@ -3,6 +3,7 @@
 use super::{Served, name, proxy, remotes};
 use crate::connection::body::empty;
 use crate::outbound::backend::Unavailable;
+use crate::request::offload;
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::Kind;
@@ -63,14 +64,16 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
         let found = resources(server, &api).await;
         if found.is_ok() && Instant::now() >= openapi_due {
             let document = get(server, &api, format!("/openapi/v3/apis/{group}/{version}")).await;
-            openapi = document
-                .ok()
-                .filter(|json| serde_json::from_slice::<serde::de::IgnoredAny>(json).is_ok())
-                .map(|json| Document::new(json.into()));
+            openapi = document.ok().and_then(|json| {
+                offload::run_now(json.len(), || {
+                    serde_json::from_slice::<serde::de::IgnoredAny>(&json).ok()?;
+                    Some(Document::new(json.into()))
+                })
+            });
             let document = get(server, &api, "/openapi/v2".to_owned()).await;
-            swagger = document
-                .ok()
-                .and_then(|json| Extension::read(&json, group, version));
+            swagger = document.ok().and_then(|json| {
+                offload::run_now(json.len(), || Extension::read(&json, group, version))
+            });
             openapi_due = Instant::now() + OPENAPI;
         }
         let mut checked = (*api).clone();

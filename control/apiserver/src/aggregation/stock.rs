@@ -1,6 +1,7 @@
 //! The kinds whose objects extension servers store, and those objects.
 
 use super::{name, remotes};
+use crate::request::offload;
 use crate::request::query::escape;
 use crate::server::ApiServer;
 use crate::write::internal::Internal;
@@ -126,7 +127,8 @@ impl Internal {
             let page = self
                 .read(&format!("{collection}?limit={PAGE}&continue={token}"))
                 .await?;
-            let page: Page = serde_json::from_slice(&page).map_err(ApiError::internal)?;
+            let page = offload::run(page.len(), || serde_json::from_slice::<Page>(&page)).await;
+            let page = page.map_err(ApiError::internal)?;
             all.extend(page.items.into_iter().flatten().map(|item| item.metadata));
             token = escape(&page.metadata.continue_.unwrap_or_default());
             if token.is_empty() {

@@ -99,7 +99,7 @@ pub(crate) async fn serve(
     shutdown: CancellationToken,
 ) {
     let acceptor = tokio_rustls::TlsAcceptor::from(tls);
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = caravel_threads::cores();
     let limit = Arc::new(Semaphore::new(CONNECTIONS_PER_CORE * cores.max(2)));
     let tracker = TaskTracker::new();
     tracker.spawn(sweep(api.clone(), shutdown.clone()));

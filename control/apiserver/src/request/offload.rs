@@ -7,13 +7,18 @@
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::sync::LazyLock;
+use std::time::Duration;
 
+use caravel_threads::blocking;
 use serde_json::Value;
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Costs are in bytes of JSON to decode. Work of this size takes about a millisecond.
-pub(crate) const MEDIUM: usize = 32 << 10;
+/// Costs are in bytes of JSON to decode. Work of this size takes a few milliseconds. A debug build is several times slower.
+pub(crate) const MEDIUM: usize = if cfg!(debug_assertions) {
+    8 << 10
+} else {
+    32 << 10
+};
 /// Work of this size has permits of its own, so that it does not delay medium work.
 pub(crate) const LARGE: usize = 1 << 20;
 
@@ -33,16 +38,33 @@ impl Size {
             _ => Size::Large,
         }
     }
+}
 
-    async fn permit(self) -> Option<SemaphorePermit<'static>> {
-        static PERMITS: LazyLock<[Semaphore; 2]> = LazyLock::new(|| {
-            let cores = std::thread::available_parallelism().map_or(1, usize::from);
-            [(); 2].map(|()| Semaphore::new(cores.max(2)))
-        });
-        PERMITS[usize::from(self == Size::Large)]
-            .acquire()
-            .await
-            .ok()
+struct Permits {
+    /// More than there are cores, so that a few slow requests do not hold up the others.
+    medium: Semaphore,
+    large: Semaphore,
+    streams: Semaphore,
+}
+
+static PERMITS: LazyLock<Permits> = LazyLock::new(|| {
+    let cores = caravel_threads::cores();
+    Permits {
+        medium: Semaphore::new((2 * cores).max(16)),
+        large: Semaphore::new(cores.max(2)),
+        streams: Semaphore::new(cores.max(4)),
+    }
+});
+
+/// A stream is not polled while its client does not read. In a semaphore's queue it would be given a permit and keep it.
+async fn stream_permit() -> SemaphorePermit<'static> {
+    let mut pause = Duration::from_millis(1);
+    loop {
+        if let Ok(permit) = PERMITS.streams.try_acquire() {
+            return permit;
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(Duration::from_millis(64));
     }
 }
 
@@ -54,13 +76,6 @@ struct State {
 
 tokio::task_local! {
     static STATE: State;
-}
-
-fn blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
 }
 
 /// Runs one request, in which [`reserve`] takes effect.
@@ -93,18 +108,24 @@ pub(crate) async fn reserve(cost: usize) {
     let held = STATE.with(|state| state.permit.take());
     let permit = match held.filter(|(held, _)| *held >= size) {
         Some(held) => Some(held),
-        None => size.permit().await.map(|permit| (size, permit)),
+        None => {
+            let permits = if size == Size::Large {
+                &PERMITS.large
+            } else {
+                &PERMITS.medium
+            };
+            permits.acquire().await.ok().map(|permit| (size, permit))
+        }
     };
     STATE.with(|state| state.permit.replace(permit));
 }
 
-/// Runs one piece of work of a response stream, which outlives its request's scope.
+/// Runs one piece of work outside a request's scope, as that of a response stream.
 pub(crate) async fn run<T>(cost: usize, work: impl FnOnce() -> T) -> T {
-    let size = Size::of(cost);
-    if size == Size::Small {
+    if Size::of(cost) == Size::Small {
         return work();
     }
-    let _permit = size.permit().await;
+    let _permit = stream_permit().await;
     blocking(work)
 }
 
@@ -115,6 +136,15 @@ pub(crate) fn run_now<T>(cost: usize, work: impl FnOnce() -> T) -> T {
     } else {
         blocking(work)
     }
+}
+
+/// As [`run_now`], for each poll of `work`.
+pub(crate) fn run_future<F: Future>(
+    cost: usize,
+    work: F,
+) -> impl Future<Output = F::Output> + use<F> {
+    let mut work = Box::pin(work);
+    poll_fn(move |context| run_now(cost, || work.as_mut().poll(context)))
 }
 
 /// Adds up the cost of work whose size shows only while it runs.
@@ -150,7 +180,7 @@ pub(crate) fn cost_of(value: &Value) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use futures::FutureExt;
 
     use super::*;
 
@@ -170,8 +200,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn streams_that_are_no_longer_polled_keep_no_permit() {
+        let all = PERMITS.streams.available_permits();
+        let busy = PERMITS.streams.acquire_many(all as u32).await;
+        let mut stalled: Vec<_> = (0..all).map(|_| Box::pin(run(LARGE, || ()))).collect();
+        assert!(
+            stalled
+                .iter_mut()
+                .all(|stream| stream.now_or_never().is_none())
+        );
+        drop(busy);
+        assert_eq!(run(LARGE, || 7).now_or_never(), Some(7));
+    }
+
+    #[tokio::test]
     async fn a_small_request_does_not_wait_and_a_waiting_one_keeps_no_permit() {
-        use futures::FutureExt;
         assert_eq!(scope(reserve(MEDIUM - 1)).now_or_never(), Some(()));
         let barrier = tokio::sync::Barrier::new(1000);
         let request = |_| {

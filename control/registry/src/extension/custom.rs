@@ -83,5 +83,7 @@ impl Object for Custom {
 
 /// The rules of a row that a definition made; built when they are first needed, kept as long as the row.
 pub fn rules(row: &Row) -> Option<&Rules> {
-    row.made.as_ref()?.rules(|| Rules::new(row))
+    row.made
+        .as_ref()?
+        .rules(|| super::blocking::blocking(|| Rules::new(row)))
 }

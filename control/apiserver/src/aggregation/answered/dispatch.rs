@@ -3,6 +3,7 @@
 use super::{AnsweredApi, Asked, handed, shown};
 use crate::connection::body::Body;
 use crate::request::ask::Ask;
+use crate::request::offload;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use http::{Response, Uri};
@@ -42,6 +43,10 @@ pub(crate) async fn answer(
         query: &ask.query,
         info,
     };
+    if info.verb == "list" && info.namespace.is_empty() {
+        offload::reserve(offload::MEDIUM).await;
+    }
     let answer = group.answer(&asked).await?;
+    offload::reserve(answer.items.iter().map(|item| item.object.len()).sum()).await;
     shown::show(ask, answer)
 }

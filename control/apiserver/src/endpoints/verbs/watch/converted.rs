@@ -30,11 +30,8 @@ impl Stream {
             revisions.push(entry.revision);
             stored.push(entry.json.clone());
         }
-        let convert = async {
-            offload::reserve(bytes).await;
-            conversion::read_all(&api, &self.form.row, stored).await
-        };
-        match offload::scope(convert).await {
+        let convert = conversion::read_all(&api, &self.form.row, stored);
+        match offload::run_future(bytes, convert).await {
             Err(error) => self.push_made(Err(error)),
             Ok(objects) => {
                 for (json, revision) in objects.iter().zip(revisions) {
@@ -52,11 +49,9 @@ impl Stream {
         let (Some(api), Ok(WatchItem::Event(event))) = (self.converter.clone(), &item) else {
             return self.take(item).await;
         };
-        let convert = async {
-            offload::reserve(event.entry.json.len()).await;
-            self.converted_frame(&api, event).await
-        };
-        if let Some(frame) = offload::scope(convert).await.transpose() {
+        let convert =
+            offload::run_future(event.entry.json.len(), self.converted_frame(&api, event));
+        if let Some(frame) = convert.await.transpose() {
             self.push_made(frame);
         }
     }
