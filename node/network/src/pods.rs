@@ -343,7 +343,7 @@ mod tests {
 
     #[test]
     fn connects_and_disconnects_pods() {
-        if !nix::unistd::geteuid().is_root() {
+        if caravel_support::skip::without_root() {
             return;
         }
         let dir = tempfile::tempdir().unwrap();

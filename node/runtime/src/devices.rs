@@ -346,17 +346,20 @@ mod tests {
 
     #[test]
     fn the_kernel_holds_to_it() {
+        if caravel_support::skip::without_root() {
+            return;
+        }
         let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
         let root = roots
             .iter()
             .map(Path::new)
             .find(|root| root.join("cgroup.controllers").exists());
-        let Some(root) = root.filter(|_| nix::unistd::geteuid().is_root()) else {
-            return;
+        let Some(root) = root else {
+            return caravel_support::skip::report("needs cgroup v2");
         };
         let group = root.join(format!("caravel-fence-{}", std::process::id()));
         if std::fs::create_dir(&group).is_err() {
-            return;
+            return caravel_support::skip::report("needs a writable cgroup v2 hierarchy");
         }
         fence(&group, &[character(1, Some(3))]).unwrap();
         let opens = |device: &str| {

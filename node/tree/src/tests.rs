@@ -108,7 +108,7 @@ fn a_directory_that_is_moved_away_does_not_lead_out() {
 
 #[test]
 fn a_bind_mount_of_the_same_file_system_is_not_entered() {
-    if !nix::unistd::geteuid().is_root() {
+    if caravel_support::skip::without_root() {
         return;
     }
     let top = tempfile::tempdir().unwrap();

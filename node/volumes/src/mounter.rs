@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn suite_on_the_kernel() {
-        if nix::unistd::geteuid().is_root() {
+        if !caravel_support::skip::without_root() {
             suite(KernelMounter);
         }
     }

@@ -112,9 +112,11 @@ fn objects(lines: impl Iterator<Item = String>) -> Objects {
 
 #[test]
 fn a_store_keeps_what_it_acknowledged_when_the_power_goes() {
-    if !Path::new("/dev/fuse").exists() {
-        eprintln!("not tried: this machine has no /dev/fuse");
+    if caravel_support::skip::without_root() {
         return;
+    }
+    if !Path::new("/dev/fuse").exists() {
+        return caravel_support::skip::report("needs /dev/fuse");
     }
     let (disk, keys) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let lives = std::env::var("POWER_CUTS").map_or(LIVES.len(), |count| count.parse().unwrap());

@@ -282,8 +282,11 @@ mod tests {
 
     #[test]
     fn iptables_converges_whoever_starts_first() {
-        if !nix::unistd::geteuid().is_root() || run("iptables", "-V", "").is_err() {
+        if caravel_support::skip::without_root() {
             return;
+        }
+        if run("iptables", "-V", "").is_err() {
+            return caravel_support::skip::report("needs iptables");
         }
         for (index, (firewall, before)) in FIREWALLS.into_iter().enumerate() {
             let in_namespace = std::thread::spawn(move || {

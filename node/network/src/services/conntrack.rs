@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn the_flows_of_an_address_are_removed_in_both_directions() {
-        if !nix::unistd::geteuid().is_root() {
+        if caravel_support::skip::without_root() {
             return;
         }
         let in_namespace = std::thread::spawn(|| {

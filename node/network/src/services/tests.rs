@@ -244,7 +244,7 @@ host/tcp/8081/fd42..9/80: meta l4proto tcp dnat to [fd42::9]:80";
 
 #[test]
 fn the_kernel_accepts_each_case_after_the_one_before() {
-    if !nix::unistd::geteuid().is_root() {
+    if caravel_support::skip::without_root() {
         return;
     }
     let in_namespace = std::thread::spawn(|| {

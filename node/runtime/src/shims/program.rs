@@ -73,7 +73,7 @@ fn mount(directory: &Path) -> Result<OwnedFd, libcontainer::syscall::SyscallErro
 mod tests {
     #[tokio::test]
     async fn the_process_cannot_write_its_own_binary() {
-        if !nix::unistd::geteuid().is_root() {
+        if caravel_support::skip::without_root() {
             return;
         }
         let mut command = super::command("/bin/sh".as_ref());
