@@ -1,4 +1,4 @@
-//! Tables of configurations, tokens and claims. Fetching keys is tested by tests/e2e/auth/sign-in.sh.
+//! Tables of configurations, tokens and claims. Fetching keys is tested by tests/e2e/auth/oidc.sh.
 
 use super::config::Configuration;
 use super::jwks::{ALGORITHMS, KeySet};
