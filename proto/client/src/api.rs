@@ -40,7 +40,9 @@ fn resource<K: Resource>() -> ApiResource {
 }
 
 fn decode<K: Codec>(raw: &Raw) -> Result<K> {
-    caravel_codec::from_slice(raw.json()).map_err(Error::SerdeError)
+    let json = raw.json();
+    caravel_threads::blocking_if_large(json.len(), || caravel_codec::from_slice(json))
+        .map_err(Error::SerdeError)
 }
 
 impl<K: Resource + Codec> Api<K> {
