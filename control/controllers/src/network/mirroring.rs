@@ -16,9 +16,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, itself, on};
+use crate::controller::{Changed, Controller, ReconcileContext, on};
 use crate::deferred::BURST;
 use crate::network::service_slices::{self, MANAGED_BY};
+use crate::summary::versions;
 use crate::workload::claim;
 
 pub const CONTROLLER: Controller = Controller {
@@ -26,8 +27,8 @@ pub const CONTROLLER: Controller = Controller {
     identity: "endpointslicemirroring-controller",
     workers: 2,
     wakes: &[
-        on::<Endpoints>(itself),
-        on::<Service>(itself),
+        on::<Endpoints>(of_endpoints),
+        on::<Service>(of_service),
         on::<EndpointSlice>(|changed| service_slices::services(changed, Some(MANAGER))),
     ],
     reconcile,
@@ -38,6 +39,30 @@ const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const MOST: usize = 1000;
 
+fn has_no_selector(service: &Service) -> bool {
+    let selector = service
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.selector.as_ref());
+    selector.is_none_or(BTreeMap::is_empty) && !super::cluster_dns::is_selected_by(service)
+}
+
+fn of_endpoints(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let service = changed
+        .cluster
+        .get::<Service>(&changed.name())
+        .ok()
+        .flatten();
+    let is_mirrored = service.is_some_and(|service| has_no_selector(&service));
+    Vec::from_iter(is_mirrored.then(|| changed.name()))
+}
+
+fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let [was_mirrored, is_mirrored] = versions::<Service>(changed)
+        .map(|service| service.is_some_and(|service| has_no_selector(&service)));
+    Vec::from_iter((was_mirrored != is_mirrored).then(|| changed.name()))
+}
+
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -47,13 +72,7 @@ fn reconcile(
         .get::<Endpoints>(key)?
         .filter(|endpoints| mirrored(&endpoints.metadata));
     let service = cluster.get::<Service>(key)?;
-    let by_hand = service.is_some_and(|service| {
-        service
-            .spec
-            .as_ref()
-            .is_none_or(|spec| spec.selector.as_ref().is_none_or(BTreeMap::is_empty))
-            && !super::cluster_dns::is_selected_by(&service)
-    });
+    let by_hand = service.is_some_and(|service| has_no_selector(&service));
     let mut wanted: BTreeMap<Shape, Vec<EndpointSlice>> = BTreeMap::new();
     for slice in endpoints
         .iter()

@@ -1,4 +1,4 @@
-//! Reads a pod's phase and readiness without decoding the rest, for controllers that check many pods and act on few.
+//! Reads a pod's phase and conditions without decoding the rest, for controllers that check many pods and act on few.
 
 use caravel_store::Entry;
 use serde::Deserialize;
@@ -34,6 +34,11 @@ impl PodStatus {
 
     pub fn is_evicted(&self) -> bool {
         self.reason.as_deref() == Some("Evicted")
+    }
+
+    pub fn has_condition(&self, kind: &str) -> bool {
+        let mut conditions = self.conditions.iter().flatten();
+        conditions.any(|condition| condition.r#type == kind)
     }
 
     pub fn is_ready(&self) -> bool {

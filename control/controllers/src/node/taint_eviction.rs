@@ -18,7 +18,7 @@ use crate::action::{Action, Note, Plan, reference};
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::events::EventRecord;
-use crate::summary::differs;
+use crate::summary::{Summaries, Summary};
 use crate::workload::pods;
 
 mod timers;
@@ -27,18 +27,36 @@ pub const CONTROLLER: Controller = Controller {
     name: "taint-eviction",
     identity: "taint-eviction-controller",
     workers: 8,
-    wakes: &[on::<Pod>(bound), on::<Node>(of_tainted)],
+    wakes: &[on::<Pod>(if_threatened), on::<Node>(of_tainted)],
     reconcile,
 };
 
 /// Among a plan's waits once the pod is being deleted.
 const EVICTING: &str = "evicting";
 
-fn bound(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if changed.meta().node.is_none() {
-        Vec::new()
-    } else {
+/// A node that has a NoExecute taint.
+#[derive(PartialEq)]
+struct Tainted(Vec<Taint>);
+
+impl Summary for Tainted {
+    type Kind = Node;
+
+    fn of(node: &Node) -> Option<Self> {
+        let taints = Vec::from_iter(evicting_taints(node).cloned());
+        (!taints.is_empty()).then_some(Tainted(taints))
+    }
+}
+
+/// A pod on a tainted node, or one whose status says that it was.
+fn if_threatened(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let Some(node) = &changed.meta().node else {
+        return Vec::new();
+    };
+    let tainted = changed.cluster.view::<Summaries<Tainted>>();
+    if tainted.get(&ObjectName::cluster(node)).is_some() || timers::is_marked(changed.entry) {
         itself(changed)
+    } else {
+        Vec::new()
     }
 }
 
@@ -49,13 +67,15 @@ fn evicting_taints(node: &Node) -> impl Iterator<Item = &Taint> {
 
 /// The pods of a node whose NoExecute taints have changed.
 fn of_tainted(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if !differs(changed, |node: &Node| {
-        Vec::from_iter(evicting_taints(node).cloned())
-    }) {
+    let is_new = changed.previous.is_none() && !changed.deleted;
+    let has_changed = Tainted::has_changed(changed);
+    if !has_changed && !is_new {
         return Vec::new();
     }
-    let pods = super::pods_on(changed.cluster, &changed.meta().name);
-    pods.map(|pod| pod.key.object()).collect()
+    super::pods_on(changed.cluster, &changed.meta().name)
+        .filter(|pod| has_changed || timers::is_marked(pod))
+        .map(|pod| pod.key.object())
+        .collect()
 }
 
 fn reconcile(

@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use caravel_api::time;
+use caravel_store::Entry;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
 use crate::action::{Action, Plan, Tried};
 use crate::controller::ReconcileContext;
+use crate::node::pod_status::PodStatus;
 use crate::workload::pods;
 
 const CONDITION: &str = "caravel.io/TaintEvictionScheduled";
@@ -52,6 +54,11 @@ pub fn left(
     let longest = tolerated.values().max().map_or(0, Duration::as_secs);
     let longest = remember("longest", &|known| known.unwrap_or(0).max(longest));
     by_taints.min(longest.saturating_sub(inherited + elapsed))
+}
+
+/// Whether the pod has the condition that stores its timer.
+pub fn is_marked(pod: &Entry) -> bool {
+    PodStatus::of(pod).has_condition(CONDITION)
 }
 
 /// Seconds since an earlier leader started the pod's timer.
