@@ -24,23 +24,6 @@ const APPLICATION: &str = include_str!("scale_tests/application.yaml");
 /// Controllers for which every object of a kind is related, and why.
 const MAY_GROW: &[(&str, &str)] = &[];
 
-/// Controllers that the YAML files do not exercise yet. This list may only shrink.
-const WITHOUT_OBJECTS: &[&str] = &[
-    "serviceaccount-token",
-    "clusterrole-aggregation",
-    "service-cidr",
-    "ingress-problems",
-    "pod-gc",
-    "ephemeral-volume",
-    "resource-claim",
-    "resource-claim-release",
-    "device-taint-eviction",
-    "certificatesigningrequest-signing",
-    "certificatesigningrequest-cleaner",
-    "podcertificaterequest-cleaner",
-    "storage-version-migrator",
-];
-
 fn parse(yaml: &str) -> Vec<Value> {
     let documents = caravel_yaml::documents_to_json(yaml.as_bytes(), &|_| true).unwrap();
     let with_identity = |json: &Vec<u8>| {
@@ -132,7 +115,7 @@ async fn every_controller_is_exercised() {
         .filter(|name| !woken.contains(name) || !harness.has_reconciled(name))
         .collect();
     assert!(
-        idle.iter().all(|name| WITHOUT_OBJECTS.contains(name)),
+        idle.is_empty(),
         "add objects to scale_tests/*.yaml for {idle:?}"
     );
 }

@@ -9,6 +9,8 @@ use serde_json::Value;
 
 use crate::controller::Changed;
 use crate::fake::FakeExecutor;
+use crate::identity::account_token::Signer;
+use crate::settings::LoadBalancer;
 use crate::testing::{cluster, now};
 use crate::{Action, CONTROLLERS, Cluster, Executor, Outcomes, Plan, ReconcileContext, Settings};
 
@@ -54,6 +56,14 @@ impl Harness {
             executor,
             settings: Settings {
                 root_ca: "CA".to_owned(),
+                signer: Some(Signer(Arc::new(|_| Some("token".to_owned())))),
+                ingress: true,
+                load_balancer: Some(LoadBalancer {
+                    pools: Vec::new(),
+                    api_address: None,
+                    reserved_ports: Vec::new(),
+                    node_ports: 30000..=32767,
+                }),
                 ..Settings::default()
             },
             woken: BTreeSet::new(),
