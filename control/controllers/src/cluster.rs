@@ -34,14 +34,6 @@ impl From<Snapshot> for Cluster {
     }
 }
 
-impl std::ops::Deref for Cluster {
-    type Target = Snapshot;
-
-    fn deref(&self) -> &Snapshot {
-        &self.0
-    }
-}
-
 impl Cluster {
     pub fn revision(&self) -> Revision {
         self.0.revision()

@@ -93,14 +93,6 @@ pub fn its_controller<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
     owners
 }
 
-/// Every `K` in the changed object's namespace.
-pub fn neighbours<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let all = changed
-        .cluster
-        .list(&K::row().prefix(Some(&changed.meta().namespace)));
-    all.map(|entry| entry.key.object()).collect()
-}
-
 /// One controller.
 pub struct Controller {
     pub name: &'static str,

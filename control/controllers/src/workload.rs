@@ -13,5 +13,3 @@ pub mod revision;
 pub mod scaling;
 pub mod stateful_set;
 pub mod template;
-
-pub use adoption as claim;

@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::action::name_of;
 use crate::controller::Changed;
-use crate::workload::claim::{controller_of, controller_reference};
+use crate::workload::adoption::{controller_of, controller_reference};
 use crate::workload::pods;
 
 /// Keeps a claim that the scheduler has allocated.

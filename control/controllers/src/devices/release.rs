@@ -11,7 +11,7 @@ use super::claims::{self, FINALIZER};
 use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext, itself, on};
-use crate::workload::claim::controller_of;
+use crate::workload::adoption::controller_of;
 
 pub const CONTROLLER: Controller = Controller {
     name: "resource-claim-release",

@@ -20,7 +20,7 @@ use crate::controller::{Changed, Controller, ReconcileContext, on};
 use crate::deferred::BURST;
 use crate::network::service_slices::{self, MANAGED_BY};
 use crate::summary::versions;
-use crate::workload::claim;
+use crate::workload::adoption;
 
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice-mirroring",
@@ -144,7 +144,7 @@ fn create(endpoints: Arc<Endpoints>, slice: EndpointSlice) -> Action {
                 generate_name: Some(format!("{name}-")),
                 namespace: endpoints.metadata.namespace.clone(),
                 labels: Some(labels),
-                owner_references: Some(vec![claim::controller_reference(&*endpoints)]),
+                owner_references: Some(vec![adoption::controller_reference(&*endpoints)]),
                 ..ObjectMeta::default()
             },
             ..slice.clone()

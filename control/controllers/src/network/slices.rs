@@ -21,7 +21,7 @@ use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::network::backends::{self, Backend, Port};
 use crate::network::service_slices::{self, MANAGED_BY};
 use crate::summary::entries;
-use crate::workload::claim;
+use crate::workload::adoption;
 
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice",
@@ -237,7 +237,7 @@ fn slice(
             )),
             namespace: service.metadata.namespace.clone(),
             labels: Some(labels(service)),
-            owner_references: Some(vec![claim::controller_reference(service)]),
+            owner_references: Some(vec![adoption::controller_reference(service)]),
             ..ObjectMeta::default()
         },
         endpoints: Some(endpoints),

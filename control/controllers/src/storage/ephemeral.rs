@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::action::{Action, Note, Plan, reference};
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::workload::{claim, pods};
+use crate::workload::{adoption, pods};
 
 pub const CONTROLLER: Controller = Controller {
     name: "ephemeral-volume",
@@ -84,7 +84,7 @@ fn reconcile(
                 namespace: Some(key.namespace.clone()),
                 annotations: meta.annotations,
                 labels: meta.labels,
-                owner_references: Some(vec![claim::controller_reference(&*pod)]),
+                owner_references: Some(vec![adoption::controller_reference(&*pod)]),
                 ..ObjectMeta::default()
             },
             spec: Some(template.spec),

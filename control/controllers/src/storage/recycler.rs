@@ -17,7 +17,7 @@ use crate::controller::{Changed, ReconcileContext};
 use crate::events::EventRecord;
 use crate::storage::claim::COMPONENT;
 use crate::storage::{binding, reclaim};
-use crate::workload::{claim, pods};
+use crate::workload::{adoption, pods};
 
 const NAMESPACE: &str = "default";
 const PREFIX: &str = "recycler-for-";
@@ -125,7 +125,7 @@ fn pod(volume: &PersistentVolume) -> Option<Pod> {
             )),
             namespace: Some(NAMESPACE.to_owned()),
             annotations: Some([(CLAIM.to_owned(), claim_uid)].into()),
-            owner_references: Some(vec![claim::controller_reference(volume)]),
+            owner_references: Some(vec![adoption::controller_reference(volume)]),
             ..ObjectMeta::default()
         },
         spec: Some(PodSpec {
