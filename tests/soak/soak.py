@@ -33,7 +33,7 @@ from verdict import judge_churn, judge_growth
 CPU_SHARE = 0.3
 # Seconds over which a round's trials and faults start.
 SPREAD = 8
-# Seconds. Idle threads exit after 10.
+# Seconds. Idle threads exit within 10.
 MIN_REST = 12
 CLEANUP_TIMEOUT = 420
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::num::NonZeroUsize;
+use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 
@@ -14,6 +15,9 @@ const STACK: usize = if cfg!(debug_assertions) {
     8 << 20
 };
 
+/// Idle threads take turns, so periodic file reads keep as many alive as there are reads within this time, each with its memory.
+const KEEP_ALIVE: Duration = Duration::from_secs(2);
+
 /// The CPUs that this process may use: those of its affinity mask, or fewer if its cgroup (v1 or v2) has a CPU quota.
 pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, NonZeroUsize::get)
@@ -24,7 +28,8 @@ pub fn runtime(name: &str, workers: usize) -> io::Result<Runtime> {
     Builder::new_multi_thread()
         .thread_name(name)
         .worker_threads(workers)
-        .max_blocking_threads((4 * workers).max(64))
+        .max_blocking_threads((4 * workers).max(32))
+        .thread_keep_alive(KEEP_ALIVE)
         .thread_stack_size(STACK)
         .on_thread_start(watchdog::watch_thread)
         .on_thread_stop(watchdog::release_thread)
