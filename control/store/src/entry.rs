@@ -57,6 +57,9 @@ pub struct Undecodable {
     pub cause: Arc<serde_json::Error>,
 }
 
+/// The id of a field, and the digest of its value.
+pub(crate) type CachedField = (u64, Option<u64>);
+
 /// One object at one revision.
 pub struct Entry {
     pub key: Key,
@@ -65,7 +68,8 @@ pub struct Entry {
     /// The object at its storage version, `metadata.resourceVersion` filled in.
     pub json: Bytes,
     slot: (u32, u32),
-    pub(crate) fields: crate::field::FieldCache,
+    /// The selectable fields that were asked for, newest first.
+    pub(crate) fields: Mutex<Box<[CachedField]>>,
     used: AtomicBool,
     typed: Mutex<Option<Arc<dyn Any + Send + Sync>>>,
 }

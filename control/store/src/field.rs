@@ -5,9 +5,7 @@
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::{Arc, LazyLock};
 
-use parking_lot::Mutex;
-
-use crate::entry::Entry;
+use crate::entry::{CachedField, Entry};
 
 /// More than any kind has. Updates of a CRD give its fields new identities, and the oldest are dropped.
 const MAX_CACHED_FIELDS: usize = 16;
@@ -50,12 +48,12 @@ impl Field {
 
     /// The digest of this field in `entry`.
     pub fn of(&self, entry: &Entry) -> Option<u64> {
-        let find = |cached: &[Cached]| cached.iter().copied().find(|(id, _)| *id == self.id);
-        if let Some((_, value)) = find(&entry.fields.0.lock()) {
+        let find = |cached: &[CachedField]| cached.iter().copied().find(|(id, _)| *id == self.id);
+        if let Some((_, value)) = find(&entry.fields.lock()) {
             return value;
         }
         let value = (self.compute)(entry);
-        let mut cached = entry.fields.0.lock();
+        let mut cached = entry.fields.lock();
         if find(&cached).is_none() {
             let older = cached.iter().copied().take(MAX_CACHED_FIELDS - 1);
             *cached = std::iter::once((self.id, value)).chain(older).collect();
@@ -65,15 +63,9 @@ impl Field {
 
     /// Whether [`Field::of`] returns without decoding.
     pub fn is_cached(&self, entry: &Entry) -> bool {
-        entry.fields.0.lock().iter().any(|(id, _)| *id == self.id)
+        entry.fields.lock().iter().any(|(id, _)| *id == self.id)
     }
 }
-
-type Cached = (u64, Option<u64>);
-
-/// The fields of one entry that were asked for, newest first.
-#[derive(Default)]
-pub(crate) struct FieldCache(Mutex<Box<[Cached]>>);
 
 #[cfg(test)]
 mod tests {
@@ -99,6 +91,6 @@ mod tests {
         for version in 0..100 {
             Field::new(version, |_| None).of(&entry);
         }
-        assert_eq!(entry.fields.0.lock().len(), MAX_CACHED_FIELDS);
+        assert_eq!(entry.fields.lock().len(), MAX_CACHED_FIELDS);
     }
 }

@@ -65,7 +65,7 @@ fn admin() -> UserInfo {
 }
 
 fn node(name: &str) -> UserInfo {
-    UserInfo::new(&format!("system:node:{name}"), &["system:nodes"])
+    UserInfo::new(format!("system:node:{name}"), &["system:nodes"])
 }
 
 /// The lines that a stream has ready. The clock is paused, so the timeout means that every task is idle.

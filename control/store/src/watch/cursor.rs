@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::ring::{READ_AHEAD, Ring, Subscription};
+use super::tasks::start_dispatcher;
 use super::{DELAY_SHARDS, Gone, Hub, WatchFilter, WatchItem};
 use crate::event::Event;
 use crate::state::single_kind;
@@ -60,7 +61,9 @@ impl Watch {
     ) -> Result<Self, Gone> {
         let source = match single_kind(&range).map(|prefix| hub.ring(prefix)) {
             None => Source::SeveralKinds(hub.published()),
-            Some(ring) => match ring.subscribe(hub, filter.within(&range)) {
+            Some(ring) => match ring.subscribe(hub, filter.within(&range), |router| {
+                start_dispatcher(&ring, router, hub.published())
+            }) {
                 Some(subscription) => Source::Topics(subscription),
                 None => Source::Kind(ring.clone(), ring.changed.subscribe()),
             },

@@ -10,8 +10,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::filter::{Attribute, TopicId, WatchFilter, topics_of};
-use super::router::Router;
-use super::tasks::Dispatcher;
+use super::router::{Dispatcher, Router};
 use super::{Gone, Hub};
 use crate::event::Event;
 
@@ -114,7 +113,12 @@ impl Ring {
     }
 
     /// `None` if the filter has no condition that can be routed by.
-    pub fn subscribe(self: &Arc<Self>, hub: &Hub, mut filter: WatchFilter) -> Option<Subscription> {
+    pub fn subscribe(
+        self: &Arc<Self>,
+        hub: &Hub,
+        mut filter: WatchFilter,
+        start_dispatcher: impl FnOnce(u64) -> Dispatcher,
+    ) -> Option<Subscription> {
         if filter.is_empty() {
             return None;
         }
@@ -131,8 +135,7 @@ impl Ring {
         let router = routers.entry(subscription.router).or_insert_with(|| {
             let attributes: Arc<[Attribute]> = filter.attributes().collect();
             let decodes = attributes.iter().any(Attribute::decodes);
-            let dispatcher =
-                decodes.then(|| Dispatcher::start(self, subscription.router, hub.published()));
+            let dispatcher = decodes.then(|| start_dispatcher(subscription.router));
             Router::new(attributes, dispatcher, history.newest())
         });
         router.subscribe(&subscription.topics, &subscription.woken);

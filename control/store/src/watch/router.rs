@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use caravel_api::Revision;
 use tokio::sync::Notify;
+use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::filter::{Attribute, TopicId};
-use super::tasks::Dispatcher;
 
 /// A topic that was watched for `ESTABLISHED` outlives its last watcher by `LINGER`. A client whose watch timed out can then
 /// resume from a revision that is older than the ring.
@@ -29,6 +29,15 @@ pub(super) struct Router {
     topics: HashMap<TopicId, Topic>,
     /// Topics whose watchers are yet to be woken.
     touched: Vec<TopicId>,
+}
+
+/// Stops its task when dropped.
+pub(super) struct Dispatcher(pub AbortHandle);
+
+impl Drop for Dispatcher {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 struct Topic {

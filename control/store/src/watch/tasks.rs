@@ -4,31 +4,24 @@ use std::sync::{Arc, Weak};
 
 use caravel_api::{KeyRange, Revision};
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
 
 use super::Gone;
 use super::filter::topics_of;
 use super::ring::{READ_AHEAD, Ring, RingState};
+use super::router::Dispatcher;
 
-/// Stops its task when dropped.
-pub(super) struct Dispatcher(AbortHandle);
-
-impl Dispatcher {
-    pub fn start(ring: &Arc<Ring>, router: u64, published: watch::Receiver<Revision>) -> Self {
-        let task = run(
-            Arc::downgrade(ring),
-            ring.changed.subscribe(),
-            router,
-            published,
-        );
-        Dispatcher(tokio::spawn(task).abort_handle())
-    }
-}
-
-impl Drop for Dispatcher {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+pub(super) fn start_dispatcher(
+    ring: &Arc<Ring>,
+    router: u64,
+    published: watch::Receiver<Revision>,
+) -> Dispatcher {
+    let task = run(
+        Arc::downgrade(ring),
+        ring.changed.subscribe(),
+        router,
+        published,
+    );
+    Dispatcher(tokio::spawn(task).abort_handle())
 }
 
 async fn run(
