@@ -80,8 +80,7 @@ fn users(changed: &Changed<'_>) -> Vec<ObjectName> {
             claims::allocation(&it).is_some() && claims::consumers(&it).len() < MAX_CONSUMERS
         })
     };
-    // A new claim has no allocation, and the first listing wakes every pod anyway.
-    if !takes_more(changed.entry) || changed.previous.is_none_or(takes_more) {
+    if !takes_more(changed.entry) || changed.previous.is_some_and(takes_more) {
         return owners;
     }
     // A claim that is allocated and reserved in one write is the scheduler's, and usually has no other user.
