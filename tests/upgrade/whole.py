@@ -32,16 +32,8 @@ def read(path: str) -> dict[str, Object]:
     return {name: lasting(item) for name, item in named.items() if not name.startswith(("Event ", "Secret kube-system/join-token-"))}
 
 
-def is_local_metrics_api(item: Object) -> bool:
-    """Earlier servers created APIServices for their own metrics APIs. This one deletes them, so that charts can use the names."""
-    is_managed = item["metadata"].get("labels", {}).get("kube-aggregator.kubernetes.io/automanaged") == "true"
-    return item["kind"] == "APIService" and is_managed and not item["spec"].get("service") and item["spec"].get("group", "").endswith("metrics.k8s.io")
-
-
 def is_kept(item: Object, now: Object | None) -> bool:
     """A default role that asks for it gains the rules that a later release appends, as in Kubernetes. It loses none."""
-    if now is None and is_local_metrics_api(item):
-        return True
     annotations = item["metadata"].get("annotations", {})
     if now is None or now == item or annotations.get("rbac.authorization.kubernetes.io/autoupdate") != "true":
         return now == item

@@ -1,11 +1,11 @@
-//! Keeps a Local APIService for each group version whose objects the servers store. One that names a Service is left alone.
-//! The built-in metrics APIs have none, so that an add-on can create its own under the same name (ADR 39).
+//! Keeps a Local APIService for each group version that the servers serve themselves. One that names a Service is left alone.
 //!
 //! Follows kube-aggregator's autoregister controller.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use caravel_api::ObjectName;
+use caravel_api::{ObjectName, time};
 use caravel_registry::aggregation::{MANAGED, group_version, is_managed};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::Namespace;
@@ -30,6 +30,9 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
+/// A metrics API that is deleted comes back only after this, so that its replacement can be created.
+const PAUSE: Duration = Duration::from_secs(30);
+
 fn all(_: &Changed<'_>) -> Vec<ObjectName> {
     vec![ObjectName::cluster("all")]
 }
@@ -37,9 +40,10 @@ fn all(_: &Changed<'_>) -> Vec<ObjectName> {
 fn reconcile(
     cluster: &Cluster,
     _: &ObjectName,
-    _: &ReconcileContext<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let catalog = cluster.catalog();
+    let answered = &context.settings.answered;
     let mut plan = Plan::nothing();
     let existing: Vec<_> = cluster.small::<APIService>(None).collect();
     let stored = catalog.rows().map(|row| {
@@ -49,6 +53,9 @@ fn reconcile(
         )
     });
     let mut missing: BTreeMap<(&str, &str), i32> = stored.collect();
+    for served in answered {
+        missing.insert(*served, 100);
+    }
     for api in &existing {
         if missing.remove(&group_version(api)).is_none() && is_managed(api) {
             let revision = api
@@ -69,6 +76,18 @@ fn reconcile(
     }
     for ((group, version), priority) in missing {
         let name = format!("{version}.{group}");
+        if !existing.is_empty()
+            && answered.contains(&(group, version))
+            && context
+                .last
+                .waited
+                .get(&name)
+                .is_none_or(|waited| *waited < PAUSE)
+        {
+            plan.waits.insert(name);
+            plan.again(time::after(context.now, 5));
+            continue;
+        }
         plan.push(Action::create(&APIService {
             metadata: ObjectMeta {
                 name: Some(name),

@@ -7,7 +7,6 @@ trap 'kubectl delete apiservice -l "test=$NS"; kubectl delete namespace "$NS" --
 mkdir -p "$work/chart/templates"
 echo '{apiVersion: v2, name: adapter, version: 1.0.0}' > "$work/chart/Chart.yaml"
 
-eventually 60 shows Local kubectl get apiservice v1.apps
 for case in '3 custom.metrics.k8s.io' '4 external.metrics.k8s.io'; do
   read -r version group <<< "$case"
   helm=(/var/lib/caravel-tests/helm/"$version"/helm --namespace "$NS")
@@ -17,9 +16,7 @@ kind: APIService
 metadata: {name: v1beta1.$group, labels: {test: $NS}}
 spec: {group: $group, version: v1beta1, groupPriorityMinimum: 200, versionPriority: 50, insecureSkipTLSVerify: true, service: {namespace: $NS, name: adapter}}
 END
-  has "$(kubectl get --raw "/apis/$group/v1beta1")" APIResourceList
-  shows NotFound kubectl get apiservice "v1beta1.$group"
-  is "$(kubectl get apiservices --field-selector "metadata.name=v1beta1.$group" -o name)" ''
+  eventually 60 shows Local kubectl get apiservice "v1beta1.$group"
   "${helm[@]}" install adapter "$work/chart"
   has "$(kubectl get apiservice "v1beta1.$group")" "$NS/adapter"
   shows ServiceUnavailable kubectl get --raw "/apis/$group/v1beta1"

@@ -79,8 +79,7 @@ ok "it is told the authorized user, and nothing that the client claims"
 kubectl patch apiservice v1.wishes.example.com -p "{\"spec\":{\"caBundle\":\"$(base64 -w0 "$work/proxy.crt")\"}}"
 watch_shows 30 'False (FailedDiscoveryCheck)' state
 shows ServiceUnavailable ask wishes
-eventually 60 shows Local kubectl get apiservice v1.apps
-shows APIResourceList kubectl get --raw /apis/metrics.k8s.io/v1beta1
+eventually 60 shows Local kubectl get apiservice v1beta1.metrics.k8s.io
 ok "a server with the wrong certificate is unavailable, and the built-in APIs are Local"
 
 watch_shows 90 'v1.wishes.example.com is unavailable' kubectl get namespace "$NS-doomed" -o json

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 pub(crate) mod discovery;
 pub(crate) mod dispatch;
 pub(crate) mod handed;
+pub(crate) mod handover;
 pub(crate) mod openapi;
 mod shown;
 

@@ -6,7 +6,8 @@ use crate::admission::dynamic::connect;
 use crate::admission::dynamic::webhook::health as webhooks;
 use crate::aggregation;
 use crate::aggregation::answered;
-use crate::connection::body::Body;
+use crate::aggregation::answered::handover;
+use crate::connection::body::{self, Body};
 use crate::encoding::respond;
 use crate::endpoints::components;
 use crate::endpoints::discovery;
@@ -140,6 +141,9 @@ async fn resource(
 ) -> Result<Response<Body>, ApiError> {
     let mut answer = match part {
         _ if !row.is_stored() => asked(api, ask, row, request).await,
+        None if row.kind == "APIService" && row.made.is_none() => {
+            Box::pin(api_service(api, ask, row, request)).await
+        }
         None => whole(api, ask, row, request).await,
         Some(part) => part_of(api, ask, row, part, request).await,
     };
@@ -151,6 +155,25 @@ async fn resource(
         respond::warn(response, &[text]);
     }
     answer
+}
+
+/// As [`whole`], with the entry of a built-in metrics API giving way to an installed one.
+async fn api_service(
+    api: &Arc<ApiServer>,
+    ask: &Ask,
+    row: &RowRef,
+    request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    if ask.info.verb != "create" {
+        handover::hide_from_helm(api, ask, row).await?;
+        return whole(api, ask, row, request).await;
+    }
+    let sent = verbs::read(request.into_body()).await?;
+    let create = || whole(api, ask, row, Request::new(body::full(sent.clone())));
+    match create().await {
+        Err(error) if handover::make_way(api, ask, &error).await? => create().await,
+        result => result,
+    }
 }
 
 /// Kinds that are not kept.

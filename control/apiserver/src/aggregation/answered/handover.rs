@@ -1,0 +1,77 @@
+//! Lets an add-on install the APIService of a built-in metrics API, whose Local entry has the same name.
+//!
+//! Creating the APIService replaces the entry. Helm does not get that far: it refuses a chart if a GET finds one of its
+//! objects without the release's labels. So Helm, and only Helm, is told that the entry does not exist.
+
+use crate::filters::rights;
+use crate::request::ask::Ask;
+use crate::server::ApiServer;
+use crate::write::DeleteOptions;
+use caravel_api::{ApiError, Kind, ObjectName, Row};
+use caravel_auth::UserInfo;
+use caravel_registry::aggregation::{group_version, is_managed};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use std::sync::Arc;
+
+fn built_in(api: &ApiServer, name: &str) -> Option<Arc<APIService>> {
+    let found = api
+        .store
+        .snapshot()
+        .get::<APIService>(&ObjectName::cluster(name))
+        .ok()??;
+    (is_managed(&found) && api.answered.find(group_version(&found).0).is_some()).then_some(found)
+}
+
+/// Helm's GET is 404, and its server-side apply creates a new object. Programs that embed Helm have its name in theirs.
+pub(crate) async fn hide_from_helm(
+    api: &Arc<ApiServer>,
+    ask: &Ask,
+    row: &Row,
+) -> Result<(), ApiError> {
+    let is_helm = ask
+        .user_agent()
+        .is_some_and(|agent| agent.to_ascii_lowercase().contains("helm"));
+    let Some(entry) = built_in(api, &ask.info.name).filter(|_| is_helm) else {
+        return Ok(());
+    };
+    match ask.info.verb.as_str() {
+        "get" => Err(ApiError::not_found(row, &ask.info.name)),
+        "patch" if ask.is_apply() => {
+            rights::also(api, ask, "create")?;
+            remove(api, ask, &entry).await.map(drop)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Removes the built-in entry that made a create fail. Returns whether to try again.
+pub(crate) async fn make_way(
+    api: &Arc<ApiServer>,
+    ask: &Ask,
+    error: &ApiError,
+) -> Result<bool, ApiError> {
+    let details = error.details.as_ref().filter(|_| error.is_already_exists());
+    match details.and_then(|details| built_in(api, details.name.as_deref()?)) {
+        Some(entry) => remove(api, ask, &entry).await,
+        None => Ok(false),
+    }
+}
+
+/// The built-in API is served without its entry, so nothing is lost if the replacement then fails.
+async fn remove(api: &Arc<ApiServer>, ask: &Ask, entry: &APIService) -> Result<bool, ApiError> {
+    if ask.query.text("dryRun").is_some() {
+        return Ok(false);
+    }
+    let options = DeleteOptions {
+        revision: entry.metadata.resource_version.clone(),
+        ..DeleteOptions::default()
+    };
+    let (verbs, name) = (
+        api.internal(UserInfo::apiserver(), None),
+        entry.metadata.name.as_deref().unwrap_or_default(),
+    );
+    match verbs.delete(APIService::row(), "", name, &options).await {
+        Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error),
+        _ => Ok(true),
+    }
+}
