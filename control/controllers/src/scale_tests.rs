@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use crate::CONTROLLERS;
 
-mod harness;
+mod testing;
 
-use harness::Harness;
+use testing::Harness;
 
 /// Objects that a cluster has once.
 const SHARED: &str = include_str!("scale_tests/shared.yaml");
@@ -72,7 +72,7 @@ async fn peak_visits(others: usize) -> BTreeMap<&'static str, u64> {
     harness.settle().await;
     for object in &objects {
         harness
-            .edit(&harness::key_of(object), |stored| {
+            .edit(&testing::key_of(object), |stored| {
                 stored["metadata"]["labels"]["touched"] = "yes".into();
                 stored["metadata"]["generation"] = 2.into();
             })
@@ -80,7 +80,7 @@ async fn peak_visits(others: usize) -> BTreeMap<&'static str, u64> {
         harness.settle().await;
     }
     for object in &objects {
-        harness.delete(&harness::key_of(object)).await;
+        harness.delete(&testing::key_of(object)).await;
         harness.settle().await;
     }
     harness.peak_visits
@@ -128,7 +128,7 @@ async fn mutate(harness: &mut Harness, originals: &[Value], random: &mut StdRng)
     match random.random_range(0..12) {
         0..3 => {
             harness.restore(original).await;
-            return format!("restored {}", harness::key_of(original));
+            return format!("restored {}", testing::key_of(original));
         }
         3 | 4 => harness.delete(&key).await,
         5 => {

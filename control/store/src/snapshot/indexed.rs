@@ -14,6 +14,8 @@ use crate::index::{Index, Postings, label_terms, required_terms};
 use crate::state::single_kind;
 use crate::view::{self, Id, Update, View};
 
+type OldAndNew = (Option<Arc<Entry>>, Option<Arc<Entry>>);
+
 impl Snapshot {
     /// The objects that have `term` in `index`, of one namespace or all, in key order.
     pub fn lookup<'a, K: Kind>(
@@ -134,10 +136,7 @@ impl Snapshot {
     }
 
     /// The old and the new entry of each key that differs from `earlier`. Only the differences are read.
-    pub fn changes_since(
-        &self,
-        earlier: &Snapshot,
-    ) -> Vec<(Option<Arc<Entry>>, Option<Arc<Entry>>)> {
+    pub fn changes_since(&self, earlier: &Snapshot) -> Vec<OldAndNew> {
         let kinds = self.state.kinds().chain(earlier.state.kinds());
         let kinds: BTreeSet<_> = kinds.map(|(kind, _)| kind).collect();
         let mut changes = Vec::new();
