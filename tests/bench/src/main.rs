@@ -44,7 +44,7 @@ enum Command {
     Protobuf(protobuf::Args),
     /// Create pods for simulated nodes, and count how many are bound a second
     Binds(binds::Args),
-    /// Run many Deployments on simulated nodes until they settle
+    /// Fill a cluster of simulated nodes, fail a zone, and let all nodes list again
     Scale(scale::Args),
     /// Serve an admission webhook that allows everything
     Webhook(webhook::Args),

@@ -1,122 +1,168 @@
-//! Many Deployments on simulated nodes: the time until all are available, the latency of requests, the writes while idle.
+//! A large cluster of simulated nodes, each with its own certificate, connections and watches (docs/benchmarks.md).
 //!
-//! The nodes renew their leases and report each bound pod as ready. They share one watch.
+//! It prints a line for each phase: nodes join, workloads fill the cluster, steady state, a zone fails, all nodes list again.
 
+mod client;
+mod informer;
+mod node;
+mod pods;
+mod stats;
+mod workloads;
+
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, bail, ensure};
+use caravel_client::{Credential, Kubeconfig};
+use caravel_threads::DedicatedThread;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use jiff::Timestamp;
-use serde_json::{Value, json};
-use tokio::time::sleep_until;
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
-use crate::figures::summary;
-use crate::simulated::{Api, PODS, pod_spec};
+use client::{Client, Target};
+use node::{Cluster, ZONES};
+use stats::{Phases, STATS};
+use workloads::Workloads;
 
-const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
-const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-const REPLICAS: usize = 100;
-const RENEWAL: Duration = Duration::from_secs(10);
-/// Renewals in flight, and as many reports of pods.
-const IN_FLIGHT: usize = 64;
+const CLIENTS: usize = 8;
+/// As in Kubernetes' own load test.
+const NODES_PER_NAMESPACE: usize = 100;
+/// Applications are created as long as fewer pods than this are waiting to run.
+const PENDING: usize = 2_000;
+const POLL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]
 pub struct Args {
+    /// The server's, with `node-token` beside it. The server listens on 127.0.0.1:6443
     #[arg(long)]
     kubeconfig: PathBuf,
+    /// Its memory and CPU time are reported
     #[arg(long)]
-    nodes: u32,
+    server_pid: u32,
+    #[arg(long)]
+    nodes: usize,
     #[arg(long)]
     pods: usize,
-    /// How long the settled cluster is observed
     #[arg(long)]
-    idle_seconds: u32,
+    services: usize,
+    /// The length of the steady state. The zone failure gets twice as long, and listing at most that
+    #[arg(long)]
+    window_seconds: u64,
+    /// Multiplex the requests of each process of a node on one connection
+    #[arg(long)]
+    http2: bool,
 }
 
 pub async fn run(args: Args) -> Result<()> {
-    let api = Api::connect(&args.kubeconfig).await?;
-    api.add_nodes(args.nodes as usize).await?;
-    api.create(LEASES, args.nodes as usize, lease).await?;
-    let latencies = || summary(std::mem::take(&mut *api.latencies.lock()));
-    latencies();
-    let begun = Instant::now();
-    tokio::select! {
-        settled = Box::pin(settle(&api, args.pods)) => settled?,
-        failed = renew(&api, args.nodes, u32::MAX) => failed?,
-    }
-    let (seconds, busy) = (begun.elapsed().as_secs(), latencies());
-    eprintln!("settled after {seconds} s");
-    // One round for the last events to be written.
-    renew(&api, args.nodes, args.nodes).await?;
-    latencies();
-    let before = api.revision().await?;
-    let renewals = args.nodes * args.idle_seconds / RENEWAL.as_secs() as u32;
-    renew(&api, args.nodes, renewals).await?;
-    let writes = (api.revision().await? - before) as i64 - i64::from(renewals);
-    println!(
-        "{}",
-        json!({"settled_s": seconds, "busy": busy, "idle": latencies(), "idle_writes": writes})
+    ensure!(
+        (1..=args.pods).contains(&args.services),
+        "each Service needs a pod"
     );
-    Ok(())
+    crate::fake_nodes::many_files()?;
+    caravel_client::connect::install_crypto();
+    let server = SocketAddr::from((Ipv4Addr::LOCALHOST, 6443));
+    let admin = admin(&args, server)?;
+    let token = std::fs::read_to_string(args.kubeconfig.with_file_name("node-token"))?;
+    let cluster = Arc::new(Cluster {
+        server,
+        token: token.trim().parse()?,
+        nodes: args.nodes,
+        http2: args.http2,
+        version: watch::Sender::default(),
+        relist: watch::Sender::default(),
+        leases: DedicatedThread::start("leases")?,
+    });
+    let workloads = Arc::new(Workloads {
+        namespaces: args.nodes.div_ceil(NODES_PER_NAMESPACE),
+        applications: args.services,
+        replicas: args.pods / args.services,
+    });
+    let window = Duration::from_secs(args.window_seconds);
+    let mut phases = Phases::new(args.server_pid)?;
+
+    workloads.create_namespaces(&admin).await?;
+    let nodes = stream::iter(0..args.nodes).map(|index| node::start(cluster.clone(), index));
+    let mut nodes: Vec<_> = nodes.buffered(4 * CLIENTS).try_collect().await?;
+    phases.end("join", json!({}))?;
+
+    fill(&admin, &workloads).await?;
+    phases.end("fill", json!({}))?;
+
+    let list = admin.get("/api/v1/namespaces?limit=1").await?;
+    let version = list["metadata"]["resourceVersion"].as_str();
+    cluster.version.send_replace(version.map(str::to_owned));
+    let mut churn = JoinSet::new();
+    churn.spawn(grow(admin.clone(), workloads));
+    sleep(window).await;
+    phases.end("steady", json!({}))?;
+
+    nodes.iter_mut().step_by(ZONES).for_each(JoinSet::abort_all);
+    sleep(2 * window).await;
+    phases.end("zone", json!({"not_ready": not_ready(&admin).await.ok()}))?;
+
+    cluster.relist.send_replace(());
+    let begun = Instant::now();
+    sleep(Duration::from_secs(1)).await;
+    while STATS.listing.get() > 0 && begun.elapsed() < 2 * window {
+        sleep(POLL).await;
+    }
+    phases.end("relist", json!({"not_ready": not_ready(&admin).await.ok()}))
 }
 
-async fn settle(api: &Api, pods: usize) -> Result<()> {
-    let deployment = |index| {
-        let name = format!("app-{index}");
-        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": {
-            "replicas": REPLICAS.min(pods - index * REPLICAS), "selector": {"matchLabels": {"app": name}},
-            "template": {"metadata": {"labels": {"app": name}}, "spec": pod_spec("100m")}}})
+fn admin(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {
+    let config = Kubeconfig::parse(&std::fs::read_to_string(&args.kubeconfig)?)?;
+    let Credential::Certificate { cert, key } = &config.credential else {
+        bail!("the kubeconfig has no client certificate");
     };
-    // The watch is read at once, or the server would end it as too slow. The channel can hold every pod.
-    let (sender, names) = futures::channel::mpsc::channel(pods);
-    let watch = api.bound().await?.take(pods).map(Ok).forward(sender);
-    let start = names.enumerate().map(|(index, name)| async move {
-        let path = format!("{PODS}/{}/status", name?);
-        api.send("PATCH", &path, Some(running())).await?;
-        if index % 10_000 == 9_999 {
-            eprintln!("{} pods are ready", index + 1);
-        }
-        anyhow::Ok(())
-    });
-    tokio::try_join!(
-        api.create(DEPLOYMENTS, pods.div_ceil(REPLICAS), deployment),
-        async { Ok(watch.await?) },
-        start.buffer_unordered(IN_FLIGHT).try_collect::<()>(),
-    )?;
-    api.until_all(DEPLOYMENTS, |one| {
-        one["status"]["availableReplicas"] == one["spec"]["replicas"]
-    })
-    .await
+    Ok(Client::new(&Target {
+        server,
+        source: Ipv4Addr::LOCALHOST,
+        tls: client::tls(&config.ca, cert, key, true)?,
+        http2: true,
+    }))
 }
 
-/// Renews `count` leases, node after node, at the pace of real nodes.
-async fn renew(api: &Api, nodes: u32, count: u32) -> Result<()> {
-    let begun = tokio::time::Instant::now();
-    let renewals = stream::iter(0..count).map(|turn| async move {
-        sleep_until(begun + RENEWAL * turn / nodes).await;
-        let node = (turn % nodes) as usize;
-        api.send("PATCH", &format!("{LEASES}/node-{node}"), Some(lease(node)))
-            .await
-            .map(drop)
+/// Returns when every pod runs.
+async fn fill(admin: &Client, workloads: &Workloads) -> Result<()> {
+    let until_running = async |pods: usize| {
+        while STATS.running.get() < pods {
+            sleep(POLL).await;
+        }
+    };
+    let creations = stream::iter(0..workloads.applications).map(async |index| {
+        until_running((index * workloads.replicas).saturating_sub(PENDING)).await;
+        if index % 1_000 == 999 {
+            eprintln!("{} pods are running", STATS.running.get());
+        }
+        workloads.create(admin, index).await
     });
-    renewals
-        .buffer_unordered(IN_FLIGHT)
+    creations
+        .buffer_unordered(CLIENTS)
         .try_collect::<()>()
         .await?;
+    until_running(workloads.applications * workloads.replicas).await;
     Ok(())
 }
 
-fn lease(node: usize) -> Value {
-    let name = format!("node-{node}");
-    json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name},
-        "spec": {"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": format!("{:.6}", Timestamp::now())}})
+/// Adds a pod every second.
+async fn grow(admin: Arc<Client>, workloads: Arc<Workloads>) {
+    for turn in 0..usize::MAX {
+        workloads.grow(&admin, turn).await;
+        sleep(Duration::from_secs(1)).await;
+    }
 }
 
-fn running() -> Value {
-    let now = format!("{:.0}", Timestamp::now());
-    let conditions = ["Initialized", "ContainersReady", "Ready"]
-        .map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": now}));
-    json!({"status": {"phase": "Running", "startTime": now, "conditions": conditions, "containerStatuses": [
-        {"name": "main", "image": "pause", "imageID": "pause", "ready": true, "restartCount": 0, "state": {"running": {"startedAt": now}}}]}})
+async fn not_ready(admin: &Client) -> Result<usize> {
+    let nodes = admin.get("/api/v1/nodes").await?;
+    let nodes = nodes["items"].as_array().into_iter().flatten();
+    let conditions = nodes
+        .filter_map(|node| node["status"]["conditions"].as_array())
+        .flatten();
+    Ok(conditions
+        .filter(|condition| condition["type"] == "Ready" && condition["status"] != "True")
+        .count())
 }

@@ -1,13 +1,11 @@
 //! Nodes that exist only as objects of the API, and the requests that the measurements on them share.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::{AsyncBufReadExt as _, Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::Request;
-use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -18,7 +16,6 @@ const CLIENTS: usize = 16;
 #[derive(Clone)]
 pub struct Api {
     client: kube::Client,
-    pub latencies: Arc<Mutex<Vec<Duration>>>,
 }
 
 #[derive(Deserialize)]
@@ -42,10 +39,7 @@ impl Api {
     pub async fn connect(kubeconfig: &Path) -> Result<Api> {
         let client =
             caravel_client::connect::from_kubeconfig(&std::fs::read_to_string(kubeconfig)?).await?;
-        Ok(Api {
-            client,
-            latencies: Arc::default(),
-        })
+        Ok(Api { client })
     }
 
     /// An error ends the run, so that no figure hides one.
@@ -63,9 +57,7 @@ impl Api {
             .uri(path)
             .header("content-type", format)
             .body(body)?;
-        let begun = Instant::now();
         let answer = self.client.request_text(request).await;
-        self.latencies.lock().push(begun.elapsed());
         answer.with_context(|| format!("{method} {path}"))
     }
 

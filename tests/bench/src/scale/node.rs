@@ -1,0 +1,196 @@
+//! One simulated node: it joins, registers, renews its Lease, reports its status and opens the watches of a real node.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use caravel_auth::certificate::signing_request;
+use caravel_auth::join::JoinToken;
+use caravel_client::JoinTarget;
+use caravel_rpc::cluster::v1::SignNodeRequest;
+use caravel_threads::DedicatedThread;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::client::{self, Client, MERGE, STRATEGIC, Target};
+use super::informer::{self, Informer};
+use super::pods;
+use super::stats::Class;
+use crate::simulated::ZONE;
+
+pub const ZONES: usize = 10;
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+const RENEWAL: Duration = Duration::from_secs(10);
+const REPORT: Duration = Duration::from_secs(300);
+
+/// Watched by the agent, beside its pods and `CLUSTER_WIDE`.
+const AGENT: [&str; 6] = [
+    "/apis/networking.k8s.io/v1/servicecidrs?",
+    "/apis/storage.k8s.io/v1/storageclasses?",
+    "/apis/networking.k8s.io/v1/ingressclasses?",
+    "/apis/networking.k8s.io/v1/ingresses?",
+    "/apis/certificates.k8s.io/v1/clustertrustbundles?",
+    "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices?fieldSelector=metadata.name%3Dkubernetes&",
+];
+/// Watched by the DNS process, beside `CLUSTER_WIDE`.
+const DNS: &str =
+    "/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3Dkube-dns&";
+/// Watched by both. Their size and their rate of change grow with the cluster.
+const CLUSTER_WIDE: [&str; 3] = [
+    "/api/v1/services?",
+    "/apis/discovery.k8s.io/v1/endpointslices?",
+    "/api/v1/nodes?",
+];
+
+/// What all nodes share.
+pub struct Cluster {
+    pub server: SocketAddr,
+    pub token: JoinToken,
+    pub nodes: usize,
+    pub http2: bool,
+    /// Once it is set, nodes watch `CLUSTER_WIDE` from this version.
+    pub version: watch::Sender<Option<String>>,
+    pub relist: watch::Sender<()>,
+    /// As on a real node, watches cannot delay the Lease.
+    pub leases: DedicatedThread,
+}
+
+/// Returns the tasks of a registered node. Dropping them closes its connections.
+pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<JoinSet<()>> {
+    let name = format!("node-{index}");
+    let target = join(&cluster, &name, index).await?;
+    let [agent, dns] = [(); 2].map(|()| Client::new(&target));
+    let node = json!({"apiVersion": "v1", "kind": "Node", "status": status(), "metadata": {"name": name, "labels": {
+        "kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64", ZONE: format!("zone-{}", index % ZONES)}}});
+    agent.post("/api/v1/nodes", &node).await?;
+    let first = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}, "spec": renewal(&name)});
+    agent.post(LEASES, &first).await?;
+    let subnet = subnet(&agent, &name).await?;
+
+    let mut tasks = JoinSet::new();
+    // The nodes of a real cluster start at different times.
+    let offset = index as f64 / cluster.nodes as f64;
+    let renewals = renew(Client::new(&target), name.clone(), offset);
+    tasks.spawn_on(renewals, cluster.leases.handle());
+    tasks.spawn(report(agent.clone(), name.clone(), offset));
+    tasks.spawn(informer::policy_feed(agent.clone()));
+    let informer = |client: &Arc<Client>, path: &str| Informer {
+        client: client.clone(),
+        path: path.to_owned(),
+        pods: None,
+    };
+    let (sender, events) = mpsc::channel(256);
+    tasks.spawn(pods::run(agent.clone(), subnet, events));
+    let mut own_pods = informer(
+        &agent,
+        &format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{name}&"),
+    );
+    own_pods.pods = Some(sender);
+    let small = AGENT.map(|path| informer(&agent, path));
+    for informer in small.into_iter().chain([own_pods, informer(&dns, DNS)]) {
+        tasks.spawn(informer.run(None, cluster.relist.subscribe()));
+    }
+    for client in [&agent, &dns] {
+        for informer in CLUSTER_WIDE.map(|path| informer(client, path)) {
+            let mut version = cluster.version.subscribe();
+            let relist = cluster.relist.subscribe();
+            tasks.spawn(async move {
+                let version = version
+                    .wait_for(Option::is_some)
+                    .await
+                    .map(|version| version.clone());
+                if let Ok(version) = version {
+                    informer.run(version, relist).await;
+                }
+            });
+        }
+    }
+    Ok(tasks)
+}
+
+async fn join(cluster: &Cluster, name: &str, index: usize) -> Result<Target> {
+    let (key, request) = signing_request(name)?;
+    let target = JoinTarget {
+        servers: vec![format!("https://{}", cluster.server)],
+        ca_hash: cluster.token.ca_hash.clone(),
+    };
+    let request = SignNodeRequest {
+        token_id: cluster.token.id.clone(),
+        token_secret: cluster.token.secret.clone(),
+        node_name: name.to_owned(),
+        client_csr: request.clone(),
+        server_csr: request,
+        addresses: Vec::new(),
+    };
+    let signed = Box::pin(caravel_client::join(&target, request)).await?;
+    Ok(Target {
+        server: cluster.server,
+        source: Ipv4Addr::from(u32::from(Ipv4Addr::new(127, 1, 0, 1)) + index as u32),
+        tls: client::tls(
+            &signed.ca_certificates,
+            &signed.client_certificate,
+            &key,
+            cluster.http2,
+        )?,
+        http2: cluster.http2,
+    })
+}
+
+async fn subnet(client: &Client, name: &str) -> Result<Ipv4Addr> {
+    loop {
+        let node = client.get(&format!("/api/v1/nodes/{name}")).await?;
+        if let Some(cidr) = node["spec"]["podCIDR"].as_str() {
+            return Ok(cidr
+                .strip_suffix("/24")
+                .context("the pod CIDR is not a /24")?
+                .parse()?);
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn renew(client: Arc<Client>, name: String, offset: f64) {
+    let path = format!("{LEASES}/{name}");
+    sleep(RENEWAL.mul_f64(offset)).await;
+    loop {
+        let patch = json!({"spec": renewal(&name)});
+        drop(
+            client
+                .call(Class::Lease, "PATCH", &path, MERGE, Some(&patch))
+                .await,
+        );
+        sleep(RENEWAL).await;
+    }
+}
+
+async fn report(client: Arc<Client>, name: String, offset: f64) {
+    let path = format!("/api/v1/nodes/{name}/status");
+    sleep(REPORT.mul_f64(offset)).await;
+    loop {
+        let patch = json!({"status": status()});
+        drop(
+            client
+                .call(Class::Other, "PATCH", &path, STRATEGIC, Some(&patch))
+                .await,
+        );
+        sleep(REPORT).await;
+    }
+}
+
+fn renewal(name: &str) -> Value {
+    json!({"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": format!("{:.6}", Timestamp::now())})
+}
+
+/// Without an address, so the server does not connect to the node.
+fn status() -> Value {
+    let now = format!("{:.0}", Timestamp::now());
+    let resources =
+        json!({"cpu": "8", "memory": "32Gi", "ephemeral-storage": "100Gi", "pods": "110"});
+    let conditions = [("MemoryPressure", "False"), ("DiskPressure", "False"), ("PIDPressure", "False"), ("Ready", "True")].map(
+        |(kind, status)| json!({"type": kind, "status": status, "reason": "Simulated", "lastHeartbeatTime": now, "lastTransitionTime": "2020-01-01T00:00:00Z"}));
+    json!({"capacity": resources, "allocatable": resources, "conditions": conditions})
+}

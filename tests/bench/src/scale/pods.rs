@@ -1,0 +1,173 @@
+//! The requests that a node makes to start and stop its pods.
+
+use std::collections::HashSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::client::{Client, JSON, RETRY, STRATEGIC};
+use super::informer::{Informer, METADATA};
+use super::stats::{Class, STATS};
+
+const ROOT_CA: &str = "kube-root-ca.crt";
+const ATTEMPTS: usize = 3;
+
+#[derive(Deserialize)]
+pub struct Event {
+    pub r#type: String,
+    pub object: Pod,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Pod {
+    metadata: Metadata,
+    spec: Spec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Metadata {
+    namespace: String,
+    name: String,
+    uid: String,
+    deletion_timestamp: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Spec {
+    volumes: Vec<Volume>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Volume {
+    persistent_volume_claim: Option<Claim>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Claim {
+    claim_name: String,
+}
+
+/// Handles one pod at a time. `subnet` is the first address of the node's /24.
+pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiver<Event>) {
+    let mut started = HashSet::new();
+    let mut namespaces = HashSet::new();
+    let mut watches = JoinSet::new();
+    let mut hosts = (2..255).cycle();
+    while let Some(Event { r#type, object }) = events.recv().await {
+        let Metadata {
+            namespace,
+            name,
+            uid,
+            ..
+        } = &object.metadata;
+        let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
+        if r#type == "BOOKMARK" {
+            continue;
+        }
+        if r#type == "DELETED" {
+            started.remove(uid);
+        } else if object.metadata.deletion_timestamp.is_some() {
+            if started.remove(uid) {
+                let options = json!({"gracePeriodSeconds": 0});
+                drop(
+                    client
+                        .call(Class::Other, "DELETE", &path, JSON, Some(&options))
+                        .await,
+                );
+            }
+        } else if started.insert(uid.clone()) {
+            if namespaces.insert(namespace.clone()) {
+                watches.spawn(watch_root_ca(client.clone(), namespace.clone()));
+            }
+            let address = Ipv4Addr::from(u32::from(subnet) + hosts.next().unwrap_or_default());
+            for _ in 0..ATTEMPTS {
+                if Box::pin(start(&client, &object, &path, address))
+                    .await
+                    .is_ok()
+                {
+                    STATS.running.add(1);
+                    break;
+                }
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+}
+
+/// The ConfigMap in every pod's service account volume.
+async fn watch_root_ca(client: Arc<Client>, namespace: String) {
+    let informer = Informer {
+        client,
+        path: format!(
+            "/api/v1/namespaces/{namespace}/configmaps?fieldSelector=metadata.name%3D{ROOT_CA}&"
+        ),
+        pods: None,
+    };
+    loop {
+        informer.watch(METADATA, &mut "0".to_owned()).await;
+    }
+}
+
+async fn start(client: &Client, pod: &Pod, path: &str, address: Ipv4Addr) -> Result<()> {
+    let Metadata {
+        namespace,
+        name,
+        uid,
+        ..
+    } = &pod.metadata;
+    let prefix = format!("/api/v1/namespaces/{namespace}");
+    for volume in &pod.spec.volumes {
+        if let Some(Claim { claim_name }) = &volume.persistent_volume_claim {
+            let claim = client
+                .get(&format!("{prefix}/persistentvolumeclaims/{claim_name}"))
+                .await?;
+            let volume = claim["spec"]["volumeName"]
+                .as_str()
+                .context("unbound claim")?;
+            client
+                .get(&format!("/api/v1/persistentvolumes/{volume}"))
+                .await?;
+        }
+    }
+    let root_ca = format!("{prefix}/configmaps/{ROOT_CA}");
+    client
+        .call(Class::Other, "GET", &root_ca, JSON, None)
+        .await?;
+    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": 3607,
+        "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid}}});
+    client
+        .post(&format!("{prefix}/serviceaccounts/default/token"), &request)
+        .await?;
+    let status = format!("{path}/status");
+    let patch = running(uid, address);
+    client
+        .call(Class::Other, "PATCH", &status, STRATEGIC, Some(&patch))
+        .await?;
+    Ok(())
+}
+
+fn running(uid: &str, address: Ipv4Addr) -> Value {
+    let now = format!("{:.0}", Timestamp::now());
+    let conditions = [
+        "PodReadyToStartContainers",
+        "Initialized",
+        "ContainersReady",
+        "Ready",
+    ]
+    .map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": now}));
+    json!({"status": {"phase": "Running", "startTime": now, "podIP": address, "podIPs": [{"ip": address}], "conditions": conditions,
+        "containerStatuses": [{"name": "main", "image": "pause", "imageID": format!("pause@sha256:{:064}", 0), "containerID": format!("caravel://{uid}"),
+            "ready": true, "started": true, "restartCount": 0, "state": {"running": {"startedAt": now}}}]}})
+}

@@ -1,0 +1,87 @@
+//! The applications of the large cluster: each is a Deployment, a Service and a PodDisruptionBudget in a namespace with a quota.
+
+use anyhow::Result;
+use serde_json::json;
+
+use super::client::{Client, STRATEGIC};
+use super::stats::Class;
+use crate::simulated::pod_spec;
+
+/// One application in so many mounts a claim.
+const WITH_CLAIM: usize = 10;
+
+pub struct Workloads {
+    pub namespaces: usize,
+    pub applications: usize,
+    pub replicas: usize,
+}
+
+impl Workloads {
+    fn namespace(&self, application: usize) -> String {
+        format!("tenant-{}", application % self.namespaces)
+    }
+
+    pub async fn create_namespaces(&self, client: &Client) -> Result<()> {
+        for name in (0..self.namespaces).map(|index| self.namespace(index)) {
+            let namespace =
+                json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+            client.post("/api/v1/namespaces", &namespace).await?;
+            let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "quota"},
+                "spec": {"hard": {"pods": "1M", "requests.cpu": "1M", "services": "1M", "persistentvolumeclaims": "1M"}}});
+            client
+                .post(&format!("/api/v1/namespaces/{name}/resourcequotas"), &quota)
+                .await?;
+        }
+        Ok(())
+    }
+
+    pub async fn create(&self, client: &Client, index: usize) -> Result<()> {
+        let namespace = self.namespace(index);
+        let name = format!("app-{index}");
+        let path =
+            |group: &str, resource: &str| format!("{group}/namespaces/{namespace}/{resource}");
+        let labels = json!({"app": name});
+        let mut pod = pod_spec("100m");
+        // Pods leave a failed node as soon as it is tainted.
+        pod["tolerations"] = json!([{"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 0}]);
+        if (index / self.namespaces).is_multiple_of(WITH_CLAIM) {
+            let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": {"storageClassName": "",
+                "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteMany"], "hostPath": {"path": "/simulated"}}});
+            client.post("/api/v1/persistentvolumes", &volume).await?;
+            let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": {"storageClassName": "",
+                "accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}});
+            client
+                .post(&path("/api/v1", "persistentvolumeclaims"), &claim)
+                .await?;
+            pod["volumes"] =
+                json!([{"name": "data", "persistentVolumeClaim": {"claimName": name}}]);
+        }
+        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {"selector": labels, "ports": [{"port": 80}]}});
+        client.post(&path("/api/v1", "services"), &service).await?;
+        let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": name},
+            "spec": {"maxUnavailable": 1, "selector": {"matchLabels": labels}}});
+        client
+            .post(&path("/apis/policy/v1", "poddisruptionbudgets"), &budget)
+            .await?;
+        let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
+            "spec": {"replicas": self.replicas, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}});
+        client
+            .post(&path("/apis/apps/v1", "deployments"), &deployment)
+            .await
+    }
+
+    /// Adds one pod to an application.
+    pub async fn grow(&self, client: &Client, turn: usize) {
+        let index = turn % self.applications;
+        let path = format!(
+            "/apis/apps/v1/namespaces/{}/deployments/app-{index}",
+            self.namespace(index)
+        );
+        let patch = json!({"spec": {"replicas": self.replicas + 1 + turn / self.applications}});
+        drop(
+            client
+                .call(Class::Other, "PATCH", &path, STRATEGIC, Some(&patch))
+                .await,
+        );
+    }
+}
