@@ -30,7 +30,7 @@ mod standards;
 mod storage;
 
 use crate::filters::views::View;
-use crate::request::ask::Annotations;
+use crate::request::context::Annotations;
 use crate::request::target::Target;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, Encoded, Kind};

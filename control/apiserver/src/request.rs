@@ -1,6 +1,6 @@
 //! A parsed request: its resource and verb, options, selectors and media types.
 
-pub(crate) mod ask;
+pub(crate) mod context;
 pub(crate) mod freshness;
 pub(crate) mod info;
 pub(crate) mod negotiate;

@@ -18,7 +18,7 @@ mod zero_values;
 pub(crate) use update::{Current, Edited, Part};
 
 use crate::conversion;
-use crate::request::ask::Annotations;
+use crate::request::context::Annotations;
 use crate::request::freshness;
 use crate::request::options::WriteOptions;
 pub(crate) use crate::request::target::Target;

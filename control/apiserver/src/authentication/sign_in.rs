@@ -8,7 +8,7 @@ use super::{https, limit};
 use crate::connection::body::Body;
 use crate::connection::peer::Peer;
 use crate::encoding::respond;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::negotiate::{self, Encoding};
 use crate::server::ApiServer;
 use base64::Engine as _;
@@ -36,12 +36,12 @@ pub(crate) fn serves(path: &str) -> bool {
 
 pub(crate) async fn serve(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let peer = request.extensions().get::<Peer>();
     let client = peer.and_then(|peer| peer.address).map(|it| it.ip());
-    let document = match (&ask.method, ask.info.path.as_str()) {
+    let document = match (&context.method, context.info.path.as_str()) {
         (&Method::GET, PROVIDERS) => {
             api.sign_in.charge(client, limit::LIST)?;
             let providers = api.authentication.providers();
@@ -49,7 +49,7 @@ pub(crate) async fn serve(
         }
         (&Method::POST, TOKEN) => {
             api.sign_in.charge(client, limit::RELAY)?;
-            relay(api, &read(ask, request.into_body()).await?).await?
+            relay(api, &read(context, request.into_body()).await?).await?
         }
         _ => return Err(ApiError::method_not_allowed_here()),
     };
@@ -122,10 +122,15 @@ impl Grant {
     }
 }
 
-async fn read(ask: &Ask, body: Body) -> Result<Grant, ApiError> {
+async fn read(context: &RequestContext, body: Body) -> Result<Grant, ApiError> {
     // A page of another origin cannot send this content type without a preflight, which fails.
-    let typed = ask.headers.contains_key(header::CONTENT_TYPE);
-    if !typed || !matches!(negotiate::body_encoding(&ask.headers), Ok(Encoding::Json)) {
+    let typed = context.headers.contains_key(header::CONTENT_TYPE);
+    if !typed
+        || !matches!(
+            negotiate::body_encoding(&context.headers),
+            Ok(Encoding::Json)
+        )
+    {
         return Err(ApiError::unsupported_media_type(&["application/json"]));
     }
     let body: Body = Limited::new(body, MAX_BODY).boxed_unsync();

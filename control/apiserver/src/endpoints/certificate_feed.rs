@@ -5,7 +5,7 @@
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
 use crate::encoding::respond;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::offload;
 use crate::server::ApiServer;
@@ -47,9 +47,12 @@ struct Feed {
     ended: BoxFuture<'static, ()>,
 }
 
-pub(crate) async fn serve(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
-    if ask.user.as_node().is_none() {
-        return Err(ApiError::forbidden_path(&ask.user.name, "get", PATH));
+pub(crate) async fn serve(
+    api: &ApiServer,
+    context: &RequestContext,
+) -> Result<Response<Body>, ApiError> {
+    if context.user.as_node().is_none() {
+        return Err(ApiError::forbidden_path(&context.user.name, "get", PATH));
     }
     api.outbox.room()?;
     let snapshot = freshness::current(&api.store).await?;

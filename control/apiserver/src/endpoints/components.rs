@@ -6,7 +6,7 @@ use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::endpoints::verbs::list::metadata_list;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::server::ApiServer;
 use bytes::Bytes;
@@ -14,10 +14,14 @@ use caravel_api::{ApiError, Row, Selector};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-pub(crate) fn answer(api: &ApiServer, ask: &Ask, row: &Row) -> Result<Response<Body>, ApiError> {
-    let labels = Selector::parse(ask.query.text("labelSelector").unwrap_or_default())
+pub(crate) fn answer(
+    api: &ApiServer,
+    context: &RequestContext,
+    row: &Row,
+) -> Result<Response<Body>, ApiError> {
+    let labels = Selector::parse(context.query.text("labelSelector").unwrap_or_default())
         .map_err(|bad| ApiError::bad_request(bad.to_string()))?;
-    let (info, mut items) = (&ask.info, components(api));
+    let (info, mut items) = (&context.info, components(api));
     if let Some(field) = info
         .fields
         .iter()
@@ -39,8 +43,8 @@ pub(crate) fn answer(api: &ApiServer, ask: &Ask, row: &Row) -> Result<Response<B
             && (info.name.is_empty() || *name == info.name)
     });
     let encoded = |value: &Value| Bytes::from(value.to_string());
-    let include = Include::parse(ask.query.text("includeObject"))?;
-    let document = match (info.verb.as_str(), ask.accepted.shape) {
+    let include = Include::parse(context.query.text("includeObject"))?;
+    let document = match (info.verb.as_str(), context.accepted.shape) {
         ("get", shape) => {
             let item = items
                 .first()
@@ -57,7 +61,7 @@ pub(crate) fn answer(api: &ApiServer, ask: &Ask, row: &Row) -> Result<Response<B
         (_, Shape::Metadata | Shape::MetadataList) => {
             let items: Vec<_> = items.iter().map(encoded).collect();
             return metadata_list(&json!({}), items.iter().map(|item| &item[..]))?
-                .respond(ask.accepted);
+                .respond(context.accepted);
         }
         _ => {
             let list = List {
@@ -67,10 +71,14 @@ pub(crate) fn answer(api: &ApiServer, ask: &Ask, row: &Row) -> Result<Response<B
                 items: items.iter().map(encoded).collect(),
                 built_in: Some("ComponentStatus"),
             };
-            return list.respond(ask.accepted);
+            return list.respond(context.accepted);
         }
     };
-    Ok(respond::document(StatusCode::OK, document, ask.accepted))
+    Ok(respond::document(
+        StatusCode::OK,
+        document,
+        context.accepted,
+    ))
 }
 
 /// The scheduler and the controllers run on the leader.

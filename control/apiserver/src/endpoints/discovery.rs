@@ -6,7 +6,7 @@ use crate::aggregation;
 use crate::aggregation::answered;
 use crate::connection::body::Body;
 use crate::encoding::respond;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::request::offload;
 use crate::server::ApiServer;
@@ -25,7 +25,7 @@ const AGGREGATED_BETA: &str =
 /// Answers one of the discovery paths; `path` has no slash at its end.
 pub(crate) async fn page(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     path: &str,
 ) -> Result<Response<Body>, ApiError> {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
@@ -36,8 +36,8 @@ pub(crate) async fn page(
     offload::reserve(catalog.rows().count() * COST_PER_KIND).await;
     let document = match parts.as_slice() {
         [] => paths(api, catalog),
-        ["api"] | ["apis"] if aggregated(ask).is_some() => {
-            return Ok(aggregated_page(api, catalog, ask, parts[0] == "api").await);
+        ["api"] | ["apis"] if aggregated(context).is_some() => {
+            return Ok(aggregated_page(api, catalog, context, parts[0] == "api").await);
         }
         ["api"] => discovery::core_versions(&api.advertise),
         ["api", version] => {
@@ -63,25 +63,25 @@ pub(crate) async fn page(
                 .await
                 .ok_or_else(ApiError::no_such_resource)?,
         },
-        ["openapi", "v2"] => return openapi_v2(api, catalog, ask).await,
+        ["openapi", "v2"] => return openapi_v2(api, catalog, context).await,
         ["openapi", "v3"] => {
             let more = documents(api);
             let index = openapi::v3_index(catalog, &more);
-            return tagged(api, ask, &index, "application/json").await;
+            return tagged(api, context, &index, "application/json").await;
         }
         ["openapi", "v3", rest @ ..] => {
             let path = rest.join("/");
             let found = openapi::v3_document(catalog, &path)
                 .or_else(|| documents(api).get(&path).cloned())
                 .ok_or_else(ApiError::no_such_resource)?;
-            return tagged(api, ask, &found, "application/json").await;
+            return tagged(api, context, &found, "application/json").await;
         }
         _ => return Err(ApiError::no_such_resource()),
     };
     Ok(respond::document(
         StatusCode::OK,
         Bytes::from(document.to_string()),
-        ask.accepted,
+        context.accepted,
     ))
 }
 
@@ -100,8 +100,8 @@ fn documents(api: &ApiServer) -> std::collections::BTreeMap<String, openapi::Doc
     aggregation::discovery::openapi(api, answered::openapi::documents(&api.answered).clone())
 }
 
-fn aggregated(ask: &Ask) -> Option<(&'static str, &'static str)> {
-    match ask.accepted.shape {
+fn aggregated(context: &RequestContext) -> Option<(&'static str, &'static str)> {
+    match context.accepted.shape {
         Shape::Discovery => Some(("v2", AGGREGATED)),
         Shape::DiscoveryBeta => Some(("v2beta1", AGGREGATED_BETA)),
         _ => None,
@@ -117,10 +117,10 @@ fn add(list: &mut Value, more: Vec<Value>) {
 async fn aggregated_page(
     api: &ApiServer,
     catalog: &Catalog,
-    ask: &Ask,
+    context: &RequestContext,
     core: bool,
 ) -> Response<Body> {
-    let (version, media) = aggregated(ask).unwrap_or(("v2", AGGREGATED));
+    let (version, media) = aggregated(context).unwrap_or(("v2", AGGREGATED));
     let mut document = discovery::aggregated(catalog, core, version);
     if !core {
         let more = answered::discovery::aggregated(api).await;
@@ -138,12 +138,12 @@ async fn aggregated_page(
 /// A document that clients keep by its hash.
 async fn tagged(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     document: &openapi::Document,
     media: &'static str,
 ) -> Result<Response<Body>, ApiError> {
     let etag = format!("\"{}\"", document.etag);
-    let known = ask
+    let known = context
         .headers
         .get(header::IF_NONE_MATCH)
         .and_then(|value| value.to_str().ok());
@@ -161,7 +161,7 @@ async fn tagged(
         response.headers_mut().insert(header::ETAG, value);
     }
     // A client that names the hash in the address may keep the document for good.
-    if ask
+    if context
         .query
         .text("hash")
         .is_some_and(|hash| hash.eq_ignore_ascii_case(&document.etag))
@@ -180,9 +180,9 @@ async fn tagged(
 async fn openapi_v2(
     api: &ApiServer,
     catalog: &Catalog,
-    ask: &Ask,
+    context: &RequestContext,
 ) -> Result<Response<Body>, ApiError> {
-    let accepts = ask
+    let accepts = context
         .headers
         .get(header::ACCEPT)
         .and_then(|value| value.to_str().ok())
@@ -192,7 +192,7 @@ async fn openapi_v2(
     });
     tagged(
         api,
-        ask,
+        context,
         &openapi::v2_document(catalog, aggregation::discovery::swagger(api), protobuf),
         if protobuf {
             openapi::V2_PROTOBUF

@@ -15,7 +15,7 @@ use crate::connection::body::Body;
 use crate::connection::outbox::Pace;
 use crate::filters::audit::{Outcome, Trail};
 use crate::filters::stack;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use call::{Caller, server};
 use caravel_api::ApiError;
@@ -79,25 +79,25 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
         request.extensions_mut().insert(caller);
     } else if path.starts_with(JOIN) {
         // Who has a credential may be known by it: a node that renews its certificates shows the old one.
-        let mut ask = Ask::new(&api.store, &request);
-        let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
-        let known = stack::authenticate(api, &mut ask, request.extensions()).await;
-        trail.authenticated(&ask).await;
+        let mut context = RequestContext::new(&api.store, &request);
+        let mut trail = Trail::begin(api.audit.as_ref(), &context, &request);
+        let known = stack::authenticate(api, &mut context, request.extensions()).await;
+        trail.authenticated(&context).await;
         trail.began().await;
         if known.is_ok() {
-            request.extensions_mut().insert(ask.user);
+            request.extensions_mut().insert(context.user);
         }
     } else if !path.starts_with(HEALTH) {
-        let mut ask = Ask::new(&api.store, &request);
-        let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
-        let admitted = stack::admit(api, &mut ask, &mut trail, &mut request).await;
+        let mut context = RequestContext::new(&api.store, &request);
+        let mut trail = Trail::begin(api.audit.as_ref(), &context, &request);
+        let admitted = stack::admit(api, &mut context, &mut trail, &mut request).await;
         if let Err(error) = admitted {
             let response = refused(status(&error));
             let outcome = Outcome::Failed(Box::new(error));
             return trail.answered(response, outcome, false).await;
         }
         trail.began().await;
-        request.extensions_mut().insert(ask.user);
+        request.extensions_mut().insert(context.user);
     }
     let request = request.map(tonic::body::Body::new);
     match routes.oneshot(request).await {

@@ -3,7 +3,7 @@
 use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::encoding::respond::text;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_api::release::{GIT_VERSION, MAJOR, MINOR};
@@ -11,7 +11,7 @@ use http::{HeaderValue, Response, StatusCode};
 use serde_json::json;
 
 /// `/version`
-pub(crate) fn version(ask: &Ask) -> Response<Body> {
+pub(crate) fn version(context: &RequestContext) -> Response<Body> {
     let platform = match std::env::consts::ARCH {
         "aarch64" => "linux/arm64",
         "x86_64" => "linux/amd64",
@@ -19,11 +19,11 @@ pub(crate) fn version(ask: &Ask) -> Response<Body> {
             return respond::document(
                 StatusCode::OK,
                 version_json(&format!("linux/{other}")),
-                ask.accepted,
+                context.accepted,
             );
         }
     };
-    respond::document(StatusCode::OK, version_json(platform), ask.accepted)
+    respond::document(StatusCode::OK, version_json(platform), context.accepted)
 }
 
 fn version_json(platform: &str) -> bytes::Bytes {
@@ -83,14 +83,18 @@ pub(crate) fn is_ready(api: &ApiServer) -> bool {
 }
 
 /// `/livez`, `/readyz`, `/healthz` and the single checks below them.
-pub(crate) fn check(api: &ApiServer, ask: &Ask, path: &str) -> Result<Response<Body>, ApiError> {
+pub(crate) fn check(
+    api: &ApiServer,
+    context: &RequestContext,
+    path: &str,
+) -> Result<Response<Body>, ApiError> {
     let mut parts = path.trim_start_matches('/').splitn(2, '/');
     let kind = parts.next().unwrap_or_default();
     let only = parts.next();
     let checks = CHECKS
         .iter()
         .chain(if kind == "readyz" { READY } else { &[] });
-    let excluded: Vec<&str> = ask.query.all("exclude").collect();
+    let excluded: Vec<&str> = context.query.all("exclude").collect();
     let (mut lines, mut failed, mut found) = (String::new(), false, false);
     for (name, check) in checks.filter(|(name, _)| only.is_none_or(|only| only == *name)) {
         found = true;
@@ -116,7 +120,7 @@ pub(crate) fn check(api: &ApiServer, ask: &Ask, path: &str) -> Result<Response<B
             format!("{lines}{kind} check failed\n"),
         ));
     }
-    let mut response = if ask.query.get("verbose").is_some() && only.is_none() {
+    let mut response = if context.query.get("verbose").is_some() && only.is_none() {
         text(StatusCode::OK, format!("{lines}{kind} check passed\n"))
     } else {
         text(StatusCode::OK, "ok")

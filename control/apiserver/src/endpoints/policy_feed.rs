@@ -6,7 +6,7 @@
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
 use crate::encoding::respond;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::offload;
 use crate::server::ApiServer;
@@ -59,7 +59,10 @@ struct Feed {
     out: Vec<u8>,
 }
 
-pub(crate) async fn serve(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
+pub(crate) async fn serve(
+    api: &ApiServer,
+    context: &RequestContext,
+) -> Result<Response<Body>, ApiError> {
     api.outbox.room()?;
     let snapshot = freshness::current(&api.store).await?;
     let lifetime = Duration::from_secs(LIFETIME + rand::random_range(0..LIFETIME));
@@ -77,7 +80,7 @@ pub(crate) async fn serve(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, 
             any().when("changes peer", changes_peer),
         ));
     }
-    if let Some(node) = ask.user.as_node() {
+    if let Some(node) = context.user.as_node() {
         sources.push((Source::OwnPods, pods, any().node(node)));
     }
     let mut watches = Vec::new();

@@ -6,38 +6,38 @@ use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::endpoints::ui::Report;
 use crate::filters::rights;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, ObjectName, Row};
 use caravel_auth::Attributes;
 use http::{Response, StatusCode, Uri};
 
 /// The report that a `get` asks for. Other values of the parameter are ignored, like any unknown parameter.
-pub(crate) fn requested(ask: &Ask, row: &Row) -> Option<Report> {
-    let report = match (ask.query.text("report")?, &*row.group, &*row.plural) {
+pub(crate) fn requested(context: &RequestContext, row: &Row) -> Option<Report> {
+    let report = match (context.query.text("report")?, &*row.group, &*row.plural) {
         ("scheduling", "", "pods") => Report::Scheduling,
         ("history", "autoscaling", "horizontalpodautoscalers") => Report::Autoscaler,
         _ => return None,
     };
     Some(report(ObjectName::new(
-        &*ask.info.namespace,
-        &*ask.info.name,
+        &*context.info.namespace,
+        &*context.info.name,
     )))
 }
 
 pub(crate) async fn of_object(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     uri: &Uri,
     report: Report,
 ) -> Result<Response<Body>, ApiError> {
     if matches!(report, Report::Scheduling(_)) {
         // It describes all nodes, and what other namespaces' pods take of them.
         for resource in ["nodes", "pods"] {
-            let attributes = Attributes::resource(&ask.user, "list", "", resource, "");
+            let attributes = Attributes::resource(&context.user, "list", "", resource, "");
             rights::allowed(&attributes, &rights::decide(api, &attributes))?;
         }
-    } else if let Some(response) = handed::to_leader(api, ask, uri).await? {
+    } else if let Some(response) = handed::to_leader(api, context, uri).await? {
         return Ok(response);
     }
     answer(api, report).await

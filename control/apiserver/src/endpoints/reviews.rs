@@ -4,7 +4,7 @@
 use crate::connection::body::Body;
 use crate::endpoints::subresource::{decoded, shown};
 use crate::filters::views::View;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, Row, time};
 use caravel_auth::{UserInfo, review};
@@ -71,7 +71,7 @@ fn someone(row: &Row, user: &UserInfo) -> Result<(), ApiError> {
 /// Answers a POST of a review.
 pub(crate) async fn answer(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     row: &Row,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
@@ -79,15 +79,15 @@ pub(crate) async fn answer(
     let view = View(&snapshot);
     match row.kind.as_str() {
         "SelfSubjectReview" => {
-            let mut review: SelfSubjectReview = decoded(ask, body, &row.kind).await?;
+            let mut review: SelfSubjectReview = decoded(context, body, &row.kind).await?;
             review.metadata.creation_timestamp = Some(time::time(time::now()));
             review.status = Some(SelfSubjectReviewStatus {
-                user_info: Some(wire(&ask.user)),
+                user_info: Some(wire(&context.user)),
             });
-            shown(ask, StatusCode::CREATED, &review)
+            shown(context, StatusCode::CREATED, &review)
         }
         "TokenReview" => {
-            let mut review: TokenReview = decoded(ask, body, &row.kind).await?;
+            let mut review: TokenReview = decoded(context, body, &row.kind).await?;
             let token = review.spec.token.clone();
             if token.is_empty() {
                 return Err(ApiError::bad_request(
@@ -114,10 +114,10 @@ pub(crate) async fn answer(
                     ..TokenReviewStatus::default()
                 },
             });
-            shown(ask, StatusCode::CREATED, &review)
+            shown(context, StatusCode::CREATED, &review)
         }
         "SubjectAccessReview" => {
-            let mut review: SubjectAccessReview = decoded(ask, body, &row.kind).await?;
+            let mut review: SubjectAccessReview = decoded(context, body, &row.kind).await?;
             let user = subject(&review.spec);
             one_of(
                 row,
@@ -131,10 +131,10 @@ pub(crate) async fn answer(
                 review.spec.non_resource_attributes.as_ref(),
                 &view,
             ));
-            shown(ask, StatusCode::CREATED, &review)
+            shown(context, StatusCode::CREATED, &review)
         }
         "LocalSubjectAccessReview" => {
-            let mut review: LocalSubjectAccessReview = decoded(ask, body, &row.kind).await?;
+            let mut review: LocalSubjectAccessReview = decoded(context, body, &row.kind).await?;
             let user = subject(&review.spec);
             someone(row, &user)?;
             let namespace = review
@@ -143,10 +143,10 @@ pub(crate) async fn answer(
                 .as_ref()
                 .and_then(|resource| resource.namespace.clone())
                 .unwrap_or_default();
-            if review.spec.resource_attributes.is_none() || namespace != ask.info.namespace {
+            if review.spec.resource_attributes.is_none() || namespace != context.info.namespace {
                 return Err(ApiError::bad_request(format!(
                     "spec.resourceAttributes.namespace must match namespace: {}",
-                    ask.info.namespace
+                    context.info.namespace
                 )));
             }
             review.metadata.namespace = Some(namespace);
@@ -156,31 +156,31 @@ pub(crate) async fn answer(
                 None,
                 &view,
             ));
-            shown(ask, StatusCode::CREATED, &review)
+            shown(context, StatusCode::CREATED, &review)
         }
         "SelfSubjectAccessReview" => {
-            let mut review: SelfSubjectAccessReview = decoded(ask, body, &row.kind).await?;
+            let mut review: SelfSubjectAccessReview = decoded(context, body, &row.kind).await?;
             one_of(
                 row,
                 review.spec.resource_attributes.is_some(),
                 review.spec.non_resource_attributes.is_some(),
             )?;
             review.status = Some(review::access(
-                &ask.user,
+                &context.user,
                 review.spec.resource_attributes.as_ref(),
                 review.spec.non_resource_attributes.as_ref(),
                 &view,
             ));
-            shown(ask, StatusCode::CREATED, &review)
+            shown(context, StatusCode::CREATED, &review)
         }
         "SelfSubjectRulesReview" => {
-            let mut review: SelfSubjectRulesReview = decoded(ask, body, &row.kind).await?;
+            let mut review: SelfSubjectRulesReview = decoded(context, body, &row.kind).await?;
             let namespace = review.spec.namespace.clone().unwrap_or_default();
             if namespace.is_empty() {
                 return Err(ApiError::bad_request("no namespace on request"));
             }
-            review.status = Some(review::rules(&ask.user, &namespace, &view));
-            shown(ask, StatusCode::CREATED, &review)
+            review.status = Some(review::rules(&context.user, &namespace, &view));
+            shown(context, StatusCode::CREATED, &review)
         }
         _ => Err(ApiError::no_such_resource()),
     }

@@ -22,7 +22,7 @@ use crate::filters::rights;
 use crate::proxy::node_proxy;
 use crate::proxy::pod_proxy;
 use crate::proxy::websocket;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::info::Route;
 use crate::request::offload;
@@ -35,26 +35,32 @@ use std::sync::Arc;
 /// Answers an authorized request.
 pub(crate) async fn route(
     api: &Arc<ApiServer>,
-    ask: &Ask,
+    context: &RequestContext,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    if !matches!(ask.info.place, Route::Kind(..))
-        && let Some((group, version)) = ask.info.extension()
+    if !matches!(context.info.place, Route::Kind(..))
+        && let Some((group, version)) = context.info.extension()
         && let Some(remote) = aggregation::remote(&api.store.snapshot(), group, version)
     {
-        let response = Box::pin(aggregation::proxy::pass(api, &remote, &ask.user, request)).await?;
+        let response = Box::pin(aggregation::proxy::pass(
+            api,
+            &remote,
+            &context.user,
+            request,
+        ))
+        .await?;
         Box::pin(aggregation::availability::discover(api, &remote)).await;
         return Ok(response);
     }
-    match &ask.info.place {
-        Route::Kind(row, part) => resource(api, ask, row, *part, request).await,
-        Route::Elsewhere => match api.answered.find(&ask.info.group) {
-            Some(group) => answered::dispatch::answer(api, group, ask, request.uri()).await,
-            None => defined(api, ask, request).await,
+    match &context.info.place {
+        Route::Kind(row, part) => resource(api, context, row, *part, request).await,
+        Route::Elsewhere => match api.answered.find(&context.info.group) {
+            Some(group) => answered::dispatch::answer(api, group, context, request.uri()).await,
+            None => defined(api, context, request).await,
         },
         Route::Nowhere => Err(ApiError::no_such_resource()),
-        Route::Page if matches!(ask.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
-            page(api, ask).await
+        Route::Page if matches!(context.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
+            page(api, context).await
         }
         Route::Page | Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
     }
@@ -63,20 +69,20 @@ pub(crate) async fn route(
 /// A resource that this server does not know. That there is none is said only of a state that is current: a definition may be new.
 async fn defined(
     api: &Arc<ApiServer>,
-    ask: &Ask,
+    context: &RequestContext,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let now = freshness::current(&api.store).await?;
-    match ask.info.placed(&now.catalog()) {
-        Route::Kind(row, part) => resource(api, ask, &row, part, request).await,
+    match context.info.placed(&now.catalog()) {
+        Route::Kind(row, part) => resource(api, context, &row, part, request).await,
         Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
         _ => Err(ApiError::no_such_resource()),
     }
 }
 
 /// Pages that are no resources.
-async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
-    let path = ask.info.path.trim_end_matches('/');
+async fn page(api: &ApiServer, context: &RequestContext) -> Result<Response<Body>, ApiError> {
+    let path = context.info.path.trim_end_matches('/');
     let first = path
         .trim_start_matches('/')
         .split('/')
@@ -84,10 +90,10 @@ async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
         .unwrap_or_default();
     match first {
         "" | "api" | "apis" | "openapi" if path != "/openid" => {
-            discovery::page(api, ask, path).await
+            discovery::page(api, context, path).await
         }
-        "version" if path == "/version" => Ok(health::version(ask)),
-        "healthz" | "livez" | "readyz" => health::check(api, ask, path),
+        "version" if path == "/version" => Ok(health::version(context)),
+        "healthz" | "livez" | "readyz" => health::check(api, context, path),
         "metrics" if path == "/metrics" => {
             offload::reserve(offload::MEDIUM).await;
             health::metrics(api)
@@ -99,9 +105,11 @@ async fn page(api: &ApiServer, ask: &Ask) -> Result<Response<Body>, ApiError> {
             caravel_exporter::warnings::report().into(),
         )),
         "metrics" if path == "/metrics/state" => health::state(api).await,
-        "caravel" if path == caravel_pod::policy_feed::PATH => policy_feed::serve(api, ask).await,
+        "caravel" if path == caravel_pod::policy_feed::PATH => {
+            policy_feed::serve(api, context).await
+        }
         "caravel" if path == caravel_ingress_rules::feed::PATH => {
-            Box::pin(certificate_feed::serve(api, ask)).await
+            Box::pin(certificate_feed::serve(api, context)).await
         }
         "caravel" if path == "/caravel/servers" => reports::answer(api, Report::Servers).await,
         "caravel" if path == "/caravel/doctor" => reports::answer(api, Report::Doctor).await,
@@ -134,18 +142,18 @@ const DEPRECATED: &[(&str, &str, &str)] = &[
 
 async fn resource(
     api: &Arc<ApiServer>,
-    ask: &Ask,
+    context: &RequestContext,
     row: &RowRef,
     part: Option<&'static Subresource>,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let mut answer = match part {
-        _ if !row.is_stored() => asked(api, ask, row, request).await,
+        _ if !row.is_stored() => asked(api, context, row, request).await,
         None if row.kind == "APIService" && row.made.is_none() => {
-            Box::pin(api_service(api, ask, row, request)).await
+            Box::pin(api_service(api, context, row, request)).await
         }
-        None => whole(api, ask, row, request).await,
-        Some(part) => part_of(api, ask, row, part, request).await,
+        None => whole(api, context, row, request).await,
+        Some(part) => part_of(api, context, row, part, request).await,
     };
     let deprecated = DEPRECATED
         .iter()
@@ -160,18 +168,18 @@ async fn resource(
 /// As [`whole`], with the entry of a built-in metrics API giving way to an installed one.
 async fn api_service(
     api: &Arc<ApiServer>,
-    ask: &Ask,
+    context: &RequestContext,
     row: &RowRef,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    if ask.info.verb != "create" {
-        handover::hide_from_helm(api, ask, row).await?;
-        return whole(api, ask, row, request).await;
+    if context.info.verb != "create" {
+        handover::hide_from_helm(api, context, row).await?;
+        return whole(api, context, row, request).await;
     }
     let sent = verbs::read(request.into_body()).await?;
-    let create = || whole(api, ask, row, Request::new(body::full(sent.clone())));
+    let create = || whole(api, context, row, Request::new(body::full(sent.clone())));
     match create().await {
-        Err(error) if handover::make_way(api, ask, &error).await? => create().await,
+        Err(error) if handover::make_way(api, context, &error).await? => create().await,
         result => result,
     }
 }
@@ -179,18 +187,24 @@ async fn api_service(
 /// Kinds that are not kept.
 async fn asked(
     api: &Arc<ApiServer>,
-    ask: &Ask,
+    context: &RequestContext,
     row: &RowRef,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    match (ask.info.verb.as_str(), row.plural.as_str()) {
+    match (context.info.verb.as_str(), row.plural.as_str()) {
         ("create", "bindings") => {
             let pods = subresource::pods().into();
-            subresource::binding(api, ask, target(ask, &pods, ""), request.into_body()).await
+            subresource::binding(
+                api,
+                context,
+                target(context, &pods, ""),
+                request.into_body(),
+            )
+            .await
         }
-        ("get" | "list", "componentstatuses") => components::answer(api, ask, row),
+        ("get" | "list", "componentstatuses") => components::answer(api, context, row),
         ("create", _) if row.has_verb("create") => {
-            reviews::answer(api, ask, row, request.into_body()).await
+            reviews::answer(api, context, row, request.into_body()).await
         }
         (verb, _) => Err(ApiError::method_not_allowed(row, verb)),
     }
@@ -198,87 +212,89 @@ async fn asked(
 
 async fn whole(
     api: &Arc<ApiServer>,
-    ask: &Ask,
+    context: &RequestContext,
     row: &RowRef,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    let info = &ask.info;
+    let info = &context.info;
     if !row.has_verb(&info.verb) {
         return Err(ApiError::method_not_allowed(row, &info.verb));
     }
-    let target = target(ask, row, "");
+    let target = target(context, row, "");
     if info.verb == "watch" {
-        let events = verbs::watch::watch(api, ask, row).await?;
+        let events = verbs::watch::watch(api, context, row).await?;
         return websocket::offer(&api.outbox, events, request, websocket::Content::Watch);
     }
     let (head, body) = request.into_parts();
     match info.verb.as_str() {
-        "get" => match reports::requested(ask, row) {
-            Some(report) => Box::pin(reports::of_object(api, ask, &head.uri, report)).await,
-            None => verbs::read::get(api, ask, &target).await,
+        "get" => match reports::requested(context, row) {
+            Some(report) => Box::pin(reports::of_object(api, context, &head.uri, report)).await,
+            None => verbs::read::get(api, context, &target).await,
         },
-        "list" => verbs::list::list(api, ask, row).await,
-        "create" if info.name.is_empty() => verbs::change::create(api, ask, target, body).await,
+        "list" => verbs::list::list(api, context, row).await,
+        "create" if info.name.is_empty() => verbs::change::create(api, context, target, body).await,
         "update" | "patch" if info.name.is_empty() => Err(ApiError::method_not_allowed_here()),
-        "update" => verbs::change::replace(api, ask, &target, body).await,
-        "patch" => verbs::patch::patch(api, ask, &target, body).await,
-        "delete" => verbs::change::delete(api, ask, &target, body).await,
-        "deletecollection" => verbs::change::delete_collection(api, ask, row, body).await,
+        "update" => verbs::change::replace(api, context, &target, body).await,
+        "patch" => verbs::patch::patch(api, context, &target, body).await,
+        "delete" => verbs::change::delete(api, context, &target, body).await,
+        "deletecollection" => verbs::change::delete_collection(api, context, row, body).await,
         _ => Err(ApiError::method_not_allowed_here()),
     }
 }
 
 async fn part_of(
     api: &Arc<ApiServer>,
-    ask: &Ask,
+    context: &RequestContext,
     row: &RowRef,
     sub: &'static Subresource,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    let info = &ask.info;
+    let info = &context.info;
     let connects = matches!(sub.name, "exec" | "attach" | "portforward" | "proxy");
     if !connects && !sub.verbs.contains(&info.verb.as_str()) {
         return Err(ApiError::method_not_allowed(row, &info.verb));
     }
-    let target = target(ask, row, sub.name);
+    let target = target(context, row, sub.name);
     match (sub.name, info.verb.as_str()) {
         ("log", _) => {
-            let log = node_proxy::log(api, ask, &target).await?;
+            let log = node_proxy::log(api, context, &target).await?;
             websocket::offer(&api.outbox, log, request, websocket::Content::Log)
         }
         ("exec" | "attach" | "portforward", _) => {
             // A WebSocket begins with a GET, and what it begins is no reading.
-            rights::also(api, ask, "create")?;
-            let admitted = connect::admit(api, ask, &target).await?;
+            rights::also(api, context, "create")?;
+            let admitted = connect::admit(api, context, &target).await?;
             node_proxy::stream(
                 api,
-                admitted.as_ref().unwrap_or(&ask.query),
+                admitted.as_ref().unwrap_or(&context.query),
                 &target,
                 request,
             )
             .await
         }
         ("proxy", _) => {
-            connect::admit(api, ask, &target).await?;
+            connect::admit(api, context, &target).await?;
             match row.plural.as_str() {
-                "nodes" => node_proxy::proxy(api, ask, &target, request).await,
-                _ => pod_proxy::proxy(api, ask, &target, request).await,
+                "nodes" => node_proxy::proxy(api, context, &target, request).await,
+                _ => pod_proxy::proxy(api, context, &target, request).await,
             }
         }
         ("status" | "approval" | "ephemeralcontainers" | "resize", "get") => {
-            verbs::read::get(api, ask, &target).await
+            verbs::read::get(api, context, &target).await
         }
         ("status" | "approval" | "ephemeralcontainers" | "resize", "update") => {
-            verbs::change::replace(api, ask, &target, request.into_body()).await
+            verbs::change::replace(api, context, &target, request.into_body()).await
         }
         ("status" | "approval" | "ephemeralcontainers" | "resize", "patch") => {
-            verbs::patch::patch(api, ask, &target, request.into_body()).await
+            verbs::patch::patch(api, context, &target, request.into_body()).await
         }
-        ("finalize", _) => subresource::finalize(api, ask, &target, request.into_body()).await,
-        ("binding", _) => subresource::binding(api, ask, target, request.into_body()).await,
-        ("eviction", _) => subresource::evict(api, ask, &target, request.into_body()).await,
-        ("scale", verb) => subresource::scale(api, ask, &target, verb, request.into_body()).await,
-        ("token", _) => subresource::token(api, ask, &target, request.into_body()).await,
+        ("finalize", _) => subresource::finalize(api, context, &target, request.into_body()).await,
+        ("binding", _) => subresource::binding(api, context, target, request.into_body()).await,
+        ("eviction", _) => subresource::evict(api, context, &target, request.into_body()).await,
+        ("scale", verb) => {
+            subresource::scale(api, context, &target, verb, request.into_body()).await
+        }
+        ("token", _) => subresource::token(api, context, &target, request.into_body()).await,
         _ => Err(ApiError::not_implemented(format!(
             "the subresource {}/{} is not offered yet",
             row.plural, sub.name
@@ -286,11 +302,11 @@ async fn part_of(
     }
 }
 
-fn target(ask: &Ask, row: &RowRef, subresource: &'static str) -> Target {
+fn target(context: &RequestContext, row: &RowRef, subresource: &'static str) -> Target {
     let namespace = if row.is_namespaced() {
-        ask.info.namespace.as_str()
+        context.info.namespace.as_str()
     } else {
         ""
     };
-    Target::new(row, namespace, ask.info.name.as_str(), subresource)
+    Target::new(row, namespace, context.info.name.as_str(), subresource)
 }

@@ -10,7 +10,7 @@ pub(crate) use token::token;
 use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::endpoints::verbs::{check_depth, json_body, writer};
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::info::Route;
 use crate::request::negotiate::{self, Shape};
 use crate::server::ApiServer;
@@ -25,23 +25,23 @@ use serde_json::{Value, json};
 
 /// Decodes a body that is no stored kind.
 pub(crate) async fn decoded<T: Codec + JsonSchema>(
-    ask: &Ask,
+    context: &RequestContext,
     body: Body,
     kind: &str,
 ) -> Result<T, ApiError> {
-    let value = untyped(ask, body, kind, &T::schema_name()).await?;
+    let value = untyped(context, body, kind, &T::schema_name()).await?;
     caravel_codec::from_value(&value).map_err(|error| unrecognized(kind, &error))
 }
 
 /// The body as a value, for kinds whose versions share one handler.
 pub(crate) async fn untyped(
-    ask: &Ask,
+    context: &RequestContext,
     body: Body,
     kind: &str,
     definition: &str,
 ) -> Result<Value, ApiError> {
     let ty = caravel_schema::Schema::get().of(definition);
-    let bytes = json_body(ask, body, ty).await?;
+    let bytes = json_body(context, body, ty).await?;
     check_depth(&bytes)?;
     let members = serde_json::from_slice(&bytes).map_err(|error| unrecognized(kind, &error))?;
     let mut value = Value::Object(members);
@@ -57,7 +57,7 @@ fn unrecognized(kind: &str, error: &serde_json::Error) -> ApiError {
 
 /// Answers with an object that is not stored, and so has no columns: who takes nothing but a Table gets 406.
 pub(crate) fn shown(
-    ask: &Ask,
+    context: &RequestContext,
     status: StatusCode,
     object: &impl serde::Serialize,
 ) -> Result<Response<Body>, ApiError> {
@@ -66,16 +66,16 @@ pub(crate) fn shown(
         negotiate::Encoding::Protobuf => shape == Shape::Object,
         _ => shape != Shape::Table,
     };
-    let accepted = negotiate::accept_if(&ask.headers, ask.accepted.pretty, has)
+    let accepted = negotiate::accept_if(&context.headers, context.accepted.pretty, has)
         .ok_or_else(|| ApiError::not_acceptable(respond::OFFERED))?;
     let json = serde_json::to_vec(object).map_err(ApiError::internal)?;
     let json = crate::encoding::shape::completed(json.into());
     Ok(respond::document(status, json, accepted))
 }
 
-fn success(ask: &Ask, status: StatusCode) -> Response<Body> {
+fn success(context: &RequestContext, status: StatusCode) -> Response<Body> {
     let body = json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": status.as_u16() });
-    respond::document(status, Bytes::from(body.to_string()), ask.accepted)
+    respond::document(status, Bytes::from(body.to_string()), context.accepted)
 }
 
 /// Refuses a body that speaks of another object than the path: the path is what was authorized.
@@ -108,12 +108,12 @@ fn same_value(target: &Target, kind: &str, body: &Value) -> Result<(), ApiError>
 /// pods/binding and bindings (then the body names the pod): the scheduler's decision.
 pub(crate) async fn binding(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     pod: Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let writer = writer(api, ask, "CreateOptions")?;
-    let binding: Binding = decoded(ask, body, "Binding").await?;
+    let writer = writer(api, context, "CreateOptions")?;
+    let binding: Binding = decoded(context, body, "Binding").await?;
     let mut target = Target {
         subresource: "binding",
         ..pod
@@ -156,13 +156,13 @@ pub(crate) async fn binding(
         ));
     }
     let mut binding = binding;
-    if let Route::Kind(row, None) = &ask.info.place {
+    if let Route::Kind(row, None) = &context.info.place {
         // Rules may name the old resource `bindings` as well as `pods/binding`.
         let old = Target::new(row, target.namespace.clone(), target.name.clone(), "");
         binding = writer.admit_typed(&old, &binding).await?.unwrap_or(binding);
     }
     bind(&writer, &target, &binding).await?;
-    Ok(success(ask, StatusCode::CREATED))
+    Ok(success(context, StatusCode::CREATED))
 }
 
 /// Binds a pod to a node: only once, and never one that is going.
@@ -258,15 +258,15 @@ fn scheduled(pod: &mut Pod) {
 /// namespaces/finalize: replaces `spec.finalizers`; the last one gone lets the namespace go.
 pub(crate) async fn finalize(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let writer = writer(api, ask, "UpdateOptions")?;
-    let wanted: Namespace = decoded(ask, body, "Namespace").await?;
+    let writer = writer(api, context, "UpdateOptions")?;
+    let wanted: Namespace = decoded(context, body, "Namespace").await?;
     same(target, "Namespace", wanted.metadata.name.as_deref(), None)?;
     let done = finalize_to(&writer, target, &wanted).await?;
-    crate::endpoints::verbs::written(ask, target, done, Vec::new())
+    crate::endpoints::verbs::written(context, target, done, Vec::new())
 }
 
 pub(crate) async fn finalize_to(
@@ -298,24 +298,24 @@ pub(crate) async fn finalize_to(
 /// pods/eviction: a deletion that a disruption budget may refuse.
 pub(crate) async fn evict(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let mut writer = writer(api, ask, "CreateOptions")?;
-    let eviction = untyped(ask, body, "Eviction", "").await?;
+    let mut writer = writer(api, context, "CreateOptions")?;
+    let eviction = untyped(context, body, "Eviction", "").await?;
     same_value(target, "Eviction", &eviction)?;
     let parse = |eviction: &Value| {
         let options = eviction.get("deleteOptions").filter(|it| !it.is_null());
         let options = options.map_or_else(|| "{}".to_owned(), Value::to_string);
-        DeleteOptions::parse(options.as_bytes(), &ask.query)
+        DeleteOptions::parse(options.as_bytes(), &context.query)
     };
     writer.options.dry_run |= parse(&eviction)?.dry_run;
     let admitted = writer.admit_body(target, &|| eviction.clone()).await?;
     let options = parse(admitted.as_ref().unwrap_or(&eviction))?;
     writer.options.dry_run |= options.dry_run;
     writer.delete(target, &options).await?;
-    Ok(success(ask, StatusCode::CREATED))
+    Ok(success(context, StatusCode::CREATED))
 }
 
 /// The row of pods.

@@ -1,7 +1,7 @@
 //! The web UI's static files, which anyone may get, and the isolation of its origin from other people's pages (ADR 28).
 
 use crate::connection::body::{Body, empty, full};
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::negotiate;
 use bytes::Bytes;
 use caravel_api::{ApiError, ObjectName};
@@ -95,14 +95,15 @@ fn gunzip(gzip: &[u8]) -> Bytes {
 }
 
 /// Sandboxes a response that a browser may show in the UI's origin. Pods, Services, nodes and extension servers choose its content.
-pub(crate) fn isolate(ask: &Ask, response: &mut Response<Body>) {
-    let is_browser = ask.headers.contains_key("sec-fetch-dest")
-        || ask
+pub(crate) fn isolate(context: &RequestContext, response: &mut Response<Body>) {
+    let is_browser = context.headers.contains_key("sec-fetch-dest")
+        || context
             .user_agent()
             .is_some_and(|it| it.starts_with("Mozilla/"));
     // Through `kubectl proxy`, pages need their storage, and the UI has no credentials there. A navigation cannot set this header.
-    let has_own_origin = ask.headers.contains_key("x-forwarded-for") && !ask.user.is_anonymous();
-    if !is_browser && ask.info.subresource != "proxy" {
+    let has_own_origin =
+        context.headers.contains_key("x-forwarded-for") && !context.user.is_anonymous();
+    if !is_browser && context.info.subresource != "proxy" {
         return;
     }
     let headers = response.headers_mut();

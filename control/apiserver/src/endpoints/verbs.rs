@@ -10,7 +10,7 @@ use crate::connection::body::{self, Body, ReadError};
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::encoding::version;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::negotiate::{self, Encoding};
 use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions};
@@ -28,22 +28,26 @@ const DEPTH: usize = 120;
 /// The writer that a request speaks for.
 pub(crate) fn writer<'a>(
     api: &'a ApiServer,
-    ask: &'a Ask,
+    context: &'a RequestContext,
     options: &'static str,
 ) -> Result<Writer<'a>, ApiError> {
-    let options = WriteOptions::parse(&ask.query, ask.user_agent(), options)?;
+    let options = WriteOptions::parse(&context.query, context.user_agent(), options)?;
     Ok(Writer {
         api,
-        user: &ask.user,
-        epoch: ask.epoch,
-        annotations: Some(&ask.annotations),
+        user: &context.user,
+        epoch: context.epoch,
+        annotations: Some(&context.annotations),
         options,
     })
 }
 
 /// Reads a body as JSON bytes, whatever form it came in.
-pub(crate) async fn json_body(ask: &Ask, body: Body, ty: TypeRef<'_>) -> Result<Bytes, ApiError> {
-    let encoding = negotiate::body_encoding(&ask.headers)
+pub(crate) async fn json_body(
+    context: &RequestContext,
+    body: Body,
+    ty: TypeRef<'_>,
+) -> Result<Bytes, ApiError> {
+    let encoding = negotiate::body_encoding(&context.headers)
         .map_err(|_| ApiError::unsupported_media_type(respond::OFFERED))?;
     let bytes = read(body).await?;
     match encoding {
@@ -160,7 +164,7 @@ pub(crate) fn decode(
 
 /// The answer to a write: the object, its warnings, 201 where it is new.
 pub(crate) fn written(
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     done: Written,
     more: Vec<String>,
@@ -172,10 +176,10 @@ pub(crate) fn written(
     };
     let mut warnings = more;
     warnings.extend(done.warnings);
-    let include = Include::parse(ask.query.get("includeObject"))?;
+    let include = Include::parse(context.query.get("includeObject"))?;
     let json = shape::versioned(&target.version, done.json, done.revision)?;
-    let json = shape::one(&target.version, json, ask.accepted.shape, include)?;
-    let mut response = respond::document(status, json, ask.accepted);
+    let json = shape::one(&target.version, json, context.accepted.shape, include)?;
+    let mut response = respond::document(status, json, context.accepted);
     respond::warn(&mut response, &warnings);
     Ok(response)
 }

@@ -12,7 +12,7 @@ pub(crate) mod policy;
 
 use crate::connection::body::{self, Body};
 use crate::connection::peer::Peer;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use bodies::{Captured, Truncated};
 use caravel_auth::UserInfo;
 use caravel_exporter::prometheus::{IntCounter, IntCounterVec, Opts};
@@ -156,16 +156,16 @@ struct Open {
 }
 
 impl Open {
-    fn decide(&mut self, user: Option<&UserInfo>, ask: &Ask) {
+    fn decide(&mut self, user: Option<&UserInfo>, context: &RequestContext) {
         if let Some(policy) = &self.log.policy {
-            self.verdict = policy.verdict(user, &ask.info);
+            self.verdict = policy.verdict(user, &context.info);
             self.event.level = self.verdict.level;
         }
     }
 
     /// Whether the bodies of this level are recorded. Those of streams and of paths that are not resources never are.
-    fn copies(&self, level: Level, ask: &Ask) -> bool {
-        self.verdict.level >= level && ask.info.is_resource && !ask.is_long_running()
+    fn copies(&self, level: Level, context: &RequestContext) -> bool {
+        self.verdict.level >= level && context.info.is_resource && !context.is_long_running()
     }
 
     /// The record of a stage, unless the policy omits it. It loses its bodies when too many wait for the disk.
@@ -208,13 +208,17 @@ impl Open {
 }
 
 impl Trail {
-    pub(crate) fn begin(log: Option<&Log>, ask: &Ask, request: &Request<Body>) -> Self {
+    pub(crate) fn begin(
+        log: Option<&Log>,
+        context: &RequestContext,
+        request: &Request<Body>,
+    ) -> Self {
         Self(log.map(|log| {
             let peer = request.extensions().get::<Peer>();
             let address = peer.and_then(|peer| peer.address);
-            let id = ask.audit.to_str().unwrap_or_default();
+            let id = context.audit.to_str().unwrap_or_default();
             let mut event = Event::begin(id, request.uri(), request.headers(), address);
-            event.about(&ask.info);
+            event.about(&context.info);
             let mut open = Box::new(Open {
                 log: log.clone(),
                 event,
@@ -222,7 +226,7 @@ impl Trail {
                 request: None,
                 response: None,
             });
-            open.decide(None, ask);
+            open.decide(None, context);
             open
         }))
     }
@@ -235,28 +239,32 @@ impl Trail {
     }
 
     /// The user is known, and with it the policy's rule. Impersonation does not change the rule.
-    pub(crate) async fn authenticated(&mut self, ask: &Ask) {
+    pub(crate) async fn authenticated(&mut self, context: &RequestContext) {
         if let Some(open) = &mut self.0 {
-            open.event.user(&ask.user);
-            open.decide(Some(&ask.user), ask);
+            open.event.user(&context.user);
+            open.decide(Some(&context.user), context);
             open.write(Stage::RequestReceived).await;
         }
     }
 
-    pub(crate) fn copy_request(&mut self, ask: &Ask, request: &mut Request<Body>) {
-        if let Some(open) = self.0.as_mut().filter(|it| it.copies(Level::Request, ask)) {
+    pub(crate) fn copy_request(&mut self, context: &RequestContext, request: &mut Request<Body>) {
+        if let Some(open) = self
+            .0
+            .as_mut()
+            .filter(|it| it.copies(Level::Request, context))
+        {
             open.request = Some(Captured::of_request(request));
         }
     }
 
     pub(crate) async fn copy_response(
         &mut self,
-        ask: &Ask,
+        context: &RequestContext,
         response: &mut Response<Body>,
         outcome: &Outcome,
     ) {
         if let Some(open) = &mut self.0
-            && open.copies(Level::RequestResponse, ask)
+            && open.copies(Level::RequestResponse, context)
         {
             // The client may disconnect during the copy.
             open.event.outcome(response.status().as_u16(), outcome);

@@ -1,7 +1,7 @@
 //! Whether a user may do something, and the refusal if not.
 
 use crate::filters::views::View;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::{Attributes, Decision};
@@ -36,10 +36,10 @@ pub(crate) fn allowed(attributes: &Attributes<'_>, decision: &Decision) -> Resul
 }
 
 /// For requests that do more than their method says: whether `verb` is allowed, too, on the very same object.
-pub(crate) fn also(api: &ApiServer, ask: &Ask, verb: &str) -> Result<(), ApiError> {
+pub(crate) fn also(api: &ApiServer, context: &RequestContext, verb: &str) -> Result<(), ApiError> {
     let attributes = Attributes {
         verb,
-        ..ask.info.attributes(&ask.user)
+        ..context.info.attributes(&context.user)
     };
     allowed(&attributes, &decide(api, &attributes))
 }

@@ -13,7 +13,7 @@ use crate::filters::audit::{Outcome, Trail};
 use crate::filters::flow::schema::Schema;
 use crate::filters::rights::{allowed, decide};
 use crate::filters::views::View;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::info::Route;
 use crate::request::negotiate::{self};
 use crate::server::ApiServer;
@@ -42,46 +42,48 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
         return file;
     }
     let started = Instant::now();
-    let mut ask = Ask::new(&api.store, &request);
-    let mut trail = Trail::begin(api.audit.as_ref(), &ask, &request);
+    let mut context = RequestContext::new(&api.store, &request);
+    let mut trail = Trail::begin(api.audit.as_ref(), &context, &request);
     let (request, unread) = Unread::of(request);
     let mut flow = None;
-    let outcome = AssertUnwindSafe(run(api, &mut ask, &mut trail, &mut flow, request))
+    let outcome = AssertUnwindSafe(run(api, &mut context, &mut trail, &mut flow, request))
         .catch_unwind()
         .await;
     let (mut response, outcome) = match outcome {
         Ok(Ok(response)) => (response, Outcome::Answered),
         Ok(Err(error)) => (
-            respond::error(&error, ask.accepted),
+            respond::error(&error, context.accepted),
             Outcome::Failed(Box::new(error)),
         ),
         Err(_) => {
-            tracing::error!(path = %ask.info.path, user = %ask.user.name, "a request's handler panicked");
+            tracing::error!(path = %context.info.path, user = %context.user.name, "a request's handler panicked");
             let error = ApiError::internal(
                 "This request caused apiserver to panic. Look in the logs for details.",
             );
-            (respond::error(&error, ask.accepted), Outcome::Panicked)
+            (respond::error(&error, context.accepted), Outcome::Panicked)
         }
     };
-    trail.copy_response(&ask, &mut response, &outcome).await;
-    if negotiate::takes_gzip(&ask.headers) && ask.info.verb != "watch" {
+    trail.copy_response(&context, &mut response, &outcome).await;
+    if negotiate::takes_gzip(&context.headers) && context.info.verb != "watch" {
         response = respond::gzip(response);
     }
-    crate::endpoints::ui::isolate(&ask, &mut response);
-    response.headers_mut().insert("audit-id", ask.audit.clone());
+    crate::endpoints::ui::isolate(&context, &mut response);
+    response
+        .headers_mut()
+        .insert("audit-id", context.audit.clone());
     if let Some(schema) = flow {
         schema.identify(response.headers_mut());
     }
-    record(api, &ask, &response, started);
-    if let Some(name) = ask.created.get() {
+    record(api, &context, &response, started);
+    if let Some(name) = context.created.get() {
         trail.created(name);
     }
-    respond::warn(&mut response, ask.annotations.warnings.get_mut());
-    for (key, value) in std::mem::take(ask.annotations.audit.get_mut()) {
+    respond::warn(&mut response, context.annotations.warnings.get_mut());
+    for (key, value) in std::mem::take(context.annotations.audit.get_mut()) {
         trail.annotate(key, value);
     }
     let mut response = trail
-        .answered(response, outcome, ask.is_long_running())
+        .answered(response, outcome, context.is_long_running())
         .await;
     unread.take(&mut response).await;
     response
@@ -90,40 +92,41 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
 /// The list.
 async fn run(
     api: &Arc<ApiServer>,
-    ask: &mut Ask,
+    context: &mut RequestContext,
     trail: &mut Trail,
     flow: &mut Option<Arc<Schema>>,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    if sign_in::serves(&ask.info.path) {
-        trail.authenticated(ask).await;
-        return Box::pin(sign_in::serve(api, ask, request)).await;
+    if sign_in::serves(&context.info.path) {
+        trail.authenticated(context).await;
+        return Box::pin(sign_in::serve(api, context, request)).await;
     }
-    admit(api, ask, trail, &mut request).await?;
-    trail.copy_request(ask, &mut request);
-    in_touch(api, ask)?;
-    negotiate_form(ask)?;
-    if ask.is_long_running() {
-        return router::route(api, ask, request).await;
+    admit(api, context, trail, &mut request).await?;
+    trail.copy_request(context, &mut request);
+    in_touch(api, context)?;
+    negotiate_form(context)?;
+    if context.is_long_running() {
+        return router::route(api, context, request).await;
     }
-    let deadline = deadline(ask)?;
-    let schema = flow.insert(
-        api.flow
-            .classify(&api.store.snapshot(), &ask.user, &ask.info),
-    );
-    let _running = api.flow.enter(schema, &ask.user, &ask.info).await?;
+    let deadline = deadline(context)?;
+    let schema = flow.insert(api.flow.classify(
+        &api.store.snapshot(),
+        &context.user,
+        &context.info,
+    ));
+    let _running = api.flow.enter(schema, &context.user, &context.info).await?;
     let _counted = api.metrics.in_flight(!matches!(
-        ask.method,
+        context.method,
         http::Method::GET | http::Method::HEAD
     ));
-    tokio::time::timeout(deadline, router::route(api, ask, request))
+    tokio::time::timeout(deadline, router::route(api, context, request))
         .await
         .map_err(|_| ApiError::timeout("request did not complete within the allotted timeout", 0))?
 }
 
 /// A client may shorten the deadline with the parameter `timeout`.
-fn deadline(ask: &Ask) -> Result<Duration, ApiError> {
-    let Some(text) = ask.query.text("timeout") else {
+fn deadline(context: &RequestContext) -> Result<Duration, ApiError> {
+    let Some(text) = context.query.text("timeout") else {
         return Ok(DEADLINE);
     };
     let Some(caravel_cel::Value::Duration(asked)) = caravel_cel::Value::duration(text, |_| None)
@@ -138,9 +141,13 @@ fn deadline(ask: &Ask) -> Result<Duration, ApiError> {
 }
 
 /// A server that has lost its cluster would answer from long ago; health, metrics and version tell of itself.
-fn in_touch(api: &ApiServer, ask: &Ask) -> Result<(), ApiError> {
+fn in_touch(api: &ApiServer, context: &RequestContext) -> Result<(), ApiError> {
     let of_itself = ["/livez", "/readyz", "/healthz", "/metrics", "/version"];
-    if *api.store.contact().borrow() || of_itself.iter().any(|own| ask.info.path.starts_with(own)) {
+    if *api.store.contact().borrow()
+        || of_itself
+            .iter()
+            .any(|own| context.info.path.starts_with(own))
+    {
         return Ok(());
     }
     Err(ApiError::unavailable(
@@ -151,15 +158,15 @@ fn in_touch(api: &ApiServer, ask: &Ask) -> Result<(), ApiError> {
 /// Who asks, and whether they may.
 pub(crate) async fn admit(
     api: &ApiServer,
-    ask: &mut Ask,
+    context: &mut RequestContext,
     trail: &mut Trail,
     request: &mut Request<Body>,
 ) -> Result<(), ApiError> {
     limit_uri(request)?;
-    authenticate(api, ask, request.extensions()).await?;
-    trail.authenticated(ask).await;
-    impersonate(api, ask, trail)?;
-    authorize(api, ask, trail)
+    authenticate(api, context, request.extensions()).await?;
+    trail.authenticated(context).await;
+    impersonate(api, context, trail)?;
+    authorize(api, context, trail)
 }
 
 fn limit_uri(request: &Request<Body>) -> Result<(), ApiError> {
@@ -180,28 +187,30 @@ fn limit_uri(request: &Request<Body>) -> Result<(), ApiError> {
 
 pub(crate) async fn authenticate(
     api: &ApiServer,
-    ask: &mut Ask,
+    context: &mut RequestContext,
     extensions: &http::Extensions,
 ) -> Result<(), ApiError> {
     let peer = extensions.get::<Peer>();
     let certificates = peer.map(|peer| &*peer.certificates).unwrap_or_default();
     // A caller in this process may bring its identity; nothing that came over a socket can.
     if let Some(user) = extensions.get::<UserInfo>() {
-        ask.user = user.clone();
-        ask.epoch = extensions.get::<Epoch>().copied();
+        context.user = user.clone();
+        context.epoch = extensions.get::<Epoch>().copied();
         return Ok(());
     }
-    let proxied = ask.headers.contains_key("x-remote-user");
+    let proxied = context.headers.contains_key("x-remote-user");
     if let Some(user) = peer.filter(|_| !proxied).and_then(Peer::known) {
-        ask.user = user;
-        ask.headers.remove(header::AUTHORIZATION);
+        context.user = user;
+        context.headers.remove(header::AUTHORIZATION);
         return Ok(());
     }
-    let found =
-        api.authenticator
-            .authenticate(&ask.headers, certificates, &View(&api.store.snapshot()));
+    let found = api.authenticator.authenticate(
+        &context.headers,
+        certificates,
+        &View(&api.store.snapshot()),
+    );
     let refused = |error: &str| {
-        let path = caravel_api::field::abbreviated(&ask.info.path);
+        let path = caravel_api::field::abbreviated(&context.info.path);
         tracing::info!(?error, %path, "unauthenticated");
         ApiError::unauthorized()
     };
@@ -210,72 +219,77 @@ pub(crate) async fn authenticate(
             if let Some(peer) = peer.filter(|_| found.method == Method::Certificate) {
                 peer.remember(&found.user);
             }
-            ask.user = found.user;
+            context.user = found.user;
         }
-        Ok(None) if api.authentication.allows_anonymous(&ask.info.path) => {}
+        Ok(None) if api.authentication.allows_anonymous(&context.info.path) => {}
         Ok(None) => return Err(refused("anonymous requests to this path are disabled")),
         Err(error @ AuthnError::Token(_)) => {
-            let token = authn::bearer(&ask.headers).ok().flatten();
+            let token = authn::bearer(&context.headers).ok().flatten();
             let token = token.unwrap_or_default();
             let user = Box::pin(api.authentication.authenticate(&token)).await;
             let user = user.unwrap_or_else(|| Err(error.to_string()));
-            ask.user = user.map_err(|error| refused(&error))?;
+            context.user = user.map_err(|error| refused(&error))?;
         }
         Err(error) => return Err(refused(&error.to_string())),
     }
-    ask.headers.remove(header::AUTHORIZATION);
+    context.headers.remove(header::AUTHORIZATION);
     Ok(())
 }
 
-fn impersonate(api: &ApiServer, ask: &mut Ask, trail: &mut Trail) -> Result<(), ApiError> {
+fn impersonate(
+    api: &ApiServer,
+    context: &mut RequestContext,
+    trail: &mut Trail,
+) -> Result<(), ApiError> {
     let refused = |error: ImpersonationError| match error {
         ImpersonationError::Forbidden(message) => ApiError::new(403, "Forbidden", message),
         error @ (ImpersonationError::NoUser(_) | ImpersonationError::Unreadable(_)) => {
             ApiError::internal(error)
         }
     };
-    let Some(wanted) = impersonation::requested(&ask.headers).map_err(refused)? else {
+    let Some(wanted) = impersonation::requested(&context.headers).map_err(refused)? else {
         return Ok(());
     };
     let snapshot = api.store.snapshot();
-    ask.user = impersonation::impersonate(&ask.user, wanted, &View(&snapshot)).map_err(refused)?;
-    trail.impersonates(&ask.user);
+    context.user =
+        impersonation::impersonate(&context.user, wanted, &View(&snapshot)).map_err(refused)?;
+    trail.impersonates(&context.user);
     Ok(())
 }
 
-fn authorize(api: &ApiServer, ask: &Ask, trail: &mut Trail) -> Result<(), ApiError> {
-    let attributes = ask.info.attributes(&ask.user);
+fn authorize(api: &ApiServer, context: &RequestContext, trail: &mut Trail) -> Result<(), ApiError> {
+    let attributes = context.info.attributes(&context.user);
     let decision = decide(api, &attributes);
     trail.decided(decision.is_allowed(), decision.reason());
     allowed(&attributes, &decision)
 }
 
-fn negotiate_form(ask: &mut Ask) -> Result<(), ApiError> {
-    let agent = ask.user_agent().unwrap_or_default();
+fn negotiate_form(context: &mut RequestContext) -> Result<(), ApiError> {
+    let agent = context.user_agent().unwrap_or_default();
     let person =
         agent.starts_with("curl") || agent.starts_with("Wget") || agent.starts_with("Mozilla/");
-    let pretty = ask
+    let pretty = context
         .query
         .get("pretty")
-        .map_or(person, |_| ask.query.flag("pretty"));
-    let has_protobuf = || match &ask.info.place {
+        .map_or(person, |_| context.query.flag("pretty"));
+    let has_protobuf = || match &context.info.place {
         Route::Kind(row, _) => {
             row.made.is_none() && caravel_protobuf::is_known(&row.api_version(), &row.kind)
         }
         Route::Elsewhere => false,
         Route::Nowhere | Route::Page | Route::OtherMethod => true,
     };
-    match negotiate::accept(&ask.headers, pretty, has_protobuf) {
-        Some(accepted) => ask.accepted = accepted,
+    match negotiate::accept(&context.headers, pretty, has_protobuf) {
+        Some(accepted) => context.accepted = accepted,
         // What is no API object (metrics, health, OpenAPI, proxies) speaks for itself.
-        None if !ask.info.is_resource
+        None if !context.info.is_resource
             || matches!(
-                ask.info.subresource.as_str(),
+                context.info.subresource.as_str(),
                 "log" | "proxy" | "exec" | "attach" | "portforward"
             ) => {}
         None => {
             let protobuf = caravel_protobuf::MEDIA_TYPE;
-            let refused = ask
+            let refused = context
                 .headers
                 .get(header::ACCEPT)
                 .and_then(|accept| accept.to_str().ok());
@@ -289,8 +303,8 @@ fn negotiate_form(ask: &mut Ask) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn record(api: &ApiServer, ask: &Ask, response: &Response<Body>, started: Instant) {
-    let info = &ask.info;
+fn record(api: &ApiServer, context: &RequestContext, response: &Response<Body>, started: Instant) {
+    let info = &context.info;
     let catalog = api.store.snapshot().catalog();
     let row = catalog
         .by_resource(&info.group, &info.version, &info.resource)
@@ -299,7 +313,7 @@ fn record(api: &ApiServer, ask: &Ask, response: &Response<Body>, started: Instan
     let verb = match (info.verb.as_str(), info.is_resource) {
         ("create", true) => "POST",
         ("update", true) => "PUT",
-        ("patch", true) if ask.is_apply() => "APPLY",
+        ("patch", true) if context.is_apply() => "APPLY",
         ("patch", true) => "PATCH",
         ("list", _) => "LIST",
         ("watch", _) => "WATCH",
@@ -338,7 +352,7 @@ fn record(api: &ApiServer, ask: &Ask, response: &Response<Body>, started: Instan
         subresource,
         scope,
         code: response.status().as_u16(),
-        dry_run: ask.query.text("dryRun") == Some("All"),
+        dry_run: context.query.text("dryRun") == Some("All"),
         took: started.elapsed(),
     });
 }

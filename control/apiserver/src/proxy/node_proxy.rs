@@ -8,7 +8,7 @@ use crate::encoding::respond::text;
 use crate::filters::rights;
 use crate::proxy::kubelet::{self, Endpoint, KubeletError};
 use crate::proxy::path::{add_slash, wanted};
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::query::{Query, escape};
 use crate::request::target::Target;
 use crate::server::ApiServer;
@@ -167,12 +167,12 @@ fn check_log(query: &Query, pod: &str) -> Result<(), ApiError> {
 /// pods/log
 pub(crate) async fn log(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
 ) -> Result<Response<Body>, ApiError> {
     let pod = pod(api, target)?;
-    check_log(&ask.query, &target.name)?;
-    let container = container(&pod, ask.query.text("container"))?;
+    check_log(&context.query, &target.name)?;
+    let container = container(&pod, context.query.text("container"))?;
     let name = node_name(&pod);
     if name.is_empty() {
         // Not yet on a node: there is nothing to read, and that is no error.
@@ -182,7 +182,8 @@ pub(crate) async fn log(
     let options: Vec<String> = LOG
         .iter()
         .filter_map(|option| {
-            ask.query
+            context
+                .query
                 .text(option)
                 .map(|value| format!("{option}={}", escape(value)))
         })
@@ -312,13 +313,13 @@ pub(crate) async fn stream(
 /// nodes/proxy
 pub(crate) async fn proxy(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     if kubelet::wants_upgrade(request.headers()) {
         // Commands in containers are begun this way, with a GET as well.
-        rights::also(api, ask, "create")?;
+        rights::also(api, context, "create")?;
     }
     let invalid = || ApiError::bad_request(format!("invalid node request {:?}", target.name));
     let wanted = wanted(&target.name).ok_or_else(invalid)?;
@@ -330,7 +331,7 @@ pub(crate) async fn proxy(
             endpoint.port, wanted.name
         )));
     }
-    if let Some(redirect) = add_slash(ask, &request) {
+    if let Some(redirect) = add_slash(context, &request) {
         return Ok(redirect);
     }
     let query = request
@@ -338,7 +339,7 @@ pub(crate) async fn proxy(
         .query()
         .map(|query| format!("?{query}"))
         .unwrap_or_default();
-    let path = format!("/{}{query}", ask.info.rest);
+    let path = format!("/{}{query}", context.info.rest);
     let request = if kubelet::wants_upgrade(request.headers()) || *request.method() != Method::GET {
         request
     } else {

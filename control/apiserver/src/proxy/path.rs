@@ -2,7 +2,7 @@
 
 use crate::connection::body::{Body, empty};
 use crate::proxy::kubelet;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use http::{Method, Request, Response, StatusCode, header};
 
 #[derive(Debug, PartialEq)]
@@ -14,13 +14,16 @@ pub(super) struct Wanted<'a> {
 }
 
 /// Relative links resolve only below a path that ends with a slash, so a GET of `.../proxy` is redirected there.
-pub(super) fn add_slash(ask: &Ask, request: &Request<Body>) -> Option<Response<Body>> {
+pub(super) fn add_slash(
+    context: &RequestContext,
+    request: &Request<Body>,
+) -> Option<Response<Body>> {
     let (uri, reads) = (
         request.uri(),
         matches!(*request.method(), Method::GET | Method::HEAD),
     );
     if !reads
-        || !ask.info.rest.is_empty()
+        || !context.info.rest.is_empty()
         || uri.path().ends_with('/')
         || kubelet::wants_upgrade(request.headers())
     {

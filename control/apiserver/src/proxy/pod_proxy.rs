@@ -9,7 +9,7 @@ use crate::proxy::kubelet::{self, ClientHost, Endpoint};
 use crate::proxy::links::Links;
 use crate::proxy::path::{add_slash, wanted};
 use crate::proxy::pod_network;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::target::Target;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind, ObjectName};
@@ -29,7 +29,7 @@ type Found = (SocketAddr, String);
 
 pub(crate) async fn proxy(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
@@ -42,11 +42,11 @@ pub(crate) async fn proxy(
         "pods" => of_pod(&api.store.snapshot(), &name, wanted.port)?,
         _ => of_service(&api.store.snapshot(), &name, wanted.port)?,
     };
-    if let Some(redirect) = add_slash(ask, &request) {
+    if let Some(redirect) = add_slash(context, &request) {
         return Ok(redirect);
     }
     let query = request.uri().query().map(|query| format!("?{query}"));
-    let path = format!("/{}{}", ask.info.rest, query.unwrap_or_default());
+    let path = format!("/{}{}", context.info.rest, query.unwrap_or_default());
     if let Ok(asked) = HeaderValue::from_str(request.uri().path()) {
         request.headers_mut().insert("x-forwarded-uri", asked);
     }

@@ -2,7 +2,7 @@
 //!
 //! Labels, name, namespace and `spec.nodeName` are known without decoding. Any other field is computed once for each stored object.
 
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::offload::{self, Meter};
 use caravel_api::selector::{FieldRequirement, Operator, Requirement, Selector};
 use caravel_api::{ApiError, KeyRange, Row, RowRef};
@@ -111,24 +111,24 @@ fn breadth(path: &str) -> usize {
 
 impl Selection {
     /// What a collection's request selects; a field that cannot be selected by is 400. The fields are those that were authorized.
-    pub(crate) fn of(row: &RowRef, ask: &Ask) -> Result<Self, ApiError> {
+    pub(crate) fn of(row: &RowRef, context: &RequestContext) -> Result<Self, ApiError> {
         let resource = caravel_registry::resource(row);
-        let labels = match ask.query.text("labelSelector") {
+        let labels = match context.query.text("labelSelector") {
             Some(text) => {
                 Selector::parse(text).map_err(|bad| ApiError::bad_request(bad.to_string()))?
             }
             None => Selector::everything(),
         };
-        if let Some(bad) = &ask.info.unclear {
+        if let Some(bad) = &context.info.unclear {
             return Err(ApiError::bad_request(bad.to_string()));
         }
-        let mut fields = ask.info.fields.clone();
+        let mut fields = context.info.fields.clone();
         // An old path to watch one object names it.
-        if !ask.info.name.is_empty() && fields.is_empty() {
+        if !context.info.name.is_empty() && fields.is_empty() {
             fields.push(FieldRequirement {
                 path: NAME.to_owned(),
                 equal: true,
-                value: ask.info.name.clone(),
+                value: context.info.name.clone(),
             });
         }
         for field in &fields {

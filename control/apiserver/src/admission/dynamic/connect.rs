@@ -1,7 +1,7 @@
 //! Admission of CONNECT requests: exec, attach, port-forward and the proxies. The reviewed object holds the request's options.
 
 use super::{Caller, Review};
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::query::{Query, escape};
 use crate::request::target::Target;
 use crate::server::ApiServer;
@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 /// Returns the query that takes the place of the request's, if a mutation changed the options.
 pub(crate) async fn admit(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
 ) -> Result<Option<Query>, ApiError> {
     let caller = Caller {
         api,
-        user: &ask.user,
-        annotations: Some(&ask.annotations),
+        user: &context.user,
+        annotations: Some(&context.annotations),
         dry_run: false,
     };
     // The name in a proxy's path may be `scheme:name:port`. Rules match the name alone, so a port does not evade them.
@@ -35,7 +35,7 @@ pub(crate) async fn admit(
     else {
         return Ok(None);
     };
-    let options = options(ask, target);
+    let options = options(context, target);
     let mut admitted = Box::pin(review.admit_body(options.clone())).await?;
     if let Some(members) = admitted.as_object_mut() {
         members.retain(|key, _| key != "apiVersion" && key != "kind");
@@ -64,12 +64,12 @@ pub(crate) async fn admit(
 }
 
 /// Options that are false or empty are left out.
-fn options(ask: &Ask, target: &Target) -> Value {
-    let query = &ask.query;
+fn options(context: &RequestContext, target: &Target) -> Value {
+    let query = &context.query;
     let mut options = match target.subresource {
         "proxy" => {
             let skipped = if target.row.is_namespaced() { 8 } else { 6 };
-            let path = ask.info.path.splitn(skipped + 1, '/').nth(skipped);
+            let path = context.info.path.splitn(skipped + 1, '/').nth(skipped);
             json!({"path": path.map(|path| format!("/{path}"))})
         }
         "portforward" => {

@@ -3,7 +3,7 @@
 use super::matching::{Matcher, Subject};
 use crate::conversion;
 use crate::encoding::{scale, version};
-use crate::request::ask::Annotations;
+use crate::request::context::Annotations;
 use crate::request::target::Target;
 use crate::server::ApiServer;
 use bytes::Bytes;

@@ -2,7 +2,7 @@
 
 use super::{AnsweredApi, Asked, handed, shown};
 use crate::connection::body::Body;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::offload;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
@@ -12,10 +12,10 @@ use http::{Response, Uri};
 pub(crate) async fn answer(
     api: &ApiServer,
     group: &dyn AnsweredApi,
-    ask: &Ask,
+    context: &RequestContext,
     uri: &Uri,
 ) -> Result<Response<Body>, ApiError> {
-    let info = &ask.info;
+    let info = &context.info;
     if !group.versions().contains(&info.version.as_str()) {
         return Err(ApiError::no_such_resource());
     }
@@ -30,7 +30,7 @@ pub(crate) async fn answer(
             ),
         ));
     }
-    if let Some(response) = handed::to_leader(api, ask, uri).await? {
+    if let Some(response) = handed::to_leader(api, context, uri).await? {
         return Ok(response);
     }
     let asked = Asked {
@@ -39,8 +39,8 @@ pub(crate) async fn answer(
         resource: &info.resource,
         name: if info.verb == "get" { &info.name } else { "" },
         subresource: &info.subresource,
-        table: shown::as_table(ask),
-        query: &ask.query,
+        table: shown::as_table(context),
+        query: &context.query,
         info,
     };
     if info.verb == "list" && info.namespace.is_empty() {
@@ -48,5 +48,5 @@ pub(crate) async fn answer(
     }
     let answer = group.answer(&asked).await?;
     offload::reserve(answer.items.iter().map(|item| item.object.len()).sum()).await;
-    shown::show(ask, answer)
+    shown::show(context, answer)
 }

@@ -4,7 +4,7 @@
 use crate::aggregation::leader::Leads;
 use crate::connection::body::{Body, empty, full};
 use crate::proxy::kubelet::{self, Endpoint};
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
@@ -26,12 +26,12 @@ const MOST: usize = 64 * 1024 * 1024;
 /// The leader's answer; none where this server leads.
 pub(crate) async fn to_leader(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     uri: &Uri,
 ) -> Result<Option<Response<Body>>, ApiError> {
     let address = match (api.leader.who)() {
         Leads::Here => return Ok(None),
-        Leads::At(address) if !ask.headers.contains_key(HANDED) => address,
+        Leads::At(address) if !context.headers.contains_key(HANDED) => address,
         Leads::At(_) | Leads::Nobody => {
             return Err(ApiError::unavailable(
                 "the servers are agreeing on a leader, which alone knows this; try again in a moment",
@@ -39,7 +39,7 @@ pub(crate) async fn to_leader(
         }
     };
     let target = uri.path_and_query().map_or("/", PathAndQuery::as_str);
-    get(api, address, target, headers(ask)?).await.map(Some)
+    get(api, address, target, headers(context)?).await.map(Some)
 }
 
 /// Asks the server at `address` for `target` (path and query).
@@ -88,14 +88,14 @@ pub(super) async fn get(
 }
 
 /// Only what the answer depends on is passed on, and who asks.
-fn headers(ask: &Ask) -> Result<HeaderMap, ApiError> {
-    let mut headers = of_user(&ask.user).map_err(ApiError::internal)?;
+fn headers(context: &RequestContext) -> Result<HeaderMap, ApiError> {
+    let mut headers = of_user(&context.user).map_err(ApiError::internal)?;
     for name in [ACCEPT, USER_AGENT] {
-        for value in ask.headers.get_all(&name) {
+        for value in context.headers.get_all(&name) {
             headers.append(&name, value.clone());
         }
     }
-    headers.insert("audit-id", ask.audit.clone());
+    headers.insert("audit-id", context.audit.clone());
     Ok(headers)
 }
 

@@ -4,7 +4,7 @@
 //! objects without the release's labels. So Helm, and only Helm, is told that the entry does not exist.
 
 use crate::filters::rights;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use crate::write::DeleteOptions;
 use caravel_api::{ApiError, Kind, ObjectName, Row};
@@ -25,20 +25,20 @@ fn built_in(api: &ApiServer, name: &str) -> Option<Arc<APIService>> {
 /// Helm's GET is 404, and its server-side apply creates a new object. Programs that embed Helm have its name in theirs.
 pub(crate) async fn hide_from_helm(
     api: &Arc<ApiServer>,
-    ask: &Ask,
+    context: &RequestContext,
     row: &Row,
 ) -> Result<(), ApiError> {
-    let is_helm = ask
+    let is_helm = context
         .user_agent()
         .is_some_and(|agent| agent.to_ascii_lowercase().contains("helm"));
-    let Some(entry) = built_in(api, &ask.info.name).filter(|_| is_helm) else {
+    let Some(entry) = built_in(api, &context.info.name).filter(|_| is_helm) else {
         return Ok(());
     };
-    match ask.info.verb.as_str() {
-        "get" => Err(ApiError::not_found(row, &ask.info.name)),
-        "patch" if ask.is_apply() => {
-            rights::also(api, ask, "create")?;
-            remove(api, ask, &entry).await.map(drop)
+    match context.info.verb.as_str() {
+        "get" => Err(ApiError::not_found(row, &context.info.name)),
+        "patch" if context.is_apply() => {
+            rights::also(api, context, "create")?;
+            remove(api, context, &entry).await.map(drop)
         }
         _ => Ok(()),
     }
@@ -47,19 +47,23 @@ pub(crate) async fn hide_from_helm(
 /// Removes the built-in entry that made a create fail. Returns whether to try again.
 pub(crate) async fn make_way(
     api: &Arc<ApiServer>,
-    ask: &Ask,
+    context: &RequestContext,
     error: &ApiError,
 ) -> Result<bool, ApiError> {
     let details = error.details.as_ref().filter(|_| error.is_already_exists());
     match details.and_then(|details| built_in(api, details.name.as_deref()?)) {
-        Some(entry) => remove(api, ask, &entry).await,
+        Some(entry) => remove(api, context, &entry).await,
         None => Ok(false),
     }
 }
 
 /// The built-in API is served without its entry, so nothing is lost if the replacement then fails.
-async fn remove(api: &Arc<ApiServer>, ask: &Ask, entry: &APIService) -> Result<bool, ApiError> {
-    if ask.query.text("dryRun").is_some() {
+async fn remove(
+    api: &Arc<ApiServer>,
+    context: &RequestContext,
+    entry: &APIService,
+) -> Result<bool, ApiError> {
+    if context.query.text("dryRun").is_some() {
         return Ok(false);
     }
     let options = DeleteOptions {

@@ -6,7 +6,7 @@ use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::endpoints::verbs::list::metadata_list;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use bytes::Bytes;
 use caravel_api::{ApiError, table::Column};
@@ -14,23 +14,23 @@ use http::{Response, StatusCode};
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
-pub(super) fn as_table(ask: &Ask) -> bool {
-    ask.accepted.shape == Shape::Table
+pub(super) fn as_table(context: &RequestContext) -> bool {
+    context.accepted.shape == Shape::Table
 }
 
-pub(super) fn show(ask: &Ask, answer: Answer) -> Result<Response<Body>, ApiError> {
-    let api_version = format!("{}/{}", ask.info.group, ask.info.version);
-    let ok = |json: Bytes| Ok(respond::document(StatusCode::OK, json, ask.accepted));
-    match ask.accepted.shape {
+pub(super) fn show(context: &RequestContext, answer: Answer) -> Result<Response<Body>, ApiError> {
+    let api_version = format!("{}/{}", context.info.group, context.info.version);
+    let ok = |json: Bytes| Ok(respond::document(StatusCode::OK, json, context.accepted));
+    match context.accepted.shape {
         // Without rows there are no columns either, as metrics-server has it.
         Shape::Table if !answer.columns.is_empty() || answer.items.is_empty() => {
-            let include = Include::parse(ask.query.get("includeObject"))?;
+            let include = Include::parse(context.query.get("includeObject"))?;
             return ok(table(answer, &api_version, include)?);
         }
         Shape::Metadata if !answer.list => return ok(shape::metadata(&only(answer)?)?),
         Shape::Metadata | Shape::MetadataList if answer.list => {
             let objects = answer.items.iter().map(|item| &item.object[..]);
-            return metadata_list(&json!({}), objects)?.respond(ask.accepted);
+            return metadata_list(&json!({}), objects)?.respond(context.accepted);
         }
         _ => {}
     }
@@ -46,7 +46,7 @@ pub(super) fn show(ask: &Ask, answer: Answer) -> Result<Response<Body>, ApiError
         items: objects.collect(),
         built_in: None,
     };
-    list.respond(ask.accepted)
+    list.respond(context.accepted)
 }
 
 fn only(answer: Answer) -> Result<Vec<u8>, ApiError> {

@@ -7,7 +7,7 @@ use crate::encoding::respond;
 use crate::encoding::scale::{of as scale_of, set_replicas};
 use crate::endpoints::verbs::patch::{self, Form, Patch};
 use crate::endpoints::verbs::writer;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::server::ApiServer;
 use crate::write::{Current, Edited, Part, Target};
@@ -26,13 +26,13 @@ type Change = Box<dyn Fn(&Value) -> Result<Value, ApiError> + Send + Sync>;
 /// Reads, replaces or patches a scale.
 pub(crate) async fn scale(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     verb: &str,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     if verb == "get" {
-        let entry = crate::endpoints::verbs::read::snapshot(api, ask)
+        let entry = crate::endpoints::verbs::read::snapshot(api, context)
             .await?
             .entry(&target.key())
             .ok_or_else(|| {
@@ -48,11 +48,11 @@ pub(crate) async fn scale(
                 "the spec replicas field {path:?} does not exist"
             )));
         }
-        return answer(ask, &scale);
+        return answer(context, &scale);
     }
     let writer = writer(
         api,
-        ask,
+        context,
         if verb == "patch" {
             "PatchOptions"
         } else {
@@ -61,7 +61,7 @@ pub(crate) async fn scale(
     )?;
     let mut applies = false;
     let change: Change = if verb == "patch" {
-        let mut patch = Patch::read(ask, &target.row, body).await?;
+        let mut patch = Patch::read(context, &target.row, body).await?;
         patch::check_options(&writer.options, patch.form)?;
         applies = patch.form == Form::Apply;
         if applies {
@@ -72,7 +72,7 @@ pub(crate) async fn scale(
         let ty = api.schema.of("io.k8s.api.autoscaling.v1.Scale");
         Box::new(move |old| patch.apply(old, ty))
     } else {
-        let wanted = untyped(ask, body, "Scale", "").await?;
+        let wanted = untyped(context, body, "Scale", "").await?;
         same_value(target, "Scale", &wanted)?;
         Box::new(move |_| Ok(wanted.clone()))
     };
@@ -124,7 +124,7 @@ pub(crate) async fn scale(
         .await?;
     let value: Value = serde_json::from_slice(&done.json).map_err(ApiError::internal)?;
     let scale = scale_of(&target.row, &value).map_err(ApiError::bad_request)?;
-    answer(ask, &scale)
+    answer(context, &scale)
 }
 
 /// kubectl sends the object's own kind.
@@ -147,9 +147,9 @@ fn applied(target: &Target, replicas: i32) -> Value {
     object
 }
 
-fn answer(ask: &Ask, scale: &Value) -> Result<Response<Body>, ApiError> {
-    if ask.accepted.shape != Shape::Table {
-        return shown(ask, StatusCode::OK, scale);
+fn answer(context: &RequestContext, scale: &Value) -> Result<Response<Body>, ApiError> {
+    if context.accepted.shape != Shape::Table {
+        return shown(context, StatusCode::OK, scale);
     }
     let (columns, cells) = table::of_scale(scale, time::now());
     let object = json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": scale["metadata"]});
@@ -163,6 +163,6 @@ fn answer(ask: &Ask, scale: &Value) -> Result<Response<Body>, ApiError> {
     Ok(respond::document(
         StatusCode::OK,
         table.to_string().into(),
-        ask.accepted,
+        context.accepted,
     ))
 }

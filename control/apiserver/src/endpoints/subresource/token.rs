@@ -3,7 +3,7 @@
 use super::{decoded, same, shown};
 use crate::connection::body::Body;
 use crate::filters::views::View;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::options::WriteOptions;
 use crate::server::ApiServer;
 use crate::write::{Target, Writer};
@@ -18,12 +18,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 /// Signs a token bound to the account and, where asked, to a pod, secret or node.
 pub(crate) async fn token(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let options = WriteOptions::parse(&ask.query, ask.user_agent(), "CreateOptions")?;
-    let mut request: TokenRequest = decoded(ask, body, "TokenRequest").await?;
+    let options = WriteOptions::parse(&context.query, context.user_agent(), "CreateOptions")?;
+    let mut request: TokenRequest = decoded(context, body, "TokenRequest").await?;
     let meta = &request.metadata;
     same(
         target,
@@ -39,9 +39,9 @@ pub(crate) async fn token(
         .ok_or_else(|| ApiError::not_found(&target.row, name))?;
     let writer = Writer {
         api,
-        user: &ask.user,
+        user: &context.user,
         epoch: None,
-        annotations: Some(&ask.annotations),
+        annotations: Some(&context.annotations),
         options,
     };
     request
@@ -113,7 +113,7 @@ pub(crate) async fn token(
     request.metadata.name = Some(name.to_owned());
     request.metadata.namespace = Some(namespace.to_owned());
     request.metadata.creation_timestamp = Some(time::time(now));
-    shown(ask, StatusCode::CREATED, &request)
+    shown(context, StatusCode::CREATED, &request)
 }
 
 /// A node gets tokens only for its own pods.

@@ -8,7 +8,7 @@ use crate::encoding::shape;
 use crate::endpoints::verbs::list;
 use crate::endpoints::verbs::patch::duplicate_keys;
 use crate::filters::rights;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::negotiate::{self, Encoding};
 use crate::request::offload;
@@ -28,19 +28,22 @@ const PARALLEL: usize = 64;
 
 /// The object in a request's body, and the warnings about its fields.
 async fn object(
-    ask: &Ask,
+    context: &RequestContext,
     row: &RowRef,
     body: Body,
     validation: Validation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
     let (mut body, mut warnings) = (body, Vec::new());
-    if matches!(negotiate::body_encoding(&ask.headers), Ok(Encoding::Yaml)) {
+    if matches!(
+        negotiate::body_encoding(&context.headers),
+        Ok(Encoding::Yaml)
+    ) {
         let yaml = read(body).await?;
         super::reserve_for_aliases(&yaml).await;
         warnings = duplicate_keys(&yaml, validation)?;
         body = full(yaml);
     }
-    let json = json_body(ask, body, caravel_registry::types(row)).await?;
+    let json = json_body(context, body, caravel_registry::types(row)).await?;
     let (object, unknown) = decode(row, &json, validation)?;
     warnings.extend(unknown);
     Ok((object, warnings))
@@ -49,26 +52,28 @@ async fn object(
 /// Answers a POST to a collection.
 pub(crate) async fn create(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let writer = writer(api, ask, "CreateOptions")?;
-    let (object, warnings) = object(ask, &target.version, body, writer.options.validation).await?;
+    let writer = writer(api, context, "CreateOptions")?;
+    let (object, warnings) =
+        object(context, &target.version, body, writer.options.validation).await?;
     let done = writer.create(target.clone(), object, true).await?;
-    let _ = ask.created.set(done.name.clone());
-    written(ask, &target, done, warnings)
+    let _ = context.created.set(done.name.clone());
+    written(context, &target, done, warnings)
 }
 
 /// Answers a PUT of an object or of its status.
 pub(crate) async fn replace(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let writer = writer(api, ask, "UpdateOptions")?;
-    let (object, warnings) = object(ask, &target.version, body, writer.options.validation).await?;
+    let writer = writer(api, context, "UpdateOptions")?;
+    let (object, warnings) =
+        object(context, &target.version, body, writer.options.validation).await?;
     if object.meta().name.as_deref().is_none_or(str::is_empty) {
         return Err(ApiError::bad_request(format!(
             "the name of the object ({} based on URL) was undeterminable: name must be provided",
@@ -90,7 +95,7 @@ pub(crate) async fn replace(
             .await;
         let done = match done {
             Err(error) if error.is_not_found() && creates => {
-                rights::also(api, ask, "create")?;
+                rights::also(api, context, "create")?;
                 writer.create(target.clone(), new(&*object), true).await
             }
             done => done,
@@ -98,7 +103,7 @@ pub(crate) async fn replace(
         match done {
             // Somebody was faster: then it is there.
             Err(error) if error.is_already_exists() && creates => {}
-            done => return written(ask, target, done?, warnings),
+            done => return written(context, target, done?, warnings),
         }
     }
     Err(ApiError::stale(&target.row, &target.name))
@@ -128,19 +133,19 @@ fn new(object: &dyn Object) -> Box<dyn Object> {
     object
 }
 
-async fn delete_options(ask: &Ask, body: Body) -> Result<DeleteOptions, ApiError> {
+async fn delete_options(context: &RequestContext, body: Body) -> Result<DeleteOptions, ApiError> {
     let bytes = read(body).await?;
     let json = if bytes.is_empty() {
         bytes
     } else {
-        match negotiate::body_encoding(&ask.headers) {
+        match negotiate::body_encoding(&context.headers) {
             Ok(Encoding::Json) => bytes,
             Ok(Encoding::Yaml) => yaml_to_json(&bytes, caravel_schema::Schema::untyped())?,
             Ok(Encoding::Protobuf) => protobuf_to_json(&bytes)?,
             Err(_) => return Err(ApiError::unsupported_media_type(respond::OFFERED)),
         }
     };
-    DeleteOptions::parse(&json, &ask.query)
+    DeleteOptions::parse(&json, &context.query)
 }
 
 /// Kinds whose deletion is answered with the object even when it is gone at once, as upstream.
@@ -149,29 +154,29 @@ const SHOWN: &[&str] = &["pods", "services", "serviceaccounts"];
 /// Answers a DELETE of one object.
 pub(crate) async fn delete(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let options = delete_options(ask, body).await?;
-    let mut writer = writer(api, ask, "DeleteOptions")?;
+    let options = delete_options(context, body).await?;
+    let mut writer = writer(api, context, "DeleteOptions")?;
     writer.options.dry_run |= options.dry_run;
     let mut done = writer.delete(target, &options).await?;
     if !done.deleted {
-        done.json = after_deletion(api, ask, &target.version, done.json).await?;
+        done.json = after_deletion(api, context, &target.version, done.json).await?;
     }
-    answer_deleted(ask, target, done)
+    answer_deleted(context, target, done)
 }
 
 /// A deleted object in the requested version. The deletion stands if its conversion webhook fails: only metadata is shown then.
 async fn after_deletion(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     row: &RowRef,
     json: Bytes,
 ) -> Result<Bytes, ApiError> {
     conversion::read(api, row, json.clone()).await.or_else(|error| {
-        ask.annotations.warn(&error.message);
+        context.annotations.warn(&error.message);
         let stored: serde_json::Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
         let shown = json!({"apiVersion": row.api_version(), "kind": row.kind.as_str(), "metadata": stored["metadata"]});
         Ok(shown.to_string().into())
@@ -179,12 +184,12 @@ async fn after_deletion(
 }
 
 pub(crate) fn answer_deleted(
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     done: Written,
 ) -> Result<Response<Body>, ApiError> {
     if !done.deleted || SHOWN.contains(&target.row.plural.as_str()) {
-        return written(ask, target, done, Vec::new());
+        return written(context, target, done, Vec::new());
     }
     let uid = uid_of(&done.json);
     let status = json!({
@@ -197,7 +202,7 @@ pub(crate) fn answer_deleted(
     Ok(respond::document(
         StatusCode::OK,
         Bytes::from(status.to_string()),
-        ask.accepted,
+        context.accepted,
     ))
 }
 
@@ -210,16 +215,16 @@ fn uid_of(json: &[u8]) -> String {
 /// Answers a DELETE of a collection: everything that is selected now, each as if deleted by itself.
 pub(crate) async fn delete_collection(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     row: &RowRef,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let options = delete_options(ask, body).await?;
-    let mut writer = writer(api, ask, "DeleteOptions")?;
+    let options = delete_options(context, body).await?;
+    let mut writer = writer(api, context, "DeleteOptions")?;
     writer.options.dry_run |= options.dry_run;
-    let selection = Selection::of(row, ask)?;
+    let selection = Selection::of(row, context)?;
     let snapshot = freshness::current(&api.store).await?;
-    let range = selection.range(&ask.info.namespace);
+    let range = selection.range(&context.info.namespace);
     let mut entries = selection.find(&snapshot, &range, usize::MAX).await;
     offload::reserve(entries.iter().map(|entry| entry.json.len()).sum()).await;
     if selection.needs_conversion() {
@@ -247,7 +252,7 @@ pub(crate) async fn delete_collection(
         .map(|target| async move {
             match writer.delete(&target, options).await {
                 Ok(done) => {
-                    let json = after_deletion(api, ask, row, done.json).await?;
+                    let json = after_deletion(api, context, row, done.json).await?;
                     shape::versioned(row, json, done.revision).map(Some)
                 }
                 Err(error) if error.is_not_found() => Ok(None),
@@ -258,5 +263,5 @@ pub(crate) async fn delete_collection(
         .try_filter_map(|found| async move { Ok(found) })
         .try_collect()
         .await?;
-    list::deleted(ask, row, api.store.snapshot().revision(), deleted)
+    list::deleted(context, row, api.store.snapshot().revision(), deleted)
 }

@@ -6,7 +6,7 @@ use crate::conversion;
 use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::negotiate::{Accepted, Encoding, Shape};
 use crate::request::offload;
@@ -78,18 +78,18 @@ impl Token {
 /// Answers a list.
 pub(crate) async fn list(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     row: &RowRef,
 ) -> Result<Response<Body>, ApiError> {
     api.outbox.room()?;
-    let selection = Selection::of(row, ask)?;
-    let whole = selection.range(&ask.info.namespace);
-    let limit = limit(&ask.query)?.unwrap_or(usize::MAX);
+    let selection = Selection::of(row, context)?;
+    let whole = selection.range(&context.info.namespace);
+    let limit = limit(&context.query)?.unwrap_or(usize::MAX);
     let Start {
         snapshot,
         range,
         remaining,
-    } = start(api, ask, row, &whole).await?;
+    } = start(api, context, row, &whole).await?;
     let mut found = selection
         .find(&snapshot, &range, limit.saturating_add(1))
         .await;
@@ -124,19 +124,19 @@ pub(crate) async fn list(
     }
     let costs = found
         .iter()
-        .map(|entry| encoding_cost(row, ask.accepted, entry));
+        .map(|entry| encoding_cost(row, context.accepted, entry));
     offload::reserve(costs.sum()).await;
     if conversion::applies(row) {
         let stored = found.into_iter().map(|entry| entry.json.clone()).collect();
         let mut objects = conversion::read_all(api, row, stored).await?;
         objects.retain(|object| selection.matches_converted(object));
-        return answer(ask, row, objects, Value::Object(meta));
+        return answer(context, row, objects, Value::Object(meta));
     }
     let objects = found
         .into_iter()
         .map(|entry| shape::versioned(row, entry.json.clone(), entry.revision))
         .collect::<Result<Vec<_>, _>>()?;
-    answer(ask, row, objects, Value::Object(meta))
+    answer(context, row, objects, Value::Object(meta))
 }
 
 /// The cost of showing a stored object in the form that a client accepts, as [`offload`] counts.
@@ -158,18 +158,21 @@ pub(super) fn encoding_cost(row: &Row, accepted: Accepted, entry: &Entry) -> usi
 }
 
 fn answer(
-    ask: &Ask,
+    context: &RequestContext,
     row: &Row,
     items: Vec<Bytes>,
     meta: Value,
 ) -> Result<Response<Body>, ApiError> {
-    if ask.accepted.shape == Shape::Table {
-        let include = Include::parse(ask.query.get("includeObject"))?;
+    if context.accepted.shape == Shape::Table {
+        let include = Include::parse(context.query.get("includeObject"))?;
         let table = shape::table(row, &items, meta, include, true)?;
-        return Ok(respond::document(StatusCode::OK, table, ask.accepted));
+        return Ok(respond::document(StatusCode::OK, table, context.accepted));
     }
-    if matches!(ask.accepted.shape, Shape::Metadata | Shape::MetadataList) {
-        return metadata_list(&meta, items.iter().map(|item| &item[..]))?.respond(ask.accepted);
+    if matches!(
+        context.accepted.shape,
+        Shape::Metadata | Shape::MetadataList
+    ) {
+        return metadata_list(&meta, items.iter().map(|item| &item[..]))?.respond(context.accepted);
     }
     let list = List {
         api_version: &row.api_version(),
@@ -178,7 +181,7 @@ fn answer(
         items,
         built_in: row.made.is_none().then_some(&row.kind),
     };
-    list.respond(ask.accepted)
+    list.respond(context.accepted)
 }
 
 /// A PartialObjectMetadataList. Its items keep their kind, as upstream's.
@@ -215,8 +218,13 @@ struct Start {
 }
 
 /// By `resourceVersion`, `resourceVersionMatch` and `continue`.
-async fn start(api: &ApiServer, ask: &Ask, row: &Row, whole: &KeyRange) -> Result<Start, ApiError> {
-    let query = &ask.query;
+async fn start(
+    api: &ApiServer,
+    context: &RequestContext,
+    row: &Row,
+    whole: &KeyRange,
+) -> Result<Start, ApiError> {
+    let query = &context.query;
     let version = query.text("resourceVersion");
     let wanted = query.text("resourceVersionMatch");
     let token = query.text("continue");
@@ -336,13 +344,13 @@ fn expired(start: &str) -> ApiError {
 
 /// The response that lists what was deleted.
 pub(crate) fn deleted(
-    ask: &Ask,
+    context: &RequestContext,
     row: &Row,
     revision: Revision,
     objects: Vec<Bytes>,
 ) -> Result<Response<Body>, ApiError> {
     answer(
-        ask,
+        context,
         row,
         objects,
         json!({ "resourceVersion": revision.to_string() }),

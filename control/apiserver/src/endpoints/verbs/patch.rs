@@ -4,7 +4,7 @@ use super::{check_depth, decode, read, writer, written, yaml_to_json};
 use crate::connection::body::Body;
 use crate::encoding::version;
 use crate::filters::rights;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions, refuse};
@@ -42,8 +42,8 @@ fn forms(row: &Row) -> impl Iterator<Item = &'static (&'static str, Form)> {
         .filter(move |(_, form)| !made || *form != Form::Strategic)
 }
 
-pub(crate) fn form(ask: &Ask, row: &Row) -> Result<Form, ApiError> {
-    let kind = ask
+pub(crate) fn form(context: &RequestContext, row: &Row) -> Result<Form, ApiError> {
+    let kind = context
         .headers
         .get(header::CONTENT_TYPE)
         .and_then(|value| value.to_str().ok())
@@ -66,15 +66,19 @@ pub(crate) struct Patch {
 }
 
 impl Patch {
-    pub(crate) async fn read(ask: &Ask, row: &Row, body: Body) -> Result<Self, ApiError> {
-        let form = form(ask, row)?;
+    pub(crate) async fn read(
+        context: &RequestContext,
+        row: &Row,
+        body: Body,
+    ) -> Result<Self, ApiError> {
+        let form = form(context, row)?;
         let mut bytes = read(body).await?;
         if form == Form::Apply {
             super::reserve_for_aliases(&bytes).await;
-            let validation = WriteOptions::parse(&ask.query, None, "PatchOptions")?.validation;
+            let validation = WriteOptions::parse(&context.query, None, "PatchOptions")?.validation;
             duplicate_keys(&bytes, validation)?
                 .iter()
-                .for_each(|text| ask.annotations.warn(text));
+                .for_each(|text| context.annotations.warn(text));
             bytes = yaml_to_json(&bytes, caravel_registry::types(row))?;
         }
         let patch = Self::parse(form, bytes)?;
@@ -162,15 +166,15 @@ fn refused(error: PatchError) -> ApiError {
 /// Answers a PATCH of an object or of its status.
 pub(crate) async fn patch(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let mut writer = writer(api, ask, "PatchOptions")?;
-    let patch = Patch::read(ask, &target.row, body).await?;
+    let mut writer = writer(api, context, "PatchOptions")?;
+    let patch = Patch::read(context, &target.row, body).await?;
     check_options(&writer.options, patch.form)?;
     if patch.form == Form::Apply {
-        return apply(&writer, ask, target, &patch).await;
+        return apply(&writer, context, target, &patch).await;
     }
     let mut warnings = Vec::new();
     let validation = std::mem::take(&mut writer.options.validation);
@@ -187,7 +191,7 @@ pub(crate) async fn patch(
         })
     });
     let done = done.await?;
-    written(ask, target, done, warnings)
+    written(context, target, done, warnings)
 }
 
 fn invalid_patch(value: &Value, why: impl Into<String>) -> ApiError {
@@ -261,7 +265,7 @@ pub(crate) fn check_options(options: &WriteOptions, form: Form) -> Result<(), Ap
 /// Server-side apply: changes the object, or makes it.
 async fn apply(
     writer: &Writer<'_>,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
     patch: &Patch,
 ) -> Result<Response<Body>, ApiError> {
@@ -292,7 +296,7 @@ async fn apply(
                 })
                 .await
         } else if target.subresource.is_empty() {
-            if let Err(refusal) = rights::also(writer.api, ask, "create") {
+            if let Err(refusal) = rights::also(writer.api, context, "create") {
                 // A replica that lags may only not know the object yet.
                 let fresh = freshness::current(&writer.api.store).await?;
                 if fresh.entry(&target.key()).is_none() {
@@ -311,7 +315,7 @@ async fn apply(
         match done {
             // Somebody created or deleted it in between: once more.
             Err(error) if error.is_already_exists() || (error.is_not_found() && exists) => {}
-            done => return written(ask, target, done?, warnings),
+            done => return written(context, target, done?, warnings),
         }
     }
     Err(ApiError::stale(row, &target.name))

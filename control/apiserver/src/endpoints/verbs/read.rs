@@ -6,7 +6,7 @@ use crate::conversion;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::endpoints::verbs::list;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::offload;
 use crate::request::target::Target;
@@ -18,25 +18,33 @@ use http::{Response, StatusCode};
 /// Answers a get.
 pub(crate) async fn get(
     api: &ApiServer,
-    ask: &Ask,
+    context: &RequestContext,
     target: &Target,
 ) -> Result<Response<Body>, ApiError> {
-    let snapshot = snapshot(api, ask).await?;
+    let snapshot = snapshot(api, context).await?;
     let entry = snapshot
         .entry(&target.key())
         .ok_or_else(|| ApiError::not_found(&target.row, &target.name))?;
-    offload::reserve(list::encoding_cost(&target.version, ask.accepted, &entry)).await;
+    offload::reserve(list::encoding_cost(
+        &target.version,
+        context.accepted,
+        &entry,
+    ))
+    .await;
     let json = conversion::read(api, &target.version, entry.json.clone()).await?;
     let json = shape::versioned(&target.version, json, entry.revision)?;
-    let include = Include::parse(ask.query.get("includeObject"))?;
-    let json = shape::one(&target.version, json, ask.accepted.shape, include)?;
-    Ok(respond::document(StatusCode::OK, json, ask.accepted))
+    let include = Include::parse(context.query.get("includeObject"))?;
+    let json = shape::one(&target.version, json, context.accepted.shape, include)?;
+    Ok(respond::document(StatusCode::OK, json, context.accepted))
 }
 
 /// A state that is as new as the request asks for.
-pub(crate) async fn snapshot(api: &ApiServer, ask: &Ask) -> Result<Snapshot, ApiError> {
+pub(crate) async fn snapshot(
+    api: &ApiServer,
+    context: &RequestContext,
+) -> Result<Snapshot, ApiError> {
     let store = &api.store;
-    match ask.query.text("resourceVersion") {
+    match context.query.text("resourceVersion") {
         None => freshness::current(store).await,
         Some("0") => Ok(store.snapshot()),
         Some(text) => freshness::at_least(store, list::parse(text)?).await,

@@ -8,7 +8,7 @@ use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
 use crate::encoding::{frame, respond};
 use crate::endpoints::verbs::list;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::offload;
 use crate::request::options::refuse;
@@ -54,21 +54,21 @@ struct Start {
 /// Answers a watch.
 pub(crate) async fn watch(
     api: &Arc<ApiServer>,
-    ask: &Ask,
+    context: &RequestContext,
     row: &RowRef,
 ) -> Result<Response<Body>, ApiError> {
     api.outbox.room()?;
-    let selection = Selection::of(row, ask)?;
-    let bookmarks = ask.query.flag("allowWatchBookmarks");
-    let start = start(api, &ask.query, bookmarks).await?;
-    let range = selection.range(&ask.info.namespace);
+    let selection = Selection::of(row, context)?;
+    let bookmarks = context.query.flag("allowWatchBookmarks");
+    let start = start(api, &context.query, bookmarks).await?;
+    let range = selection.range(&context.info.namespace);
     let filter = selection.watch_filter();
-    let form = Form::new(row, ask)?;
+    let form = Form::new(row, context)?;
     let mut stream = Stream {
         form,
         selection,
         bookmarks,
-        ended: ended(api, timeout(&ask.query)?),
+        ended: ended(api, timeout(&context.query)?),
         initial: VecDeque::new(),
         end_mark: None,
         ready: VecDeque::new(),
@@ -80,7 +80,7 @@ pub(crate) async fn watch(
         sent: api
             .metrics
             .watch_events(&row.group, &row.version, &row.kind),
-        _counted: counted(api, row, ask),
+        _counted: counted(api, row, context),
     };
     match api
         .store
@@ -126,14 +126,14 @@ pub(crate) fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()
     .boxed()
 }
 
-fn counted(api: &ApiServer, row: &Row, ask: &Ask) -> Guard {
+fn counted(api: &ApiServer, row: &Row, context: &RequestContext) -> Guard {
     api.metrics.long_running(&Observation {
         verb: "WATCH",
         group: &row.group,
         version: &row.version,
         resource: &row.plural,
         subresource: "",
-        scope: if ask.info.namespace.is_empty() {
+        scope: if context.info.namespace.is_empty() {
             "cluster"
         } else {
             "namespace"

@@ -3,7 +3,7 @@
 use crate::encoding::frame;
 use crate::encoding::shape::{self, Include};
 use crate::endpoints::verbs::list;
-use crate::request::ask::Ask;
+use crate::request::context::RequestContext;
 use crate::request::negotiate::{Accepted, Encoding, Shape};
 use bytes::Bytes;
 use caravel_api::{ApiError, Revision, RowRef};
@@ -20,12 +20,12 @@ pub(super) struct Form {
 }
 
 impl Form {
-    pub(super) fn new(row: &RowRef, ask: &Ask) -> Result<Self, ApiError> {
+    pub(super) fn new(row: &RowRef, context: &RequestContext) -> Result<Self, ApiError> {
         Ok(Self {
             row: row.clone(),
-            encoding: ask.accepted.encoding,
-            shape: ask.accepted.shape,
-            include: Include::parse(ask.query.get("includeObject"))?,
+            encoding: context.accepted.encoding,
+            shape: context.accepted.shape,
+            include: Include::parse(context.query.get("includeObject"))?,
             columns_sent: false,
         })
     }

@@ -1,4 +1,4 @@
-//! What is known of one request while it is answered.
+//! The context of one request: its user, attributes and audit annotations.
 
 use crate::connection::body::Body;
 use crate::request::info::RequestInfo;
@@ -45,7 +45,7 @@ impl Annotations {
 }
 
 /// A request on its way: what is known of it.
-pub(crate) struct Ask {
+pub(crate) struct RequestContext {
     pub method: http::Method,
     pub info: RequestInfo,
     pub query: Query,
@@ -60,7 +60,7 @@ pub(crate) struct Ask {
     pub annotations: Annotations,
 }
 
-impl Ask {
+impl RequestContext {
     pub(crate) fn new(store: &Store, request: &Request<Body>) -> Self {
         let query = Query::parse(request.uri().query());
         let catalog = store.snapshot().catalog();
