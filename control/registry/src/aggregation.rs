@@ -5,7 +5,7 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
     APIService, APIServiceCondition, ServiceReference,
 };
 
-use crate::found::{At, Found, drop_zero, text};
+use crate::error_list::{At, ErrorList, drop_zero, text};
 use crate::names;
 use crate::resource::{Resource, Typed};
 use crate::strategy::{NameRule, Strategy};
@@ -65,27 +65,27 @@ impl Strategy for APIService {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
         let spec = self.spec.clone().unwrap_or_default();
         let (group, version) = group_version(self);
         let name = format!("{version}.{group}");
         if self.metadata.name.as_ref() != Some(&name) {
-            found.invalid(
+            errors.invalid(
                 &At::Root.child("metadata").child("name"),
                 self.metadata.name.clone(),
                 format!("must be `spec.version+\".\"+spec.group`: {name:?}"),
             );
         }
         if (group, version) != ("", "v1") {
-            found.faults(&at.child("group"), group, names::dns_subdomain(group));
+            errors.faults(&at.child("group"), group, names::dns_subdomain(group));
         }
-        found.faults(&at.child("version"), version, names::dns_label(version));
+        errors.faults(&at.child("version"), version, names::dns_label(version));
         for (field, priority, most) in [
             ("groupPriorityMinimum", spec.group_priority_minimum, 20000),
             ("versionPriority", spec.version_priority, 1000),
         ] {
             if !(1..=most).contains(&priority) {
-                found.invalid(
+                errors.invalid(
                     &at.child(field),
                     priority,
                     format!("must be positive and less than {most}"),
@@ -97,7 +97,7 @@ impl Strategy for APIService {
             spec.insecure_skip_tls_verify.is_some(),
         );
         if verified && unverified {
-            found.invalid(
+            errors.invalid(
                 &at.child("insecureSkipTLSVerify"),
                 true,
                 "may not be true if caBundle is present",
@@ -105,7 +105,7 @@ impl Strategy for APIService {
         }
         let at = at.child("service");
         match &spec.service {
-            None if verified || unverified => found.required(
+            None if verified || unverified => errors.required(
                 &at,
                 "local APIs have no caBundle and no insecureSkipTLSVerify",
             ),
@@ -114,20 +114,20 @@ impl Strategy for APIService {
                 for (field, value) in [("namespace", &service.namespace), ("name", &service.name)] {
                     match text(value) {
                         Some(value) => {
-                            found.faults(&at.child(field), value, names::dns_label(value))
+                            errors.faults(&at.child(field), value, names::dns_label(value))
                         }
-                        None => found.required(&at.child(field), ""),
+                        None => errors.required(&at.child(field), ""),
                     }
                 }
                 if let Some(port) = service.port.filter(|port| !(1..=65535).contains(port)) {
-                    found.invalid(&at.child("port"), port, names::inclusive_range(1, 65535));
+                    errors.invalid(&at.child("port"), port, names::inclusive_range(1, 65535));
                 }
                 if kinds::group_versions().contains(&(group, version)) {
-                    found.forbidden(&at, "the built-in kinds cannot be served by another server");
+                    errors.forbidden(&at, "the built-in kinds cannot be served by another server");
                 }
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 

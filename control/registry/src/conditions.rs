@@ -2,36 +2,36 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 
 /// Go's zero time, which the decoder puts in place of a missing one.
 const ZERO_TIME: i64 = -62_135_596_800;
 const REASON: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_'";
 
-pub fn validate(found: &mut Found, conditions: &Option<Vec<Condition>>, max: usize, at: &At) {
-    found.no_duplicates(at, conditions.iter().flatten().map(|one| &one.type_));
-    found.bounded(at, conditions, max, |found, one, at| {
-        found.faults(
+pub fn validate(errors: &mut ErrorList, conditions: &Option<Vec<Condition>>, max: usize, at: &At) {
+    errors.no_duplicates(at, conditions.iter().flatten().map(|one| &one.type_));
+    errors.bounded(at, conditions, max, |errors, one, at| {
+        errors.faults(
             &at.child("type"),
             &one.type_,
             names::qualified_name(&one.type_),
         );
-        found.one_of(
+        errors.one_of(
             &at.child("status"),
             Some(&one.status),
             &["False", "True", "Unknown"],
         );
-        found.not_negative(
+        errors.not_negative(
             &at.child("observedGeneration"),
             one.observed_generation.unwrap_or(0),
         );
         if one.last_transition_time.0.as_second() == ZERO_TIME {
-            found.required(&at.child("lastTransitionTime"), "");
+            errors.required(&at.child("lastTransitionTime"), "");
         }
-        found.required_name(&at.child("reason"), &one.reason, reason);
-        found.at_most_bytes(&at.child("reason"), &one.reason, 1024);
-        found.at_most_bytes(&at.child("message"), &one.message, 32 * 1024);
+        errors.required_name(&at.child("reason"), &one.reason, reason);
+        errors.at_most_bytes(&at.child("reason"), &one.reason, 1024);
+        errors.at_most_bytes(&at.child("message"), &one.message, 32 * 1024);
     });
 }
 

@@ -7,26 +7,26 @@ use std::collections::BTreeMap;
 use caravel_api::selector::Selector;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 
 /// What is wrong with a set of labels.
-pub fn validate(found: &mut Found, set: &BTreeMap<String, String>, at: &At) {
+pub fn validate(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &At) {
     for (key, value) in set {
-        validate_key(found, key, at);
-        found.faults(at, value, names::label_value(value));
+        validate_key(errors, key, at);
+        errors.faults(at, value, names::label_value(value));
     }
 }
 
 /// What is wrong with a label's key.
-pub fn validate_key(found: &mut Found, key: &str, at: &At) {
-    found.faults(at, key, names::qualified_name(key));
+pub fn validate_key(errors: &mut ErrorList, key: &str, at: &At) {
+    errors.faults(at, key, names::qualified_name(key));
 }
 
 /// What is wrong with a selector.
-pub fn validate_selector(found: &mut Found, selector: &LabelSelector, at: &At) {
+pub fn validate_selector(errors: &mut ErrorList, selector: &LabelSelector, at: &At) {
     if let Some(set) = &selector.match_labels {
-        validate(found, set, &at.child("matchLabels"));
+        validate(errors, set, &at.child("matchLabels"));
     }
     for (index, rule) in selector.match_expressions.iter().flatten().enumerate() {
         let (list, values) = (
@@ -38,7 +38,7 @@ pub fn validate_selector(found: &mut Found, selector: &LabelSelector, at: &At) {
         match rule.operator.as_str() {
             "In" | "NotIn" => {
                 if values.is_empty() {
-                    found.required(
+                    errors.required(
                         &values_at,
                         "must be specified when `operator` is 'In' or 'NotIn'",
                     );
@@ -46,21 +46,21 @@ pub fn validate_selector(found: &mut Found, selector: &LabelSelector, at: &At) {
             }
             "Exists" | "DoesNotExist" => {
                 if !values.is_empty() {
-                    found.forbidden(
+                    errors.forbidden(
                         &values_at,
                         "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
                     );
                 }
             }
-            other => found.invalid(
+            other => errors.invalid(
                 &at.child("operator"),
                 other,
                 "not a valid selector operator",
             ),
         }
-        validate_key(found, &rule.key, &at.child("key"));
+        validate_key(errors, &rule.key, &at.child("key"));
         for (index, value) in values.iter().enumerate() {
-            found.faults(&values_at.index(index), value, names::label_value(value));
+            errors.faults(&values_at.index(index), value, names::label_value(value));
         }
     }
 }

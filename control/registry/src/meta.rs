@@ -9,7 +9,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::json;
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::labels;
 use crate::names;
 
@@ -56,35 +56,35 @@ impl NameRule {
 
 /// What is wrong with the metadata of a new object.
 pub fn validate(meta: &ObjectMeta, rule: NameRule, namespaced: bool) -> FieldErrors {
-    let mut found = Found::new();
+    let mut errors = ErrorList::new();
     let at = At::Root.child("metadata");
     if let Some(prefix) = text(&meta.generate_name) {
-        found.faults(
+        errors.faults(
             &at.child("generateName"),
             prefix,
             rule.prefix_faults(prefix),
         );
     }
     match text(&meta.name) {
-        None => found.required(&at.child("name"), "name or generateName is required"),
-        Some(name) => found.faults(&at.child("name"), name, rule.faults(name)),
+        None => errors.required(&at.child("name"), "name or generateName is required"),
+        Some(name) => errors.faults(&at.child("name"), name, rule.faults(name)),
     }
     let namespace_at = at.child("namespace");
     match (namespaced, text(&meta.namespace)) {
-        (true, None) => found.required(&namespace_at, ""),
+        (true, None) => errors.required(&namespace_at, ""),
         (true, Some(namespace)) => {
-            found.faults(&namespace_at, namespace, names::dns_label(namespace))
+            errors.faults(&namespace_at, namespace, names::dns_label(namespace))
         }
-        (false, Some(_)) => found.forbidden(&namespace_at, "not allowed on this type"),
+        (false, Some(_)) => errors.forbidden(&namespace_at, "not allowed on this type"),
         (false, None) => {}
     }
-    shared(&mut found, meta, &at);
-    found.into_errors()
+    shared(&mut errors, meta, &at);
+    errors.into_errors()
 }
 
 /// What is wrong with changing the metadata `old` into `new`.
 pub fn validate_update(new: &ObjectMeta, old: &ObjectMeta) -> FieldErrors {
-    let mut found = Found::new();
+    let mut errors = ErrorList::new();
     let at = At::Root.child("metadata");
     if old.deletion_timestamp.is_some() {
         let before: std::collections::BTreeSet<&String> = old.finalizers.iter().flatten().collect();
@@ -105,34 +105,34 @@ pub fn validate_update(new: &ObjectMeta, old: &ObjectMeta) -> FieldErrors {
                 "no new finalizers can be added if the object is being deleted, found new finalizers []string{{{}}}",
                 added.join(", ")
             );
-            found.forbidden(&at.child("finalizers"), said);
+            errors.forbidden(&at.child("finalizers"), said);
         }
     }
     if let (Some(new), Some(old)) = (new.generation, old.generation)
         && new < old
     {
-        found.invalid(&at.child("generation"), new, "must not be decremented");
+        errors.invalid(&at.child("generation"), new, "must not be decremented");
     }
-    found.immutable(&at.child("name"), &new.name, &old.name);
-    found.immutable(&at.child("namespace"), &new.namespace, &old.namespace);
-    found.immutable(&at.child("uid"), &new.uid, &old.uid);
-    found.immutable(
+    errors.immutable(&at.child("name"), &new.name, &old.name);
+    errors.immutable(&at.child("namespace"), &new.namespace, &old.namespace);
+    errors.immutable(&at.child("uid"), &new.uid, &old.uid);
+    errors.immutable(
         &at.child("creationTimestamp"),
         &new.creation_timestamp,
         &old.creation_timestamp,
     );
-    found.immutable(
+    errors.immutable(
         &at.child("deletionTimestamp"),
         &new.deletion_timestamp,
         &old.deletion_timestamp,
     );
-    found.immutable(
+    errors.immutable(
         &at.child("deletionGracePeriodSeconds"),
         &new.deletion_grace_period_seconds,
         &old.deletion_grace_period_seconds,
     );
-    shared(&mut found, new, &at);
-    found.into_errors()
+    shared(&mut errors, new, &at);
+    errors.into_errors()
 }
 
 /// Puts into `new` what a writer may leave out or never changes.
@@ -178,31 +178,31 @@ pub fn same(a: &ObjectMeta, b: &ObjectMeta) -> bool {
     stripped(a) == stripped(b)
 }
 
-fn shared(found: &mut Found, meta: &ObjectMeta, at: &At) {
+fn shared(errors: &mut ErrorList, meta: &ObjectMeta, at: &At) {
     if let Some(generation) = meta.generation {
-        found.not_negative(&at.child("generation"), generation);
+        errors.not_negative(&at.child("generation"), generation);
     }
     if let Some(set) = &meta.labels {
-        labels::validate(found, set, &at.child("labels"));
+        labels::validate(errors, set, &at.child("labels"));
     }
     if let Some(set) = &meta.annotations {
-        annotations(found, set, &at.child("annotations"));
+        annotations(errors, set, &at.child("annotations"));
     }
     if let Some(owners) = &meta.owner_references {
-        owner_references(found, owners, &at.child("ownerReferences"));
+        owner_references(errors, owners, &at.child("ownerReferences"));
     }
     if let Some(names) = &meta.finalizers {
-        finalizers(found, names, &at.child("finalizers"));
+        finalizers(errors, names, &at.child("finalizers"));
     }
 }
 
 /// What is wrong with a set of annotations.
-pub fn annotations(found: &mut Found, set: &BTreeMap<String, String>, at: &At) {
+pub fn annotations(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &At) {
     let mut size = 0;
     for (key, value) in set {
         // Keys are compared without case, as upstream does.
         let upper = key.bytes().any(|byte| byte.is_ascii_uppercase());
-        found.faults(
+        errors.faults(
             at,
             key,
             if upper {
@@ -214,15 +214,15 @@ pub fn annotations(found: &mut Found, set: &BTreeMap<String, String>, at: &At) {
         size += key.len() + value.len();
     }
     if size > ANNOTATIONS_MAX {
-        found.too_long(at, ANNOTATIONS_MAX);
+        errors.too_long(at, ANNOTATIONS_MAX);
     }
 }
 
-fn owner_references(found: &mut Found, owners: &[OwnerReference], at: &At) {
+fn owner_references(errors: &mut ErrorList, owners: &[OwnerReference], at: &At) {
     let mut controller: Option<&OwnerReference> = None;
     for owner in owners {
         if owner.api_version.is_empty() || owner.api_version.matches('/').count() > 1 {
-            found.invalid(
+            errors.invalid(
                 &at.child("apiVersion"),
                 owner.api_version.as_str(),
                 "version must not be empty",
@@ -234,11 +234,11 @@ fn owner_references(found: &mut Found, owners: &[OwnerReference], at: &At) {
             ("uid", &owner.uid),
         ] {
             if value.is_empty() {
-                found.invalid(&at.child(name), value.as_str(), "must not be empty");
+                errors.invalid(&at.child(name), value.as_str(), "must not be empty");
             }
         }
         if owner.api_version == "v1" && owner.kind == "Event" {
-            found.invalid(
+            errors.invalid(
                 at,
                 json!(owner),
                 "/v1, Kind=Event is disallowed from being an owner",
@@ -250,7 +250,7 @@ fn owner_references(found: &mut Found, owners: &[OwnerReference], at: &At) {
                     "Only one reference can have Controller set to true. Found \"true\" in references for {}/{} and {}/{}",
                     first.kind, first.name, owner.kind, owner.name
                 );
-                found.invalid(at, json!(owners), said);
+                errors.invalid(at, json!(owners), said);
             } else {
                 controller = Some(owner);
             }
@@ -261,13 +261,13 @@ fn owner_references(found: &mut Found, owners: &[OwnerReference], at: &At) {
 /// Names without a domain that are finalizers nevertheless.
 const STANDARD_FINALIZERS: &[&str] = &["kubernetes", "orphan", "foregroundDeletion"];
 
-fn finalizers(found: &mut Found, list: &[String], at: &At) {
+fn finalizers(errors: &mut ErrorList, list: &[String], at: &At) {
     for name in list {
-        found.faults(at, name, names::qualified_name(name));
+        errors.faults(at, name, names::qualified_name(name));
     }
     let has = |wanted: &str| list.iter().any(|name| name == wanted);
     if has("orphan") && has("foregroundDeletion") {
-        found.invalid(
+        errors.invalid(
             at,
             json!(list),
             "finalizer orphan and foregroundDeletion cannot be both set",
@@ -277,18 +277,18 @@ fn finalizers(found: &mut Found, list: &[String], at: &At) {
 
 /// Finalizers of built-in kinds have a domain, or are standard.
 pub fn validate_finalizers(meta: &ObjectMeta) -> FieldErrors {
-    let mut found = Found::new();
+    let mut errors = ErrorList::new();
     let at = At::Root.child("metadata");
     let at = at.child("finalizers");
     for (index, name) in meta.finalizers.iter().flatten().enumerate() {
-        standard_finalizer(&mut found, name, &at.index(index));
+        standard_finalizer(&mut errors, name, &at.index(index));
     }
-    found.into_errors()
+    errors.into_errors()
 }
 
-fn standard_finalizer(found: &mut Found, name: &str, at: &At) {
+fn standard_finalizer(errors: &mut ErrorList, name: &str, at: &At) {
     if !name.contains('/') && !STANDARD_FINALIZERS.contains(&name) {
-        found.invalid(
+        errors.invalid(
             at,
             name,
             "name is neither a standard finalizer name nor is it fully qualified",
@@ -297,9 +297,9 @@ fn standard_finalizer(found: &mut Found, name: &str, at: &At) {
 }
 
 /// One of a Namespace's own finalizers.
-pub fn namespace_finalizer(found: &mut Found, name: &str, at: &At) {
-    found.faults(at, name, names::qualified_name(name));
-    standard_finalizer(found, name, at);
+pub fn namespace_finalizer(errors: &mut ErrorList, name: &str, at: &At) {
+    errors.faults(at, name, names::qualified_name(name));
+    standard_finalizer(errors, name, at);
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use caravel_schema::tree::{Scalar, Shape, TypeRef};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::Value;
 
-use crate::found::{At, Found, NOT_NEGATIVE};
+use crate::error_list::{At, ErrorList, NOT_NEGATIVE};
 use crate::names;
 
 pub type Amounts = BTreeMap<String, Amount>;
@@ -69,15 +69,15 @@ pub fn parsed(amount: &Amount) -> Quantity {
 }
 
 /// What is wrong with an amount of a resource.
-pub fn validate_amount(found: &mut Found, resource: &str, amount: &Amount, at: &At) {
+pub fn validate_amount(errors: &mut ErrorList, resource: &str, amount: &Amount, at: &At) {
     match Quantity::parse(&amount.0) {
-        Err(cause) => found.invalid(at, amount.0.as_str(), cause.to_string()),
+        Err(cause) => errors.invalid(at, amount.0.as_str(), cause.to_string()),
         Ok(parsed) => {
             if parsed.is_negative() {
-                found.invalid(at, amount.0.as_str(), NOT_NEGATIVE);
+                errors.invalid(at, amount.0.as_str(), NOT_NEGATIVE);
             }
             if is_integer(resource) && parsed.nanos() % 1_000_000_000 != 0 {
-                found.invalid(at, amount.0.as_str(), "must be an integer");
+                errors.invalid(at, amount.0.as_str(), "must be an integer");
             }
         }
     }
@@ -116,17 +116,17 @@ fn may_overcommit(resource: &str) -> bool {
 }
 
 /// What is wrong with the name of a resource that a container asks for.
-fn validate_container_resource(found: &mut Found, resource: &str, at: &At) {
+fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &At) {
     let faults = names::qualified_name(resource);
     if !faults.is_empty() {
-        return found.faults(at, resource, faults);
+        return errors.faults(at, resource, faults);
     }
     if resource.contains('/') {
         if !is_native(resource)
             && (!is_extended(resource)
                 || !names::qualified_name(&format!("requests.{resource}")).is_empty())
         {
-            found.invalid(
+            errors.invalid(
                 at,
                 resource,
                 "doesn't follow extended resource name standard",
@@ -151,59 +151,59 @@ fn validate_container_resource(found: &mut Found, resource: &str, at: &At) {
         || resource.starts_with("requests.")
         || resource.starts_with("limits.");
     if !standard {
-        found.invalid(
+        errors.invalid(
             at,
             resource,
             "must be a standard resource type or fully qualified",
         );
     }
     if !container {
-        found.invalid(at, resource, "must be a standard resource for containers");
+        errors.invalid(at, resource, "must be a standard resource for containers");
     }
 }
 
 /// What is wrong with what a container (or, with `pod_level`, a pod) requests and is limited to.
 pub fn validate_requirements(
-    found: &mut Found,
+    errors: &mut ErrorList,
     limits: Option<&Amounts>,
     requests: Option<&Amounts>,
     pod_level: bool,
     at: &At,
 ) {
     let (limits_at, requests_at) = (at.child("limits"), at.child("requests"));
-    let name = |found: &mut Found, resource: &str, at: &At| {
-        validate_container_resource(found, resource, at);
+    let name = |errors: &mut ErrorList, resource: &str, at: &At| {
+        validate_container_resource(errors, resource, at);
         if pod_level && !matches!(resource, "cpu" | "memory") && !is_huge_page(resource) {
-            found.not_supported(at, resource, &["cpu", "hugepages-", "memory"]);
+            errors.not_supported(at, resource, &["cpu", "hugepages-", "memory"]);
         }
     };
     let (mut plain, mut huge) = (false, false);
     for (resource, amount) in limits.into_iter().flatten() {
         let at = limits_at.key(resource);
-        name(found, resource, &at);
-        validate_amount(found, resource, amount, &at);
+        name(errors, resource, &at);
+        validate_amount(errors, resource, amount, &at);
         plain |= matches!(resource.as_str(), "cpu" | "memory");
         huge |= is_huge_page(resource);
-        validate_huge_page(found, resource, amount, &at);
+        validate_huge_page(errors, resource, amount, &at);
     }
     for (resource, amount) in requests.into_iter().flatten() {
         let at = requests_at.key(resource);
-        name(found, resource, &at);
-        validate_amount(found, resource, amount, &at);
+        name(errors, resource, &at);
+        validate_amount(errors, resource, amount, &at);
         plain |= matches!(resource.as_str(), "cpu" | "memory");
         huge |= is_huge_page(resource);
-        validate_huge_page(found, resource, amount, &at);
+        validate_huge_page(errors, resource, amount, &at);
         match limits.and_then(|limits| limits.get(resource)) {
             Some(limit) => {
                 let (wanted, most) = (parsed(amount).nanos(), parsed(limit).nanos());
                 if wanted != most && !may_overcommit(resource) {
-                    found.invalid(
+                    errors.invalid(
                         &requests_at,
                         amount.0.as_str(),
                         format!("must be equal to {resource} limit of {}", limit.0),
                     );
                 } else if wanted > most {
-                    found.invalid(
+                    errors.invalid(
                         &requests_at,
                         amount.0.as_str(),
                         format!(
@@ -214,7 +214,7 @@ pub fn validate_requirements(
                 }
             }
             None if !may_overcommit(resource) => {
-                found.required(
+                errors.required(
                     &limits_at,
                     "Limit must be set for non overcommitable resources",
                 );
@@ -223,18 +223,18 @@ pub fn validate_requirements(
         }
     }
     if huge && !plain {
-        found.forbidden(at, "HugePages require cpu or memory");
+        errors.forbidden(at, "HugePages require cpu or memory");
     }
 }
 
-fn validate_huge_page(found: &mut Found, resource: &str, amount: &Amount, at: &At) {
+fn validate_huge_page(errors: &mut ErrorList, resource: &str, amount: &Amount, at: &At) {
     let Some(size) = resource.strip_prefix("hugepages-") else {
         return;
     };
     let unit = Quantity::parse(size).map_or(0, |size| size.nanos());
     let wanted = parsed(amount).nanos();
     if unit <= 0 || wanted <= 0 || wanted % unit != 0 {
-        found.invalid(
+        errors.invalid(
             at,
             amount.0.as_str(),
             format!(
@@ -305,7 +305,7 @@ mod tests {
             ),
         ] {
             let (limits, requests) = (amounts(limits), amounts(requests));
-            let mut found = Found::new();
+            let mut found = ErrorList::new();
             validate_requirements(
                 &mut found,
                 limits.as_ref(),

@@ -8,7 +8,7 @@ use caravel_api::Row;
 use caravel_schema::{Schema, TypeRef};
 use serde_json::Value;
 
-use crate::found::At;
+use crate::error_list::At;
 
 /// Fields that are reported for one object.
 const MAX_FOUND: usize = 20;
@@ -83,7 +83,7 @@ impl NewlyEnforced {
 
     /// The path of each such field in an object of this kind, and its new effect.
     pub fn in_object(&self, row: &Row, object: &Value) -> Vec<(String, &'static str)> {
-        let mut found = Found(Vec::new());
+        let mut found = UnsupportedFields(Vec::new());
         walk(
             &self.0,
             object,
@@ -112,7 +112,7 @@ pub fn pod_in(row: &Row) -> Option<&'static str> {
 
 /// The unsupported fields of an object of this kind.
 pub fn unsupported(row: &Row, object: &Value) -> Vec<Unsupported> {
-    let mut found = Found(Vec::new());
+    let mut found = UnsupportedFields(Vec::new());
     if pod_in(row).is_some() {
         walk(
             &RULES,
@@ -125,9 +125,9 @@ pub fn unsupported(row: &Row, object: &Value) -> Vec<Unsupported> {
     found.0
 }
 
-struct Found(Vec<Unsupported>);
+struct UnsupportedFields(Vec<Unsupported>);
 
-impl Found {
+impl UnsupportedFields {
     fn add(&mut self, at: &At, feature: &'static str, blocks: bool) {
         if self.0.len() < MAX_FOUND {
             let path = at.path().to_string();
@@ -140,7 +140,7 @@ impl Found {
     }
 }
 
-fn walk(rules: &[Rule], value: &Value, of: TypeRef<'_>, at: &At, found: &mut Found) {
+fn walk(rules: &[Rule], value: &Value, of: TypeRef<'_>, at: &At, found: &mut UnsupportedFields) {
     match value {
         Value::Array(items) => {
             for (index, item) in items.iter().enumerate() {

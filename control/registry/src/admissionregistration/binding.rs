@@ -6,7 +6,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::matching;
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::strategy::Strategy;
 use crate::{labels, names};
 
@@ -29,7 +29,7 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
 
     fn validate(&self) -> FieldErrors {
         let spec = &self.spec;
-        let mut found = validate(
+        let mut errors = validate(
             &spec.policy_name,
             spec.param_ref.as_ref(),
             spec.match_resources.as_ref(),
@@ -37,23 +37,23 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
         );
         let (actions, at) = (&spec.validation_actions, SPEC.child("validationActions"));
         if actions.is_empty() {
-            found.required(&at, "at least one validation action is required");
+            errors.required(&at, "at least one validation action is required");
         }
         let mut seen = std::collections::BTreeSet::new();
         for (index, action) in actions.iter().enumerate() {
-            found.one_of(&at.index(index), Some(action), &["Audit", "Deny", "Warn"]);
+            errors.one_of(&at.index(index), Some(action), &["Audit", "Deny", "Warn"]);
             if !seen.insert(action.as_str()) {
-                found.duplicate(&at.index(index), action.as_str());
+                errors.duplicate(&at.index(index), action.as_str());
             }
         }
         if seen.contains("Deny") && seen.contains("Warn") {
-            found.invalid(
+            errors.invalid(
                 &at,
                 actions.as_slice(),
                 "must not contain both Deny and Warn",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 
@@ -90,11 +90,11 @@ fn validate(
     param: Option<&ParamRef>,
     resources: Option<&MatchResources>,
     operations: &[&str],
-) -> Found {
-    let mut found = Found::new();
+) -> ErrorList {
+    let mut errors = ErrorList::new();
     match policy {
-        "" => found.required(&SPEC.child("policyName"), ""),
-        _ => found.faults(
+        "" => errors.required(&SPEC.child("policyName"), ""),
+        _ => errors.faults(
             &SPEC.child("policyName"),
             policy,
             names::dns_subdomain(policy),
@@ -102,31 +102,31 @@ fn validate(
     }
     if let Some(resources) = resources {
         matching::validate(
-            &mut found,
+            &mut errors,
             resources,
             "resourceRules",
             operations,
             &SPEC.child("matchResources"),
         );
     }
-    let Some(param) = param else { return found };
+    let Some(param) = param else { return errors };
     let at = SPEC.child("paramRef");
     match (text(&param.name), &param.selector) {
-        (Some(name), None) => found.faults(&at.child("name"), name, names::path_segment(name)),
+        (Some(name), None) => errors.faults(&at.child("name"), name, names::path_segment(name)),
         (None, Some(selector)) => {
-            labels::validate_selector(&mut found, selector, &at.child("selector"))
+            labels::validate_selector(&mut errors, selector, &at.child("selector"))
         }
-        (Some(_), Some(_)) => found.forbidden(
+        (Some(_), Some(_)) => errors.forbidden(
             &at.child("name"),
             "name and selector are mutually exclusive",
         ),
-        (None, None) => found.required(&at, "one of name or selector must be specified"),
+        (None, None) => errors.required(&at, "one of name or selector must be specified"),
     }
     let action = param.parameter_not_found_action.as_deref();
-    found.one_of(
+    errors.one_of(
         &at.child("parameterNotFoundAction"),
         action,
         &["Deny", "Allow"],
     );
-    found
+    errors
 }

@@ -3,7 +3,7 @@
 use k8s_openapi::api::admissionregistration::v1::{ServiceReference, WebhookClientConfig};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as apiextensions;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 
 /// The versions of AdmissionReview and of ConversionReview that the server sends.
@@ -23,32 +23,34 @@ pub fn of_conversion(config: &apiextensions::WebhookClientConfig) -> WebhookClie
     }
 }
 
-pub(crate) fn validate(found: &mut Found, config: &WebhookClientConfig, at: &At) {
+pub(crate) fn validate(errors: &mut ErrorList, config: &WebhookClientConfig, at: &At) {
     match (&config.url, &config.service) {
-        (Some(text), None) => url(found, text, &at.child("url")),
-        (None, Some(reference)) => service(found, reference, &at.child("service")),
-        _ => found.required(at, "exactly one of url or service is required"),
+        (Some(text), None) => url(errors, text, &at.child("url")),
+        (None, Some(reference)) => service(errors, reference, &at.child("service")),
+        _ => errors.required(at, "exactly one of url or service is required"),
     }
 }
 
-fn url(found: &mut Found, text: &str, at: &At) {
+fn url(errors: &mut ErrorList, text: &str, at: &At) {
     const FORM: &str = "; desired format: https://host[/path]";
     let url = match url::Url::parse(text) {
         Ok(url) => url,
-        Err(error) => return found.required(at, format!("url must be a valid URL: {error}{FORM}")),
+        Err(error) => {
+            return errors.required(at, format!("url must be a valid URL: {error}{FORM}"));
+        }
     };
     if url.scheme() != "https" {
-        found.invalid(
+        errors.invalid(
             at,
             url.scheme(),
             format!("'https' is the only allowed URL scheme{FORM}"),
         );
     }
     if !url.has_host() || !text.contains("://") || text.contains(":///") {
-        found.invalid(at, "", format!("host must be specified{FORM}"));
+        errors.invalid(at, "", format!("host must be specified{FORM}"));
     }
     if !url.username().is_empty() || url.password().is_some() {
-        found.invalid(
+        errors.invalid(
             at,
             url.username(),
             "user information is not permitted in the URL",
@@ -59,20 +61,20 @@ fn url(found: &mut Found, text: &str, at: &At) {
         (url.query(), "query parameters"),
     ] {
         if let Some(part) = part.filter(|part| !part.is_empty()) {
-            found.invalid(at, part, format!("{name} are not permitted in the URL"));
+            errors.invalid(at, part, format!("{name} are not permitted in the URL"));
         }
     }
 }
 
-fn service(found: &mut Found, service: &ServiceReference, at: &At) {
+fn service(errors: &mut ErrorList, service: &ServiceReference, at: &At) {
     for (field, value) in [("name", &service.name), ("namespace", &service.namespace)] {
         if value.is_empty() {
-            found.required(&at.child(field), "");
+            errors.required(&at.child(field), "");
         }
     }
     if let Some(port) = service.port.filter(|port| !(1..=65535).contains(port)) {
         let range = names::inclusive_range(1, 65535);
-        found.invalid(
+        errors.invalid(
             &at.child("port"),
             port,
             format!("port is not valid: {range}"),
@@ -86,7 +88,7 @@ fn service(found: &mut Found, service: &ServiceReference, at: &At) {
         return;
     }
     let Some(rest) = path.strip_prefix('/') else {
-        return found.invalid(&at, path, "must start with a '/'");
+        return errors.invalid(&at, path, "must start with a '/'");
     };
     for (index, segment) in rest
         .strip_suffix('/')
@@ -95,29 +97,29 @@ fn service(found: &mut Found, service: &ServiceReference, at: &At) {
         .enumerate()
     {
         if segment.is_empty() {
-            found.invalid(&at, path, format!("segment[{index}] may not be empty"));
+            errors.invalid(&at, path, format!("segment[{index}] may not be empty"));
             continue;
         }
         for fault in names::dns_subdomain(segment) {
-            found.invalid(&at, path, format!("segment[{index}]: {fault}"));
+            errors.invalid(&at, path, format!("segment[{index}]: {fault}"));
         }
     }
 }
 
-pub(crate) fn review_versions(found: &mut Found, versions: &[String], at: &At) {
+pub(crate) fn review_versions(errors: &mut ErrorList, versions: &[String], at: &At) {
     let known = REVIEW_VERSIONS.join(", ");
     if versions.is_empty() {
-        return found.required(at, format!("must specify one of {known}"));
+        return errors.required(at, format!("must specify one of {known}"));
     }
     let mut seen = std::collections::BTreeSet::new();
     for (index, version) in versions.iter().enumerate() {
         if !seen.insert(version.as_str()) {
-            found.invalid(&at.index(index), version.as_str(), "duplicate version");
+            errors.invalid(&at.index(index), version.as_str(), "duplicate version");
         }
-        found.faults(&at.index(index), version, names::dns_1035_label(version));
+        errors.faults(&at.index(index), version, names::dns_1035_label(version));
     }
     if !REVIEW_VERSIONS.iter().any(|version| seen.contains(version)) {
-        found.invalid(
+        errors.invalid(
             at,
             versions,
             format!("must include at least one of {known}"),

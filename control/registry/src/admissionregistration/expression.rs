@@ -7,7 +7,7 @@ use std::rc::Rc;
 use caravel_cel::{AUTHORIZER, Patterns, Program, Type};
 use k8s_openapi::api::admissionregistration::v1::Variable;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 
 const STRING: Type = Type::named("string");
 
@@ -139,11 +139,17 @@ impl Environment {
     }
 
     /// Reports an expression that is missing or does not compile.
-    pub(super) fn validate(&mut self, found: &mut Found, source: &str, purpose: Purpose, at: &At) {
+    pub(super) fn validate(
+        &mut self,
+        errors: &mut ErrorList,
+        source: &str,
+        purpose: Purpose,
+        at: &At,
+    ) {
         if source.trim().is_empty() {
-            found.required(at, "expression is not specified");
+            errors.required(at, "expression is not specified");
         } else if let Err(why) = self.compile(source, purpose) {
-            found.invalid(at, source, why);
+            errors.invalid(at, source, why);
         }
     }
 }

@@ -7,7 +7,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::expression::{Environment, Purpose};
-use crate::found::{At, Found, default_text};
+use crate::error_list::{At, ErrorList, default_text};
 use crate::{labels, names};
 
 pub(super) const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
@@ -30,13 +30,13 @@ pub(super) fn apply_defaults(resources: &mut MatchResources) {
 
 /// `rules` is the name of the field that holds the rules.
 pub(super) fn validate(
-    found: &mut Found,
+    errors: &mut ErrorList,
     resources: &MatchResources,
     rules: &str,
     operations: &[&str],
     at: &At,
 ) {
-    found.one_of(
+    errors.one_of(
         &at.child("matchPolicy"),
         resources.match_policy.as_deref(),
         &["Equivalent", "Exact"],
@@ -46,7 +46,7 @@ pub(super) fn validate(
         ("objectSelector", &resources.object_selector),
     ] {
         if let Some(selector) = selector {
-            labels::validate_selector(found, selector, &at.child(field));
+            labels::validate_selector(errors, selector, &at.child(field));
         }
     }
     for (field, list, operations) in [
@@ -58,12 +58,12 @@ pub(super) fn validate(
         ),
     ] {
         for (index, one) in list.iter().flatten().enumerate() {
-            rule(found, one, operations, &at.child(field).index(index));
+            rule(errors, one, operations, &at.child(field).index(index));
         }
     }
 }
 
-fn rule(found: &mut Found, rule: &NamedRuleWithOperations, operations: &[&str], at: &At) {
+fn rule(errors: &mut ErrorList, rule: &NamedRuleWithOperations, operations: &[&str], at: &At) {
     for (field, values, others) in [
         ("operations", &rule.operations, "operations"),
         ("apiGroups", &rule.api_groups, "API groups"),
@@ -71,9 +71,9 @@ fn rule(found: &mut Found, rule: &NamedRuleWithOperations, operations: &[&str], 
     ] {
         let (values, at) = (values.as_deref().unwrap_or_default(), at.child(field));
         if values.is_empty() {
-            found.required(&at, "");
+            errors.required(&at, "");
         } else if values.len() > 1 && values.iter().any(|value| value == "*") {
-            found.invalid(
+            errors.invalid(
                 &at,
                 values,
                 format!("if '*' is present, must not specify other {others}"),
@@ -81,40 +81,40 @@ fn rule(found: &mut Found, rule: &NamedRuleWithOperations, operations: &[&str], 
         }
         for (index, value) in values.iter().enumerate() {
             match field {
-                "operations" => found.one_of(&at.index(index), Some(value), operations),
-                "apiVersions" if value.is_empty() => found.required(&at.index(index), ""),
+                "operations" => errors.one_of(&at.index(index), Some(value), operations),
+                "apiVersions" if value.is_empty() => errors.required(&at.index(index), ""),
                 _ => {}
             }
         }
     }
     resources(
-        found,
+        errors,
         rule.resources.as_deref().unwrap_or_default(),
         &at.child("resources"),
     );
-    found.one_of(
+    errors.one_of(
         &at.child("scope"),
         rule.scope.as_deref(),
         &["*", "Cluster", "Namespaced"],
     );
     let (mut seen, at) = (BTreeSet::new(), at.child("resourceNames"));
     for (index, name) in rule.resource_names.iter().flatten().enumerate() {
-        found.faults(&at.index(index), name, names::path_segment(name));
+        errors.faults(&at.index(index), name, names::path_segment(name));
         if !seen.insert(name) {
-            found.duplicate(&at.index(index), name.as_str());
+            errors.duplicate(&at.index(index), name.as_str());
         }
     }
 }
 
 /// An entry may not follow a wildcard that covers it.
-fn resources(found: &mut Found, resources: &[String], at: &At) {
+fn resources(errors: &mut ErrorList, resources: &[String], at: &At) {
     if resources.is_empty() {
-        found.required(at, "");
+        errors.required(at, "");
     }
     let mut earlier = BTreeSet::new();
     for (index, entry) in resources.iter().enumerate() {
         if entry.is_empty() {
-            found.required(&at.index(index), "");
+            errors.required(&at.index(index), "");
         }
         let wildcards = entry
             .split_once('/')
@@ -122,13 +122,13 @@ fn resources(found: &mut Found, resources: &[String], at: &At) {
         for wildcard in wildcards.into_iter().flatten() {
             if earlier.contains(wildcard.as_str()) {
                 let why = format!("if '{wildcard}' is present, must not specify {entry}");
-                found.invalid(&at.index(index), entry.as_str(), why);
+                errors.invalid(&at.index(index), entry.as_str(), why);
             }
         }
         earlier.insert(entry.as_str());
     }
     if resources.len() > 1 && earlier.contains("*/*") {
-        found.invalid(
+        errors.invalid(
             at,
             resources,
             "if '*/*' is present, must not specify other resources",
@@ -137,7 +137,7 @@ fn resources(found: &mut Found, resources: &[String], at: &At) {
     // Only the last plain entry counts, as in Kubernetes: it accepts `[pods, "*"]`.
     let last_plain = resources.iter().rfind(|entry| !entry.contains('/'));
     if earlier.contains("*") && last_plain.is_some_and(|entry| entry != "*") {
-        found.invalid(
+        errors.invalid(
             at,
             resources,
             "if '*' is present, must not specify other resources without subresources",
@@ -146,31 +146,31 @@ fn resources(found: &mut Found, resources: &[String], at: &At) {
 }
 
 pub(super) fn conditions(
-    found: &mut Found,
+    errors: &mut ErrorList,
     conditions: Option<&[MatchCondition]>,
     has_params: bool,
     at: &At,
 ) {
     let (conditions, at) = (conditions.unwrap_or_default(), at.child("matchConditions"));
     if conditions.len() > MAX_CONDITIONS {
-        return found.too_many(&at, conditions.len(), MAX_CONDITIONS);
+        return errors.too_many(&at, conditions.len(), MAX_CONDITIONS);
     }
     let (mut environment, mut seen) = (Environment::new(has_params), BTreeSet::new());
     for (index, condition) in conditions.iter().enumerate() {
         let (at, name) = (at.index(index), condition.name.as_str());
         environment.validate(
-            found,
+            errors,
             &condition.expression,
             Purpose::Condition,
             &at.child("expression"),
         );
         let at = at.child("name");
         if name.is_empty() {
-            found.required(&at, "");
+            errors.required(&at, "");
         } else if seen.insert(name) {
-            found.faults(&at, name, names::qualified_name(name));
+            errors.faults(&at, name, names::qualified_name(name));
         } else {
-            found.duplicate(&at, name);
+            errors.duplicate(&at, name);
         }
     }
 }

@@ -8,8 +8,8 @@ use k8s_openapi::api::admissionregistration::v1::{
 use super::expression::{Environment, Purpose};
 use super::matching;
 use super::policy::Shared;
+use crate::error_list::{At, ErrorList, default_text};
 use crate::extension::blocking::blocking;
-use crate::found::{At, Found, default_text};
 use crate::strategy::Strategy;
 
 impl Strategy for MutatingAdmissionPolicy {
@@ -34,7 +34,7 @@ impl Strategy for MutatingAdmissionPolicy {
 }
 
 fn validate(spec: &MutatingAdmissionPolicySpec) -> FieldErrors {
-    let (mut found, at) = (Found::new(), At::Root.child("spec"));
+    let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
     let shared = Shared {
         failure_policy: spec.failure_policy.as_deref(),
         param_kind: spec.param_kind.as_ref(),
@@ -42,8 +42,8 @@ fn validate(spec: &MutatingAdmissionPolicySpec) -> FieldErrors {
         conditions: spec.match_conditions.as_deref(),
         variables: spec.variables.as_deref().unwrap_or_default(),
     };
-    let mut environment = shared.validate(&mut found, matching::MUTATING_OPERATIONS, &at);
-    found.one_of(
+    let mut environment = shared.validate(&mut errors, matching::MUTATING_OPERATIONS, &at);
+    errors.one_of(
         &at.child("reinvocationPolicy"),
         spec.reinvocation_policy.as_deref(),
         &["IfNeeded", "Never"],
@@ -53,22 +53,22 @@ fn validate(spec: &MutatingAdmissionPolicySpec) -> FieldErrors {
         at.child("mutations"),
     );
     if mutations.is_empty() {
-        found.required(&at, "mutations must contain at least one item");
+        errors.required(&at, "mutations must contain at least one item");
     }
     for (index, one) in mutations.iter().enumerate() {
-        mutation(&mut found, &mut environment, one, &at.index(index));
+        mutation(&mut errors, &mut environment, one, &at.index(index));
     }
-    found.into_errors()
+    errors.into_errors()
 }
 
-fn mutation(found: &mut Found, environment: &mut Environment, mutation: &Mutation, at: &At) {
+fn mutation(errors: &mut ErrorList, environment: &mut Environment, mutation: &Mutation, at: &At) {
     let chosen = mutation.patch_type.as_str();
     let apply = mutation
         .apply_configuration
         .as_ref()
         .map(|it| &it.expression);
     let patch = mutation.json_patch.as_ref().map(|it| &it.expression);
-    found.one_of(
+    errors.one_of(
         &at.child("patchType"),
         Some(chosen),
         &["ApplyConfiguration", "JSONPatch"],
@@ -86,16 +86,16 @@ fn mutation(found: &mut Found, environment: &mut Environment, mutation: &Mutatio
         match (source, patch_type == chosen) {
             (Some(source), true) => {
                 environment.validate(
-                    found,
+                    errors,
                     source.as_deref().unwrap_or_default(),
                     purpose,
                     &at.child("expression"),
                 );
             }
             (None, true) => {
-                found.required(&at, format!("must be specified when patchType is {chosen}"))
+                errors.required(&at, format!("must be specified when patchType is {chosen}"))
             }
-            (Some(_), false) => found.wrong(
+            (Some(_), false) => errors.wrong(
                 &at,
                 format!("must not be specified when patchType is {chosen}"),
             ),

@@ -9,7 +9,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 
 use super::expression::Environment;
 use super::matching;
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::names;
 
 pub(super) struct Shared<'a> {
@@ -24,49 +24,49 @@ impl Shared<'_> {
     /// Returns the environment of the policy's other expressions.
     pub(super) fn validate(
         &self,
-        found: &mut Found,
+        errors: &mut ErrorList,
         operations: &[&str],
         spec: &At,
     ) -> Environment {
-        found.one_of(
+        errors.one_of(
             &spec.child("failurePolicy"),
             self.failure_policy,
             &["Fail", "Ignore"],
         );
         if let Some(kind) = self.param_kind {
-            param_kind(found, kind, &spec.child("paramKind"));
+            param_kind(errors, kind, &spec.child("paramKind"));
         }
         let at = spec.child("matchConstraints");
         match self.constraints {
-            None => found.required(&at, ""),
+            None => errors.required(&at, ""),
             Some(constraints) => {
-                matching::validate(found, constraints, "resourceRules", operations, &at);
+                matching::validate(errors, constraints, "resourceRules", operations, &at);
                 if constraints
                     .resource_rules
                     .as_ref()
                     .is_none_or(Vec::is_empty)
                 {
-                    found.required(&at.child("resourceRules"), "");
+                    errors.required(&at.child("resourceRules"), "");
                 }
             }
         }
-        matching::conditions(found, self.conditions, self.param_kind.is_some(), spec);
+        matching::conditions(errors, self.conditions, self.param_kind.is_some(), spec);
         let (mut environment, mut seen) =
             (Environment::new(self.param_kind.is_some()), BTreeSet::new());
         let list = spec.child("variables");
         for (index, variable) in self.variables.iter().enumerate() {
             let (at, name) = (list.index(index), variable.name.as_str());
             if name.trim().is_empty() {
-                found.required(&at.child("name"), "name is not specified");
+                errors.required(&at.child("name"), "name is not specified");
             } else if !is_identifier(name) {
-                found.invalid(&at.child("name"), name, "must be a valid CEL identifier");
+                errors.invalid(&at.child("name"), name, "must be a valid CEL identifier");
             } else if !seen.insert(name) {
-                found.duplicate(&at.child("name"), name);
+                errors.duplicate(&at.child("name"), name);
             }
             if variable.expression.trim().is_empty() {
-                found.required(&at.child("expression"), "expression is not specified");
+                errors.required(&at.child("expression"), "expression is not specified");
             } else if let Err(why) = environment.declare(variable) {
-                found.invalid(&at.child("expression"), variable.expression.as_str(), why);
+                errors.invalid(&at.child("expression"), variable.expression.as_str(), why);
             }
         }
         environment
@@ -81,22 +81,22 @@ fn is_identifier(name: &str) -> bool {
         && !matches!(name, "true" | "false" | "null" | "in")
 }
 
-fn param_kind(found: &mut Found, kind: &ParamKind, at: &At) {
+fn param_kind(errors: &mut ErrorList, kind: &ParamKind, at: &At) {
     let version_at = at.child("apiVersion");
     match text(&kind.api_version).map(split_api_version) {
-        None => found.required(&version_at, ""),
+        None => errors.required(&version_at, ""),
         Some((group, version)) => {
             if !group.is_empty() {
-                found.faults(&version_at, group, names::dns_subdomain(group));
+                errors.faults(&version_at, group, names::dns_subdomain(group));
             }
-            found.faults(&version_at, version, names::dns_1035_label(version));
+            errors.faults(&version_at, version, names::dns_1035_label(version));
         }
     }
     let Some(name) = text(&kind.kind) else {
-        return found.required(&at.child("kind"), "");
+        return errors.required(&at.child("kind"), "");
     };
     for fault in names::dns_1035_label(&name.to_lowercase()) {
-        found.invalid(
+        errors.invalid(
             &at.child("kind"),
             name,
             format!("may have mixed case, but should otherwise match: {fault}"),

@@ -10,8 +10,8 @@ use k8s_openapi::api::admissionregistration::v1::{
 use super::expression::{Environment, Purpose};
 use super::matching;
 use super::policy::Shared;
+use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::extension::blocking::blocking;
-use crate::found::{At, Found, default_text, drop_zero, text};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -60,7 +60,7 @@ impl Strategy for ValidatingAdmissionPolicy {
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let checking = self.status.iter().flat_map(|status| &status.type_checking);
         let list = At::Root.child("status.typeChecking.expressionWarnings");
         for (index, warning) in checking
@@ -73,16 +73,16 @@ impl Strategy for ValidatingAdmissionPolicy {
                 ("warning", &warning.warning),
             ] {
                 if value.trim().is_empty() {
-                    found.required(&list.index(index).child(field), "");
+                    errors.required(&list.index(index).child(field), "");
                 }
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 
 fn validate(name: &str, spec: &ValidatingAdmissionPolicySpec) -> FieldErrors {
-    let (mut found, at) = (Found::new(), At::Root.child("spec"));
+    let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
     let shared = Shared {
         failure_policy: spec.failure_policy.as_deref(),
         param_kind: spec.param_kind.as_ref(),
@@ -90,12 +90,12 @@ fn validate(name: &str, spec: &ValidatingAdmissionPolicySpec) -> FieldErrors {
         conditions: spec.match_conditions.as_deref(),
         variables: spec.variables.as_deref().unwrap_or_default(),
     };
-    let mut environment = shared.validate(&mut found, matching::OPERATIONS, &at);
+    let mut environment = shared.validate(&mut errors, matching::OPERATIONS, &at);
     let validations = spec.validations.as_deref().unwrap_or_default();
     let annotations = spec.audit_annotations.as_deref().unwrap_or_default();
     if validations.is_empty() && annotations.is_empty() {
         for field in ["validations", "auditAnnotations"] {
-            found.required(
+            errors.required(
                 &at.child(field),
                 "validations or auditAnnotations must contain at least one item",
             );
@@ -103,32 +103,37 @@ fn validate(name: &str, spec: &ValidatingAdmissionPolicySpec) -> FieldErrors {
     }
     for (index, one) in validations.iter().enumerate() {
         validation(
-            &mut found,
+            &mut errors,
             &mut environment,
             one,
             &at.child("validations").index(index),
         );
     }
     audit_annotations(
-        &mut found,
+        &mut errors,
         &mut environment,
         name,
         annotations,
         &at.child("auditAnnotations"),
     );
-    found.into_errors()
+    errors.into_errors()
 }
 
-fn validation(found: &mut Found, environment: &mut Environment, validation: &Validation, at: &At) {
+fn validation(
+    errors: &mut ErrorList,
+    environment: &mut Environment,
+    validation: &Validation,
+    at: &At,
+) {
     environment.validate(
-        found,
+        errors,
         &validation.expression,
         Purpose::Condition,
         &at.child("expression"),
     );
     if let Some(source) = text(&validation.message_expression) {
         environment.validate(
-            found,
+            errors,
             source,
             Purpose::Message,
             &at.child("messageExpression"),
@@ -136,13 +141,13 @@ fn validation(found: &mut Found, environment: &mut Environment, validation: &Val
     }
     if let Some(message) = text(&validation.message) {
         if message.trim().is_empty() {
-            found.invalid(
+            errors.invalid(
                 &at.child("message"),
                 message,
                 "must be non-empty if specified",
             );
         } else if message.trim().contains(['\n', '\r']) {
-            found.invalid(
+            errors.invalid(
                 &at.child("message"),
                 message,
                 "must not contain line breaks",
@@ -150,7 +155,7 @@ fn validation(found: &mut Found, environment: &mut Environment, validation: &Val
         }
     }
     if let Some(reason) = &validation.reason {
-        found.one_of(
+        errors.one_of(
             &at.child("reason"),
             Some(reason),
             &["Forbidden", "Invalid", "RequestEntityTooLarge"],
@@ -159,30 +164,30 @@ fn validation(found: &mut Found, environment: &mut Environment, validation: &Val
 }
 
 fn audit_annotations(
-    found: &mut Found,
+    errors: &mut ErrorList,
     environment: &mut Environment,
     policy: &str,
     annotations: &[AuditAnnotation],
     at: &At,
 ) {
     if annotations.len() > MAX_ANNOTATIONS {
-        return found.too_many(at, annotations.len(), MAX_ANNOTATIONS);
+        return errors.too_many(at, annotations.len(), MAX_ANNOTATIONS);
     }
     let mut seen = BTreeSet::new();
     for (index, annotation) in annotations.iter().enumerate() {
         let (at, key) = (at.index(index), format!("{policy}/{}", annotation.key));
-        found.faults(&at.child("key"), &key, names::qualified_name(&key));
+        errors.faults(&at.child("key"), &key, names::qualified_name(&key));
         if !seen.insert(key) {
-            found.duplicate(&at.child("key"), annotation.key.as_str());
+            errors.duplicate(&at.child("key"), annotation.key.as_str());
         }
         let (at, source) = (
             at.child("valueExpression"),
             annotation.value_expression.trim(),
         );
         if source.len() > MAX_ANNOTATION_BYTES {
-            found.too_long(&at, MAX_ANNOTATION_BYTES);
+            errors.too_long(&at, MAX_ANNOTATION_BYTES);
         } else {
-            environment.validate(found, source, Purpose::AuditAnnotation, &at);
+            environment.validate(errors, source, Purpose::AuditAnnotation, &at);
         }
     }
 }

@@ -9,8 +9,8 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::{client_config, matching};
+use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::extension::blocking::blocking;
-use crate::found::{At, Found, default_text, drop_zero};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -112,49 +112,49 @@ pub fn match_resources(hook: &MutatingWebhook) -> MatchResources {
 }
 
 fn validate(hooks: &[MutatingWebhook]) -> FieldErrors {
-    let (mut found, mut seen) = (Found::new(), BTreeSet::new());
+    let (mut errors, mut seen) = (ErrorList::new(), BTreeSet::new());
     let list = At::Root.child("webhooks");
     for (index, hook) in hooks.iter().enumerate() {
         let (at, name) = (list.index(index), hook.name.as_str());
         let name_at = at.child("name");
         if name.is_empty() {
-            found.required(&name_at, "");
+            errors.required(&name_at, "");
         } else if !seen.insert(name) {
-            found.duplicate(&name_at, name);
+            errors.duplicate(&name_at, name);
         } else if name.split('.').count() < 3 {
-            found.invalid(
+            errors.invalid(
                 &name_at,
                 name,
                 "should be a domain with at least three segments separated by dots",
             );
         } else {
-            found.faults(&name_at, name, names::dns_subdomain(name));
+            errors.faults(&name_at, name, names::dns_subdomain(name));
         }
-        webhook(&mut found, hook, &at);
+        webhook(&mut errors, hook, &at);
     }
-    found.into_errors()
+    errors.into_errors()
 }
 
-fn webhook(found: &mut Found, hook: &MutatingWebhook, at: &At) {
+fn webhook(errors: &mut ErrorList, hook: &MutatingWebhook, at: &At) {
     matching::validate(
-        found,
+        errors,
         &match_resources(hook),
         "rules",
         matching::OPERATIONS,
         at,
     );
-    matching::conditions(found, hook.match_conditions.as_deref(), false, at);
-    found.one_of(
+    matching::conditions(errors, hook.match_conditions.as_deref(), false, at);
+    errors.one_of(
         &at.child("failurePolicy"),
         hook.failure_policy.as_deref(),
         &["Fail", "Ignore"],
     );
     match hook.side_effects.as_str() {
-        "" => found.required(
+        "" => errors.required(
             &at.child("sideEffects"),
             "must specify one of None, NoneOnDryRun",
         ),
-        given => found.one_of(
+        given => errors.one_of(
             &at.child("sideEffects"),
             Some(given),
             &["None", "NoneOnDryRun"],
@@ -164,22 +164,22 @@ fn webhook(found: &mut Found, hook: &MutatingWebhook, at: &At) {
         .timeout_seconds
         .filter(|seconds| !(1..=30).contains(seconds))
     {
-        found.invalid(
+        errors.invalid(
             &at.child("timeoutSeconds"),
             seconds,
             "the timeout value must be between 1 and 30 seconds",
         );
     }
     if let Some(policy) = &hook.reinvocation_policy {
-        found.one_of(
+        errors.one_of(
             &at.child("reinvocationPolicy"),
             Some(policy),
             &["IfNeeded", "Never"],
         );
     }
-    client_config::validate(found, &hook.client_config, &at.child("clientConfig"));
+    client_config::validate(errors, &hook.client_config, &at.child("clientConfig"));
     client_config::review_versions(
-        found,
+        errors,
         &hook.admission_review_versions,
         &at.child("admissionReviewVersions"),
     );

@@ -5,7 +5,7 @@
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 
 /// The number, whether of pods or per cent.
 pub fn amount(value: &IntOrString) -> Option<i32> {
@@ -22,10 +22,10 @@ pub fn amount(value: &IntOrString) -> Option<i32> {
     }
 }
 
-pub fn count_or_percent(found: &mut Found, value: &IntOrString, at: &At) {
+pub fn count_or_percent(errors: &mut ErrorList, value: &IntOrString, at: &At) {
     match (value, amount(value)) {
-        (IntOrString::Int(number), _) => found.not_negative(at, i64::from(*number)),
-        (IntOrString::String(text), None) => found.invalid(
+        (IntOrString::Int(number), _) => errors.not_negative(at, i64::from(*number)),
+        (IntOrString::String(text), None) => errors.invalid(
             at,
             text.as_str(),
             "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')",
@@ -34,8 +34,8 @@ pub fn count_or_percent(found: &mut Found, value: &IntOrString, at: &At) {
     }
 }
 
-pub fn is_too_much(found: &mut Found, value: &IntOrString, at: &At) {
+pub fn is_too_much(errors: &mut ErrorList, value: &IntOrString, at: &At) {
     if matches!(value, IntOrString::String(_)) && amount(value).is_some_and(|share| share > 100) {
-        found.invalid(at, json!(value), "must not be greater than 100%");
+        errors.invalid(at, json!(value), "must not be greater than 100%");
     }
 }

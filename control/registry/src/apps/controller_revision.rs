@@ -5,7 +5,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
 
 impl Strategy for ControllerRevision {
@@ -14,7 +14,7 @@ impl Strategy for ControllerRevision {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         if self.data.0.is_null() {
             found.required(&At::Root.child("data"), "data is mandatory");
         }
@@ -23,7 +23,7 @@ impl Strategy for ControllerRevision {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         found.immutable(&At::Root.child("data"), &self.data, &old.data);
         let mut errors = self.validate();
         errors.extend(found.into_errors());

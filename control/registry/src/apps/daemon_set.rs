@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::amount::{amount, count_or_percent, is_too_much};
 use crate::core::pod;
-use crate::found::{At, Found, default_text, drop_zero};
+use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::labels;
 use crate::strategy::Strategy;
 
@@ -77,25 +77,25 @@ impl Strategy for DaemonSet {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        validate_spec(&mut found, &self.spec, &At::Root.child("spec"));
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        validate_spec(&mut errors, &self.spec, &At::Root.child("spec"));
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("spec");
-        validate_spec(&mut found, &self.spec, &at);
-        found.immutable(
+        validate_spec(&mut errors, &self.spec, &at);
+        errors.immutable(
             &at.child("selector"),
             &self.spec.selector,
             &old.spec.selector,
         );
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
         for (name, count) in [
@@ -110,9 +110,9 @@ impl Strategy for DaemonSet {
             ("numberAvailable", status.number_available.unwrap_or(0)),
             ("numberUnavailable", status.number_unavailable.unwrap_or(0)),
         ] {
-            found.not_negative(&at.child(name), i64::from(count));
+            errors.not_negative(&at.child(name), i64::from(count));
         }
-        found.not_negative(
+        errors.not_negative(
             &at.child("observedGeneration"),
             status.observed_generation.unwrap_or(0),
         );
@@ -121,13 +121,13 @@ impl Strategy for DaemonSet {
             .as_ref()
             .and_then(|status| status.collision_count);
         if before.is_some() && status.collision_count < before {
-            found.invalid(
+            errors.invalid(
                 &at.child("collisionCount"),
                 json!(status.collision_count),
                 "cannot be decremented",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -150,80 +150,80 @@ fn set_template_generation(set: &mut DaemonSet, generation: i64) {
     annotations.insert(TEMPLATE_GENERATION.to_owned(), generation.to_string());
 }
 
-fn validate_spec(found: &mut Found, spec: &DaemonSetSpec, at: &At) {
+fn validate_spec(errors: &mut ErrorList, spec: &DaemonSetSpec, at: &At) {
     let selector_at = at.child("selector");
-    labels::validate_selector(found, &spec.selector, &selector_at);
+    labels::validate_selector(errors, &spec.selector, &selector_at);
     let carried = spec.template.metadata.as_ref();
     let carried = carried.and_then(|metadata| metadata.labels.as_ref());
     if !labels::selects(&spec.selector, carried) {
-        found.invalid(
+        errors.invalid(
             &at.child("template").child("metadata").child("labels"),
             json!(carried),
             "`selector` does not match template `labels`",
         );
     }
     if labels::is_empty(&spec.selector) {
-        found.invalid(
+        errors.invalid(
             &selector_at,
             json!(spec.selector),
             "empty selector is invalid for daemonset",
         );
     }
     let template_at = at.child("template");
-    pod::spec::validate_template(found, &spec.template, &template_at);
+    pod::spec::validate_template(errors, &spec.template, &template_at);
     if let Some(pod) = &spec.template.spec {
         let at = template_at.child("spec");
         let policy = pod.restart_policy.as_deref().unwrap_or_default();
         if policy != "Always" {
-            found.not_supported(&at.child("restartPolicy"), policy, &["Always"]);
+            errors.not_supported(&at.child("restartPolicy"), policy, &["Always"]);
         }
         if pod.active_deadline_seconds.is_some() {
-            found.forbidden(
+            errors.forbidden(
                 &at.child("activeDeadlineSeconds"),
                 "activeDeadlineSeconds in DaemonSet is not Supported",
             );
         }
     }
-    found.not_negative(
+    errors.not_negative(
         &at.child("minReadySeconds"),
         i64::from(spec.min_ready_seconds.unwrap_or(0)),
     );
-    found.not_negative(
+    errors.not_negative(
         &at.child("revisionHistoryLimit"),
         i64::from(spec.revision_history_limit.unwrap_or(0)),
     );
     let strategy = spec.update_strategy.clone().unwrap_or_default();
-    validate_strategy(found, &strategy, &at.child("updateStrategy"));
+    validate_strategy(errors, &strategy, &at.child("updateStrategy"));
 }
 
-fn validate_strategy(found: &mut Found, strategy: &DaemonSetUpdateStrategy, at: &At) {
+fn validate_strategy(errors: &mut ErrorList, strategy: &DaemonSetUpdateStrategy, at: &At) {
     match strategy.type_.as_deref() {
         Some("OnDelete") => {}
         Some("RollingUpdate") => match &strategy.rolling_update {
-            None => found.required(&at.child("rollingUpdate"), ""),
-            Some(rolling) => validate_rolling(found, rolling, &at.child("rollingUpdate")),
+            None => errors.required(&at.child("rollingUpdate"), ""),
+            Some(rolling) => validate_rolling(errors, rolling, &at.child("rollingUpdate")),
         },
-        _ => found.not_supported(at, json!(strategy), &["OnDelete", "RollingUpdate"]),
+        _ => errors.not_supported(at, json!(strategy), &["OnDelete", "RollingUpdate"]),
     }
 }
 
-fn validate_rolling(found: &mut Found, rolling: &RollingUpdateDaemonSet, at: &At) {
+fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateDaemonSet, at: &At) {
     let zero = IntOrString::Int(0);
     let unavailable = rolling.max_unavailable.as_ref().unwrap_or(&zero);
     let surge = rolling.max_surge.as_ref().unwrap_or(&zero);
     let (unavailable_at, surge_at) = (at.child("maxUnavailable"), at.child("maxSurge"));
     for (value, at) in [(unavailable, &unavailable_at), (surge, &surge_at)] {
-        count_or_percent(found, value, at);
-        is_too_much(found, value, at);
+        count_or_percent(errors, value, at);
+        is_too_much(errors, value, at);
     }
     let some = |value: &IntOrString| amount(value).unwrap_or(0) != 0;
     match (some(unavailable), some(surge)) {
-        (true, true) => found.invalid(
+        (true, true) => errors.invalid(
             &surge_at,
             json!(surge),
             "may not be set when maxUnavailable is non-zero",
         ),
-        (false, false) => found.required(&unavailable_at, "cannot be 0 when maxSurge is 0"),
+        (false, false) => errors.required(&unavailable_at, "cannot be 0 when maxSurge is 0"),
         _ => {}
     }
 }

@@ -14,7 +14,7 @@ use serde_json::json;
 use super::amount::{amount, count_or_percent, is_too_much};
 use super::template;
 use crate::core::pod;
-use crate::found::{At, Found, default_text, drop_zero};
+use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::strategy::Strategy;
 
 impl Strategy for Deployment {
@@ -81,25 +81,25 @@ impl Strategy for Deployment {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        validate_spec(&mut found, &self.spec, &At::Root.child("spec"));
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        validate_spec(&mut errors, &self.spec, &At::Root.child("spec"));
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("spec");
-        validate_spec(&mut found, &self.spec, &at);
-        found.immutable(
+        validate_spec(&mut errors, &self.spec, &at);
+        errors.immutable(
             &at.child("selector"),
             &self.spec.selector,
             &old.spec.selector,
         );
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
         let replicas = status.replicas.unwrap_or(0);
@@ -110,9 +110,9 @@ impl Strategy for Deployment {
             ("availableReplicas", status.available_replicas),
             ("unavailableReplicas", status.unavailable_replicas),
         ] {
-            found.not_negative(&at.child(name), i64::from(count.unwrap_or(0)));
+            errors.not_negative(&at.child(name), i64::from(count.unwrap_or(0)));
         }
-        found.not_negative(
+        errors.not_negative(
             &at.child("observedGeneration"),
             status.observed_generation.unwrap_or(0),
         );
@@ -122,7 +122,7 @@ impl Strategy for Deployment {
             ("availableReplicas", status.available_replicas),
         ] {
             if count.unwrap_or(0) > replicas {
-                found.invalid(
+                errors.invalid(
                     &at.child(name),
                     count.unwrap_or(0),
                     "cannot be greater than status.replicas",
@@ -130,7 +130,7 @@ impl Strategy for Deployment {
             }
         }
         if status.available_replicas > status.ready_replicas {
-            found.invalid(
+            errors.invalid(
                 &at.child("availableReplicas"),
                 status.available_replicas.unwrap_or(0),
                 "cannot be greater than readyReplicas",
@@ -141,13 +141,13 @@ impl Strategy for Deployment {
             .as_ref()
             .and_then(|status| status.collision_count);
         if before.is_some() && status.collision_count < before {
-            found.invalid(
+            errors.invalid(
                 &at.child("collisionCount"),
                 json!(status.collision_count),
                 "cannot be decremented",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -166,59 +166,59 @@ fn quarter() -> IntOrString {
     IntOrString::String("25%".to_owned())
 }
 
-fn validate_spec(found: &mut Found, spec: &DeploymentSpec, at: &At) {
-    found.not_negative(&at.child("replicas"), i64::from(spec.replicas.unwrap_or(0)));
-    template::validate(found, &spec.selector, Some(&spec.template), at);
-    validate_strategy(found, spec, &at.child("strategy"));
+fn validate_spec(errors: &mut ErrorList, spec: &DeploymentSpec, at: &At) {
+    errors.not_negative(&at.child("replicas"), i64::from(spec.replicas.unwrap_or(0)));
+    template::validate(errors, &spec.selector, Some(&spec.template), at);
+    validate_strategy(errors, spec, &at.child("strategy"));
     let ready = spec.min_ready_seconds.unwrap_or(0);
-    found.not_negative(&at.child("minReadySeconds"), i64::from(ready));
+    errors.not_negative(&at.child("minReadySeconds"), i64::from(ready));
     if let Some(limit) = spec.revision_history_limit {
-        found.not_negative(&at.child("revisionHistoryLimit"), i64::from(limit));
+        errors.not_negative(&at.child("revisionHistoryLimit"), i64::from(limit));
     }
     if let Some(deadline) = spec.progress_deadline_seconds {
         let at = at.child("progressDeadlineSeconds");
-        found.not_negative(&at, i64::from(deadline));
+        errors.not_negative(&at, i64::from(deadline));
         if deadline <= ready {
-            found.invalid(&at, deadline, "must be greater than minReadySeconds");
+            errors.invalid(&at, deadline, "must be greater than minReadySeconds");
         }
     }
 }
 
-fn validate_strategy(found: &mut Found, spec: &DeploymentSpec, at: &At) {
+fn validate_strategy(errors: &mut ErrorList, spec: &DeploymentSpec, at: &At) {
     let strategy = spec.strategy.clone().unwrap_or_default();
     let rolling_at = at.child("rollingUpdate");
     match strategy.type_.as_deref().unwrap_or_default() {
         "Recreate" => {
             if strategy.rolling_update.is_some() {
-                found.forbidden(
+                errors.forbidden(
                     &rolling_at,
                     "may not be specified when strategy `type` is 'Recreate'",
                 );
             }
         }
         "RollingUpdate" => match &strategy.rolling_update {
-            None => found.required(&rolling_at, "this should be defaulted and never be nil"),
-            Some(rolling) => validate_rolling(found, rolling, &rolling_at),
+            None => errors.required(&rolling_at, "this should be defaulted and never be nil"),
+            Some(rolling) => validate_rolling(errors, rolling, &rolling_at),
         },
-        other => found.not_supported(at, json!({"type": other}), &["Recreate", "RollingUpdate"]),
+        other => errors.not_supported(at, json!({"type": other}), &["Recreate", "RollingUpdate"]),
     }
 }
 
-fn validate_rolling(found: &mut Found, rolling: &RollingUpdateDeployment, at: &At) {
+fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateDeployment, at: &At) {
     let zero = IntOrString::Int(0);
     let unavailable = rolling.max_unavailable.as_ref().unwrap_or(&zero);
     let surge = rolling.max_surge.as_ref().unwrap_or(&zero);
     let unavailable_at = at.child("maxUnavailable");
-    count_or_percent(found, unavailable, &unavailable_at);
-    count_or_percent(found, surge, &at.child("maxSurge"));
+    count_or_percent(errors, unavailable, &unavailable_at);
+    count_or_percent(errors, surge, &at.child("maxSurge"));
     if amount(unavailable) == Some(0) && amount(surge) == Some(0) {
-        found.invalid(
+        errors.invalid(
             &unavailable_at,
             json!(unavailable),
             "may not be 0 when `maxSurge` is 0",
         );
     }
-    is_too_much(found, unavailable, &unavailable_at);
+    is_too_much(errors, unavailable, &unavailable_at);
 }
 
 #[cfg(test)]

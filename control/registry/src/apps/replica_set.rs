@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::template;
 use crate::core::pod;
-use crate::found::{At, Found, drop_zero};
+use crate::error_list::{At, ErrorList, drop_zero};
 use crate::strategy::Strategy;
 
 impl Strategy for ReplicaSet {
@@ -64,7 +64,7 @@ impl Strategy for ReplicaSet {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         let (spec, at) = (&self.spec, At::Root.child("spec"));
         found.not_negative(&at.child("replicas"), i64::from(spec.replicas.unwrap_or(0)));
         found.not_negative(
@@ -77,7 +77,7 @@ impl Strategy for ReplicaSet {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         found.immutable(
             &At::Root.child("spec").child("selector"),
             &self.spec.selector,
@@ -88,7 +88,7 @@ impl Strategy for ReplicaSet {
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         let at = At::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
         found.not_negative(&at.child("replicas"), i64::from(status.replicas));

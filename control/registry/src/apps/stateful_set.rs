@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::amount::{amount, count_or_percent, is_too_much};
 use crate::core::pod;
-use crate::found::{At, Found, default_text, drop_zero, text};
+use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::labels;
 use crate::names;
 use crate::storage::claim;
@@ -101,20 +101,20 @@ impl Strategy for StatefulSet {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let (spec, at) = (&self.spec, At::Root.child("spec"));
-        validate_fixed(&mut found, spec, &at);
-        validate_spec(&mut found, spec, true, &at);
-        found.into_errors()
+        validate_fixed(&mut errors, spec, &at);
+        validate_spec(&mut errors, spec, true, &at);
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let (spec, before, at) = (&self.spec, &old.spec, At::Root.child("spec"));
         // What was let in once may stay: only a set that was sound before must be sound now.
-        let mut faults = Found::new();
+        let mut faults = ErrorList::new();
         validate_spec(&mut faults, before, true, &at);
-        validate_spec(&mut found, spec, faults.is_empty(), &at);
+        validate_spec(&mut errors, spec, faults.is_empty(), &at);
         let mut allowed = before.clone();
         allowed.replicas = spec.replicas;
         allowed.ordinals.clone_from(&spec.ordinals);
@@ -126,19 +126,19 @@ impl Strategy for StatefulSet {
             .persistent_volume_claim_retention_policy
             .clone_from(&spec.persistent_volume_claim_retention_policy);
         if allowed != *spec {
-            found.forbidden(
+            errors.forbidden(
                 &at,
                 "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
-        found.not_negative(&at.child("replicas"), i64::from(status.replicas));
+        errors.not_negative(&at.child("replicas"), i64::from(status.replicas));
         let ready = status.ready_replicas.unwrap_or(0);
         let available = status.available_replicas.unwrap_or(0);
         for (name, count) in [
@@ -148,19 +148,19 @@ impl Strategy for StatefulSet {
             ("availableReplicas", available),
         ] {
             let at = at.child(name);
-            found.not_negative(&at, i64::from(count));
+            errors.not_negative(&at, i64::from(count));
             if count > status.replicas {
-                found.invalid(&at, count, "cannot be greater than status.replicas");
+                errors.invalid(&at, count, "cannot be greater than status.replicas");
             }
         }
         if available > ready {
-            found.invalid(
+            errors.invalid(
                 &at.child("availableReplicas"),
                 available,
                 "cannot be greater than status.readyReplicas",
             );
         }
-        found.not_negative(
+        errors.not_negative(
             &at.child("observedGeneration"),
             status.observed_generation.unwrap_or(0),
         );
@@ -170,13 +170,13 @@ impl Strategy for StatefulSet {
                 .and_then(|status| status.collision_count)
         };
         if collisions(old).is_some() && collisions(self) < collisions(old) {
-            found.invalid(
+            errors.invalid(
                 &at.child("collisionCount"),
                 json!(collisions(self).unwrap_or(0)),
                 "cannot be decremented",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -203,27 +203,27 @@ impl Strategy for StatefulSet {
 }
 
 /// What can never be changed, and so is looked at once.
-fn validate_fixed(found: &mut Found, spec: &StatefulSetSpec, at: &At) {
+fn validate_fixed(errors: &mut ErrorList, spec: &StatefulSetSpec, at: &At) {
     if let Some(service) = text(&spec.service_name) {
-        found.faults(&at.child("serviceName"), service, names::dns_label(service));
+        errors.faults(&at.child("serviceName"), service, names::dns_label(service));
     }
     let at = at.child("volumeClaimTemplates");
     for (index, template) in spec.volume_claim_templates.iter().flatten().enumerate() {
         let wanted = template.spec.clone().unwrap_or_default();
-        claim::validate_spec(found, &wanted, &at.index(index).child("spec"));
+        claim::validate_spec(errors, &wanted, &at.index(index).child("spec"));
     }
 }
 
-fn validate_spec(found: &mut Found, spec: &StatefulSetSpec, with_template: bool, at: &At) {
+fn validate_spec(errors: &mut ErrorList, spec: &StatefulSetSpec, with_template: bool, at: &At) {
     let policy = spec.pod_management_policy.as_deref().unwrap_or_default();
     if !["OrderedReady", "Parallel"].contains(&policy) {
-        found.invalid(
+        errors.invalid(
             &at.child("podManagementPolicy"),
             policy,
             "must be 'OrderedReady' or 'Parallel'",
         );
     }
-    validate_strategy(found, spec, at);
+    validate_strategy(errors, spec, at);
     let retention = spec.persistent_volume_claim_retention_policy.clone();
     let retention = retention.unwrap_or_default();
     for (name, policy) in [
@@ -231,7 +231,7 @@ fn validate_spec(found: &mut Found, spec: &StatefulSetSpec, with_template: bool,
         ("whenScaled", &retention.when_scaled),
     ] {
         let at = at.child("persistentVolumeClaimRetentionPolicy");
-        found.one_of(&at.child(name), policy.as_deref(), &["Retain", "Delete"]);
+        errors.one_of(&at.child(name), policy.as_deref(), &["Retain", "Delete"]);
     }
     let start = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start);
     for (name, number) in [
@@ -239,13 +239,13 @@ fn validate_spec(found: &mut Found, spec: &StatefulSetSpec, with_template: bool,
         ("minReadySeconds", spec.min_ready_seconds),
         ("ordinals.start", start),
     ] {
-        found.not_negative(&at.child(name), i64::from(number.unwrap_or(0)));
+        errors.not_negative(&at.child(name), i64::from(number.unwrap_or(0)));
     }
     let selector_at = at.child("selector");
-    let before = found.len();
-    labels::validate_selector(found, &spec.selector, &selector_at);
+    let before = errors.len();
+    labels::validate_selector(errors, &spec.selector, &selector_at);
     if labels::is_empty(&spec.selector) {
-        found.invalid(
+        errors.invalid(
             &selector_at,
             json!(spec.selector),
             "empty selector is invalid for statefulset",
@@ -254,15 +254,15 @@ fn validate_spec(found: &mut Found, spec: &StatefulSetSpec, with_template: bool,
     let at = at.child("template");
     let carried = spec.template.metadata.as_ref();
     let carried = carried.and_then(|metadata| metadata.labels.as_ref());
-    if found.len() == before && !labels::selects(&spec.selector, carried) {
-        found.invalid(
+    if errors.len() == before && !labels::selects(&spec.selector, carried) {
+        errors.invalid(
             &at.child("metadata").child("labels"),
             json!(carried),
             "`selector` does not match template `labels`",
         );
     }
     if with_template {
-        pod::spec::validate_template(found, &as_its_pods(spec), &at);
+        pod::spec::validate_template(errors, &as_its_pods(spec), &at);
     }
     let Some(pod) = &spec.template.spec else {
         return;
@@ -270,29 +270,29 @@ fn validate_spec(found: &mut Found, spec: &StatefulSetSpec, with_template: bool,
     let at = at.child("spec");
     let policy = pod.restart_policy.as_deref().unwrap_or_default();
     if policy != "Always" {
-        found.not_supported(&at.child("restartPolicy"), policy, &["Always"]);
+        errors.not_supported(&at.child("restartPolicy"), policy, &["Always"]);
     }
     if pod.active_deadline_seconds.is_some() {
-        found.forbidden(
+        errors.forbidden(
             &at.child("activeDeadlineSeconds"),
             "activeDeadlineSeconds in StatefulSet is not Supported",
         );
     }
 }
 
-fn validate_strategy(found: &mut Found, spec: &StatefulSetSpec, at: &At) {
+fn validate_strategy(errors: &mut ErrorList, spec: &StatefulSetSpec, at: &At) {
     let strategy = spec.update_strategy.clone().unwrap_or_default();
     let at = at.child("updateStrategy");
     let rolling_at = at.child("rollingUpdate");
     match (strategy.type_.as_deref(), &strategy.rolling_update) {
-        (Some("OnDelete"), Some(rolling)) => found.invalid(
+        (Some("OnDelete"), Some(rolling)) => errors.invalid(
             &rolling_at,
             json!(rolling),
             "only allowed for updateStrategy 'RollingUpdate'",
         ),
-        (Some("RollingUpdate"), Some(rolling)) => validate_rolling(found, rolling, &rolling_at),
+        (Some("RollingUpdate"), Some(rolling)) => validate_rolling(errors, rolling, &rolling_at),
         (Some("OnDelete" | "RollingUpdate"), None) => {}
-        _ => found.invalid(
+        _ => errors.invalid(
             &at,
             json!(strategy),
             "must be 'RollingUpdate' or 'OnDelete'",
@@ -300,8 +300,8 @@ fn validate_strategy(found: &mut Found, spec: &StatefulSetSpec, at: &At) {
     }
 }
 
-fn validate_rolling(found: &mut Found, rolling: &RollingUpdateStatefulSetStrategy, at: &At) {
-    found.not_negative(
+fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateStatefulSetStrategy, at: &At) {
+    errors.not_negative(
         &at.child("partition"),
         i64::from(rolling.partition.unwrap_or(0)),
     );
@@ -309,11 +309,11 @@ fn validate_rolling(found: &mut Found, rolling: &RollingUpdateStatefulSetStrateg
         return;
     };
     let at = at.child("maxUnavailable");
-    count_or_percent(found, unavailable, &at);
+    count_or_percent(errors, unavailable, &at);
     if amount(unavailable) == Some(0) {
-        found.invalid(&at, json!(unavailable), "cannot be 0");
+        errors.invalid(&at, json!(unavailable), "cannot be 0");
     }
-    is_too_much(found, unavailable, &at);
+    is_too_much(errors, unavailable, &at);
 }
 
 /// The template with what the controller puts into it: volumes of the claims, and names that are not the template's to give.

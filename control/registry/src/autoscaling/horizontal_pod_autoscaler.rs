@@ -11,7 +11,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::metric;
-use crate::found::{At, Found, NOT_NEGATIVE, drop_zero};
+use crate::error_list::{At, ErrorList, NOT_NEGATIVE, drop_zero};
 use crate::quantities;
 use crate::strategy::Strategy;
 
@@ -109,16 +109,16 @@ impl Strategy for HorizontalPodAutoscaler {
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
         let current = status.current_replicas.unwrap_or(0);
-        found.not_negative(&at.child("currentReplicas"), i64::from(current));
-        found.not_negative(
+        errors.not_negative(&at.child("currentReplicas"), i64::from(current));
+        errors.not_negative(
             &at.child("desiredReplicas"),
             i64::from(status.desired_replicas),
         );
-        found.into_errors()
+        errors.into_errors()
     }
 }
 
@@ -152,16 +152,16 @@ fn fill(rules: &mut HPAScalingRules, policies: &[(&str, i32)]) {
 }
 
 fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>) -> FieldErrors {
-    let mut found = Found::new();
+    let mut errors = ErrorList::new();
     let (spec, at) = (&hpa.spec, At::Root.child("spec"));
     let (min, max) = (spec.min_replicas, spec.max_replicas);
     if min.is_some_and(|min| min < 1) {
         let why = "must be greater than or equal to 1";
-        found.invalid(&at.child("minReplicas"), min, why);
+        errors.invalid(&at.child("minReplicas"), min, why);
     }
     match max {
-        0 => found.required(&at.child("maxReplicas"), "must be set and greater than 0"),
-        ..0 => found.invalid(
+        0 => errors.required(&at.child("maxReplicas"), "must be set and greater than 0"),
+        ..0 => errors.invalid(
             &at.child("maxReplicas"),
             max,
             "must be greater than or equal to 1",
@@ -170,7 +170,7 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
     }
     if min.is_some_and(|min| max < min) {
         let why = "must be greater than or equal to `minReplicas`";
-        found.invalid(&at.child("maxReplicas"), max, why);
+        errors.invalid(&at.child("maxReplicas"), max, why);
     }
     let target = &spec.scale_target_ref;
     let group = match old.map(|old| &old.spec.scale_target_ref) {
@@ -179,11 +179,16 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
         _ if target.kind == "ReplicationController" => Group::MayBeCore,
         _ => Group::Named,
     };
-    reference(&mut found, target, &at.child("scaleTargetRef"), group);
+    reference(&mut errors, target, &at.child("scaleTargetRef"), group);
     let kept = old.and_then(|old| old.spec.metrics.as_ref()) == spec.metrics.as_ref();
     for (index, metric) in spec.metrics.iter().flatten().enumerate() {
         let group = if kept { Group::Any } else { Group::MayBeCore };
-        metric::validate(&mut found, metric, &at.child("metrics").index(index), group);
+        metric::validate(
+            &mut errors,
+            metric,
+            &at.child("metrics").index(index),
+            group,
+        );
     }
     if let Some(behavior) = &spec.behavior {
         let at = at.child("behavior");
@@ -192,11 +197,11 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
             ("scaleDown", &behavior.scale_down),
         ] {
             if let Some(rules) = rules {
-                validate_rules(&mut found, rules, &at.child(name));
+                validate_rules(&mut errors, rules, &at.child(name));
             }
         }
     }
-    found.into_errors()
+    errors.into_errors()
 }
 
 /// What a reference's `apiVersion` must say.
@@ -209,16 +214,16 @@ pub(super) enum Group {
 }
 
 pub(super) fn reference(
-    found: &mut Found,
+    errors: &mut ErrorList,
     reference: &CrossVersionObjectReference,
     at: &At,
     group: Group,
 ) {
     for (name, value) in [("kind", &reference.kind), ("name", &reference.name)] {
         if value.is_empty() {
-            found.required(&at.child(name), "");
+            errors.required(&at.child(name), "");
         } else {
-            found.faults(&at.child(name), value, names::path_segment(value));
+            errors.faults(&at.child(name), value, names::path_segment(value));
         }
     }
     let version = reference.api_version.as_deref().unwrap_or_default();
@@ -226,10 +231,10 @@ pub(super) fn reference(
     match version.matches('/').count() {
         _ if group == Group::Any => {}
         0 if group == Group::Named => {
-            found.invalid(&at, version, "apiVersion must specify API group")
+            errors.invalid(&at, version, "apiVersion must specify API group")
         }
         0 | 1 => {}
-        _ => found.invalid(
+        _ => errors.invalid(
             &at,
             version,
             format!("unexpected GroupVersion string: {version}"),
@@ -237,50 +242,50 @@ pub(super) fn reference(
     }
 }
 
-fn validate_rules(found: &mut Found, rules: &HPAScalingRules, at: &At) {
+fn validate_rules(errors: &mut ErrorList, rules: &HPAScalingRules, at: &At) {
     let window = rules.stabilization_window_seconds.unwrap_or(0);
     let at_window = at.child("stabilizationWindowSeconds");
     if window < 0 {
-        found.invalid(&at_window, window, "must be greater than or equal to zero");
+        errors.invalid(&at_window, window, "must be greater than or equal to zero");
     }
     if window > MAX_WINDOW {
         let why = format!("must be less than or equal to {MAX_WINDOW}");
-        found.invalid(&at_window, window, why);
+        errors.invalid(&at_window, window, why);
     }
     let choices = ["Disabled", "Max", "Min"];
     if let Some(choice) = rules.select_policy.as_deref()
         && !choices.contains(&choice)
     {
-        found.not_supported(&at.child("selectPolicy"), choice, &choices);
+        errors.not_supported(&at.child("selectPolicy"), choice, &choices);
     }
     let policies = rules.policies.as_deref().unwrap_or_default();
     let at_policies = at.child("policies");
     if policies.is_empty() {
-        found.required(&at_policies, "must specify at least one Policy");
+        errors.required(&at_policies, "must specify at least one Policy");
     }
     for (index, policy) in policies.iter().enumerate() {
         let at = at_policies.index(index);
         let kinds = ["Percent", "Pods"];
         if !kinds.contains(&policy.type_.as_str()) {
-            found.not_supported(&at.child("type"), policy.type_.as_str(), &kinds);
+            errors.not_supported(&at.child("type"), policy.type_.as_str(), &kinds);
         }
         for (name, value) in [
             ("value", policy.value),
             ("periodSeconds", policy.period_seconds),
         ] {
             if value <= 0 {
-                found.invalid(&at.child(name), value, "must be greater than zero");
+                errors.invalid(&at.child(name), value, "must be greater than zero");
             }
         }
         if policy.period_seconds > MAX_PERIOD {
             let why = format!("must be less than or equal to {MAX_PERIOD}");
-            found.invalid(&at.child("periodSeconds"), policy.period_seconds, why);
+            errors.invalid(&at.child("periodSeconds"), policy.period_seconds, why);
         }
     }
     if let Some(tolerance) = &rules.tolerance
         && quantities::parsed(tolerance).is_negative()
     {
-        found.invalid(&at.child("tolerance"), tolerance.0.as_str(), NOT_NEGATIVE);
+        errors.invalid(&at.child("tolerance"), tolerance.0.as_str(), NOT_NEGATIVE);
     }
 }
 

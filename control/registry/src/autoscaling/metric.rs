@@ -6,7 +6,7 @@ use caravel_api::names;
 use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec, MetricTarget};
 
 use super::horizontal_pod_autoscaler::{Group, reference};
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::quantities;
 
 const TYPES: [&str; 5] = [
@@ -51,13 +51,13 @@ pub(super) fn normalise(spec: &mut MetricSpec) {
     }
 }
 
-pub(super) fn validate(found: &mut Found, spec: &MetricSpec, at: &At, group: Group) {
+pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group: Group) {
     let kind = spec.type_.as_str();
     if kind.is_empty() {
-        found.required(&at.child("type"), "must specify a metric source type");
+        errors.required(&at.child("type"), "must specify a metric source type");
     }
     if !TYPES.contains(&kind) {
-        found.not_supported(&at.child("type"), kind, &TYPES);
+        errors.not_supported(&at.child("type"), kind, &TYPES);
     }
     let sources = [
         ("Object", "object", spec.object.is_some()),
@@ -73,10 +73,10 @@ pub(super) fn validate(found: &mut Found, spec: &MetricSpec, at: &At, group: Gro
     for (named, name, there) in sources {
         if named == kind && !there {
             let why = "must populate information for the given metric source";
-            found.required(&at.child(name), why);
+            errors.required(&at.child(name), why);
         } else if named != kind && there && TYPES.contains(&kind) {
             let why = "must populate the given metric source only";
-            found.forbidden(&at.child(name), why);
+            errors.forbidden(&at.child(name), why);
         }
     }
     match kind {
@@ -84,54 +84,54 @@ pub(super) fn validate(found: &mut Found, spec: &MetricSpec, at: &At, group: Gro
             if let Some(source) = &spec.object {
                 let at = at.child("object");
                 reference(
-                    found,
+                    errors,
                     &source.described_object,
                     &at.child("describedObject"),
                     group,
                 );
-                identifier(found, &source.metric, &at);
+                identifier(errors, &source.metric, &at);
                 let either = "must set either a target value or averageValue";
-                value_or_average(found, &source.target, &at, either);
+                value_or_average(errors, &source.target, &at, either);
             }
         }
         "External" => {
             if let Some(source) = &spec.external {
                 let at = at.child("external");
-                identifier(found, &source.metric, &at);
+                identifier(errors, &source.metric, &at);
                 let either = "must set either a target value for metric or a per-pod target";
-                value_or_average(found, &source.target, &at, either);
+                value_or_average(errors, &source.target, &at, either);
                 if source.target.value.is_some() && source.target.average_value.is_some() {
                     let why = "may not set both a target value for metric and a per-pod target";
-                    found.forbidden(&at.child("target").child("value"), why);
+                    errors.forbidden(&at.child("target").child("value"), why);
                 }
             }
         }
         "Pods" => {
             if let Some(source) = &spec.pods {
                 let at = at.child("pods");
-                identifier(found, &source.metric, &at);
-                target(found, &source.target, &at);
+                identifier(errors, &source.metric, &at);
+                target(errors, &source.target, &at);
                 if source.target.average_value.is_none() {
                     let why = "must specify a positive target averageValue";
-                    found.required(&at.child("target").child("averageValue"), why);
+                    errors.required(&at.child("target").child("averageValue"), why);
                 }
             }
         }
         "Resource" => {
             if let Some(source) = &spec.resource {
                 let at = at.child("resource");
-                resource(found, &source.name, &source.target, &at);
+                resource(errors, &source.name, &source.target, &at);
             }
         }
         "ContainerResource" => {
             if let Some(source) = &spec.container_resource {
                 let at = at.child("containerResource");
-                resource(found, &source.name, &source.target, &at);
+                resource(errors, &source.name, &source.target, &at);
                 if source.container.is_empty() {
-                    found.required(&at.child("container"), "must specify a container");
+                    errors.required(&at.child("container"), "must specify a container");
                 } else {
                     let faults = names::dns_label(&source.container);
-                    found.faults(&at.child("container"), &source.container, faults);
+                    errors.faults(&at.child("container"), &source.container, faults);
                 }
             }
         }
@@ -139,50 +139,50 @@ pub(super) fn validate(found: &mut Found, spec: &MetricSpec, at: &At, group: Gro
     }
 }
 
-fn identifier(found: &mut Found, metric: &MetricIdentifier, at: &At) {
+fn identifier(errors: &mut ErrorList, metric: &MetricIdentifier, at: &At) {
     let at = at.child("metric");
     let at = at.child("name");
     if metric.name.is_empty() {
-        found.required(&at, "must specify a metric name");
+        errors.required(&at, "must specify a metric name");
     } else {
-        found.faults(&at, &metric.name, names::path_segment(&metric.name));
+        errors.faults(&at, &metric.name, names::path_segment(&metric.name));
     }
 }
 
-fn value_or_average(found: &mut Found, wanted: &MetricTarget, at: &At, either: &str) {
-    target(found, wanted, at);
+fn value_or_average(errors: &mut ErrorList, wanted: &MetricTarget, at: &At, either: &str) {
+    target(errors, wanted, at);
     if wanted.value.is_none() && wanted.average_value.is_none() {
-        found.required(&at.child("target").child("averageValue"), either);
+        errors.required(&at.child("target").child("averageValue"), either);
     }
 }
 
-fn resource(found: &mut Found, name: &str, wanted: &MetricTarget, at: &At) {
+fn resource(errors: &mut ErrorList, name: &str, wanted: &MetricTarget, at: &At) {
     if name.is_empty() {
-        found.required(&at.child("name"), "must specify a resource name");
+        errors.required(&at.child("name"), "must specify a resource name");
     }
-    target(found, wanted, at);
+    target(errors, wanted, at);
     match (wanted.average_utilization, &wanted.average_value) {
         (None, None) => {
             let why = "must set either a target raw value or a target utilization";
-            found.required(&at.child("target").child("averageUtilization"), why);
+            errors.required(&at.child("target").child("averageUtilization"), why);
         }
         (Some(_), Some(_)) => {
             let why = "may not set both a target raw value and a target utilization";
-            found.forbidden(&at.child("target").child("averageValue"), why);
+            errors.forbidden(&at.child("target").child("averageValue"), why);
         }
         _ => {}
     }
 }
 
-fn target(found: &mut Found, target: &MetricTarget, at: &At) {
+fn target(errors: &mut ErrorList, target: &MetricTarget, at: &At) {
     let at = at.child("target");
     let kind = target.type_.as_str();
     if kind.is_empty() {
-        found.required(&at.child("type"), "must specify a metric target type");
+        errors.required(&at.child("type"), "must specify a metric target type");
     }
     if !matches!(kind, "Utilization" | "Value" | "AverageValue") {
         let why = "must be either Utilization, Value, or AverageValue";
-        found.invalid(&at.child("type"), kind, why);
+        errors.invalid(&at.child("type"), kind, why);
     }
     for (name, amount) in [
         ("value", &target.value),
@@ -191,11 +191,11 @@ fn target(found: &mut Found, target: &MetricTarget, at: &At) {
         if let Some(amount) = amount
             && quantities::parsed(amount).nanos() <= 0
         {
-            found.invalid(&at.child(name), amount.0.as_str(), "must be positive");
+            errors.invalid(&at.child(name), amount.0.as_str(), "must be positive");
         }
     }
     if let Some(percent) = target.average_utilization.filter(|percent| *percent < 1) {
-        found.invalid(
+        errors.invalid(
             &at.child("averageUtilization"),
             percent,
             "must be greater than 0",

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::job_spec;
 use crate::core::pod;
-use crate::found::{At, Found, default_text, text};
+use crate::error_list::{At, ErrorList, default_text, text};
 use crate::strategy::Strategy;
 
 /// 63 characters of a Job's name, less what a time adds to it.
@@ -60,23 +60,23 @@ impl Strategy for CronJob {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        validate_spec(&mut found, self, None);
+        let mut errors = ErrorList::new();
+        validate_spec(&mut errors, self, None);
         let name = text(&self.metadata.name).unwrap_or_default();
         if name.len() > NAME_MAX {
-            found.invalid(
+            errors.invalid(
                 &At::Root.child("metadata").child("name"),
                 name,
                 format!("must be no more than {NAME_MAX} characters"),
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        validate_spec(&mut found, self, Some(old));
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        validate_spec(&mut errors, self, Some(old));
+        errors.into_errors()
     }
 
     fn warnings(&self, old: Option<&Self>) -> Vec<String> {
@@ -98,19 +98,19 @@ impl Strategy for CronJob {
     }
 }
 
-fn validate_spec(found: &mut Found, cron: &CronJob, old: Option<&CronJob>) {
+fn validate_spec(errors: &mut ErrorList, cron: &CronJob, old: Option<&CronJob>) {
     let (spec, at) = (&cron.spec, At::Root.child("spec"));
-    schedule(found, &spec.schedule, &at.child("schedule"));
-    found.not_negative(
+    schedule(errors, &spec.schedule, &at.child("schedule"));
+    errors.not_negative(
         &at.child("startingDeadlineSeconds"),
         spec.starting_deadline_seconds.unwrap_or(0),
     );
     if let Some(zone) = &spec.time_zone
         && old.is_none_or(|old| old.spec.time_zone != spec.time_zone)
     {
-        time_zone(found, zone, &at.child("timeZone"));
+        time_zone(errors, zone, &at.child("timeZone"));
     }
-    found.one_of(
+    errors.one_of(
         &at.child("concurrencyPolicy"),
         spec.concurrency_policy.as_deref(),
         &["Allow", "Forbid", "Replace"],
@@ -118,16 +118,16 @@ fn validate_spec(found: &mut Found, cron: &CronJob, old: Option<&CronJob>) {
     if let Some(job) = job_of(cron) {
         let at = at.child("jobTemplate");
         let at = at.child("spec");
-        job_spec::validate(found, job, &at);
+        job_spec::validate(errors, job, &at);
         if let Some(selector) = &job.selector {
-            found.invalid(
+            errors.invalid(
                 &at.child("selector"),
                 json!(selector),
                 "`selector` will be auto-generated",
             );
         }
         if job.manual_selector == Some(true) {
-            found.not_supported(&at.child("manualSelector"), true, &["nil", "false"]);
+            errors.not_supported(&at.child("manualSelector"), true, &["nil", "false"]);
         }
     }
     for (name, limit) in [
@@ -137,30 +137,30 @@ fn validate_spec(found: &mut Found, cron: &CronJob, old: Option<&CronJob>) {
         ),
         ("failedJobsHistoryLimit", spec.failed_jobs_history_limit),
     ] {
-        found.not_negative(&at.child(name), i64::from(limit.unwrap_or(0)));
+        errors.not_negative(&at.child(name), i64::from(limit.unwrap_or(0)));
     }
 }
 
-fn schedule(found: &mut Found, schedule: &str, at: &At) {
+fn schedule(errors: &mut ErrorList, schedule: &str, at: &At) {
     if schedule.is_empty() {
-        found.required(at, "");
+        errors.required(at, "");
     } else if schedule.contains("TZ") {
         let why = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
-        found.invalid(at, schedule, why);
+        errors.invalid(at, schedule, why);
     } else if let Err(why) = Schedule::parse(schedule) {
-        found.invalid(at, schedule, why.to_string());
+        errors.invalid(at, schedule, why.to_string());
     }
 }
 
-fn time_zone(found: &mut Found, zone: &str, at: &At) {
+fn time_zone(errors: &mut ErrorList, zone: &str, at: &At) {
     if zone.is_empty() {
-        found.invalid(at, zone, "timeZone must be nil or non-empty string");
+        errors.invalid(at, zone, "timeZone must be nil or non-empty string");
     } else if zone.eq_ignore_ascii_case("Local") {
         let why =
             "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
-        found.invalid(at, zone, why);
+        errors.invalid(at, zone, why);
     } else if cron::zone(zone).is_none() {
-        found.invalid(at, zone, format!("unknown time zone {zone}"));
+        errors.invalid(at, zone, format!("unknown time zone {zone}"));
     }
 }
 

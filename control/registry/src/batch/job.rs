@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{job_spec, job_status};
 use crate::core::pod;
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::strategy::Strategy;
 use crate::{labels, names};
 
@@ -93,33 +93,33 @@ impl Strategy for Job {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        generated_selector(&mut found, self);
-        whole(&mut found, self);
+        let mut errors = ErrorList::new();
+        generated_selector(&mut errors, self);
+        whole(&mut errors, self);
         if spec_of(self).selector.as_ref().is_some_and(|selector| {
             Selector::from_label_selector(Some(selector)).is_ok_and(|it| it.is_empty())
         }) {
             let at = At::Root.child("spec");
-            found.invalid(
+            errors.invalid(
                 &at.child("selector"),
                 json!({}),
                 "empty selector is invalid for job",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        whole(&mut found, self);
-        changes(&mut found, self, old);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        whole(&mut errors, self);
+        changes(&mut errors, self, old);
+        errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        job_status::validate(&mut found, self, old);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        job_status::validate(&mut errors, self, old);
+        errors.into_errors()
     }
 
     fn warnings(&self, old: Option<&Self>) -> Vec<String> {
@@ -177,7 +177,7 @@ fn generate_selector(metadata: &ObjectMeta, spec: &mut JobSpec) {
     selected.entry(CONTROLLER_UID.to_owned()).or_insert(uid);
 }
 
-fn generated_selector(found: &mut Found, job: &Job) {
+fn generated_selector(errors: &mut ErrorList, job: &Job) {
     let spec = spec_of(job);
     let Some(selector) = spec
         .selector
@@ -201,16 +201,16 @@ fn generated_selector(found: &mut Found, job: &Job) {
         (JOB_NAME, name),
     ] {
         match carried.and_then(|labels| labels.get(key)) {
-            None => found.required(&at.key(key), format!("must be '{value}'")),
+            None => errors.required(&at.key(key), format!("must be '{value}'")),
             Some(actual) if actual != value => {
-                found.invalid(&at.key(key), json!(carried), format!("must be '{value}'"))
+                errors.invalid(&at.key(key), json!(carried), format!("must be '{value}'"))
             }
             Some(_) => {}
         }
         expected.insert(key.to_owned(), value.to_owned());
     }
     if !labels::selects(selector, Some(&expected)) {
-        found.invalid(
+        errors.invalid(
             &spec_at.child("selector"),
             json!(selector),
             "`selector` not auto-generated",
@@ -219,18 +219,18 @@ fn generated_selector(found: &mut Found, job: &Job) {
 }
 
 /// What any Job must be, new or changed.
-fn whole(found: &mut Found, job: &Job) {
+fn whole(errors: &mut ErrorList, job: &Job) {
     let spec = spec_of(job);
     let at = At::Root.child("spec");
-    job_spec::validate(found, spec, &at);
+    job_spec::validate(errors, spec, &at);
     let selector_at = at.child("selector");
     match &spec.selector {
-        None => found.required(&selector_at, ""),
+        None => errors.required(&selector_at, ""),
         Some(selector) => {
-            labels::validate_selector(found, selector, &selector_at);
+            labels::validate_selector(errors, selector, &selector_at);
             let carried = labels_of(&spec.template);
             if !labels::selects(selector, carried) {
-                found.invalid(
+                errors.invalid(
                     &at.child("template").child("metadata").child("labels"),
                     json!(carried),
                     "`selector` does not match template `labels`",
@@ -244,7 +244,7 @@ fn whole(found: &mut Found, job: &Job) {
     {
         let host = format!("{name}-{}", last - 1);
         if !names::dns_label(&host).is_empty() {
-            found.invalid(
+            errors.invalid(
                 &At::Root.child("metadata").child("name"),
                 name,
                 format!("will not able to create pod with invalid DNS label: {host}"),
@@ -254,41 +254,41 @@ fn whole(found: &mut Found, job: &Job) {
 }
 
 /// What may not become of a Job that is there.
-fn changes(found: &mut Found, job: &Job, old: &Job) {
+fn changes(errors: &mut ErrorList, job: &Job, old: &Job) {
     let (new, before) = (spec_of(job), spec_of(old));
     let at = At::Root.child("spec");
     let completions_at = at.child("completions");
     if !job_spec::is_indexed(new) {
-        found.immutable(&completions_at, &new.completions, &before.completions);
+        errors.immutable(&completions_at, &new.completions, &before.completions);
     } else if new.completions != before.completions
         && new.completions.is_some()
         && new.completions != new.parallelism
     {
-        found.invalid(
+        errors.invalid(
             &completions_at,
             json!(new.completions),
             "can only be modified in tandem with spec.parallelism",
         );
     }
-    found.immutable(&at.child("selector"), &new.selector, &before.selector);
-    template_changes(found, &new.template, old, &at.child("template"));
-    found.immutable(
+    errors.immutable(&at.child("selector"), &new.selector, &before.selector);
+    template_changes(errors, &new.template, old, &at.child("template"));
+    errors.immutable(
         &at.child("completionMode"),
         &new.completion_mode,
         &before.completion_mode,
     );
-    found.immutable(
+    errors.immutable(
         &at.child("podFailurePolicy"),
         &new.pod_failure_policy,
         &before.pod_failure_policy,
     );
-    found.immutable(
+    errors.immutable(
         &at.child("backoffLimitPerIndex"),
         &new.backoff_limit_per_index,
         &before.backoff_limit_per_index,
     );
-    found.immutable(&at.child("managedBy"), &new.managed_by, &before.managed_by);
-    found.immutable(
+    errors.immutable(&at.child("managedBy"), &new.managed_by, &before.managed_by);
+    errors.immutable(
         &at.child("successPolicy"),
         &new.success_policy,
         &before.success_policy,
@@ -296,13 +296,13 @@ fn changes(found: &mut Found, job: &Job, old: &Job) {
 }
 
 /// While a Job is suspended and has no pods, a queue may still say where they go and what they get.
-fn template_changes(found: &mut Found, new: &PodTemplateSpec, old: &Job, at: &At) {
+fn template_changes(errors: &mut ErrorList, new: &PodTemplateSpec, old: &Job, at: &At) {
     let status = old.status.clone().unwrap_or_default();
     let idle = status.active.unwrap_or(0) == 0
         && (status.start_time.is_none() || job_status::is(&status, "Suspended"));
     let old = spec_of(old);
     if !(old.suspend == Some(true) && idle) {
-        return found.immutable(at, new, &old.template);
+        return errors.immutable(at, new, &old.template);
     }
     let (Some(new), Some(mut before)) = (&new.spec, old.template.spec.clone()) else {
         return;
@@ -327,7 +327,7 @@ fn template_changes(found: &mut Found, new: &PodTemplateSpec, old: &Job, at: &At
             old.resources.clone_from(&new.resources);
         }
     }
-    found.immutable(&at.child("spec"), new, &before);
+    errors.immutable(&at.child("spec"), new, &before);
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use k8s_openapi::api::batch::v1::JobSpec;
 
 use super::policies;
 use crate::core::pod;
-use crate::found::{At, Found, default_text};
+use crate::error_list::{At, ErrorList, default_text};
 use crate::names;
 
 /// Pods that an Indexed Job may run at once, and indexes that may fail.
@@ -39,7 +39,7 @@ pub fn apply_defaults(spec: &mut JobSpec) {
 }
 
 /// All but the selector.
-pub fn validate(found: &mut Found, spec: &JobSpec, at: &At) {
+pub fn validate(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     for (name, value) in [
         ("parallelism", spec.parallelism.map(i64::from)),
         ("completions", spec.completions.map(i64::from)),
@@ -55,28 +55,28 @@ pub fn validate(found: &mut Found, spec: &JobSpec, at: &At) {
         ),
         ("maxFailedIndexes", spec.max_failed_indexes.map(i64::from)),
     ] {
-        found.not_negative(&at.child(name), value.unwrap_or(0));
+        errors.not_negative(&at.child(name), value.unwrap_or(0));
     }
     if spec.max_failed_indexes.is_some() && spec.backoff_limit_per_index.is_none() {
-        found.required(
+        errors.required(
             &at.child("backoffLimitPerIndex"),
             "when maxFailedIndexes is specified",
         );
     }
     if let Some(manager) = &spec.managed_by {
-        managed_by(found, manager, &at.child("managedBy"));
+        managed_by(errors, manager, &at.child("managedBy"));
     }
     match spec.completion_mode.as_deref() {
-        Some("Indexed") => indexed(found, spec, at),
-        None | Some("NonIndexed") => not_indexed(found, spec, at),
-        Some(other) => found.not_supported(
+        Some("Indexed") => indexed(errors, spec, at),
+        None | Some("NonIndexed") => not_indexed(errors, spec, at),
+        Some(other) => errors.not_supported(
             &at.child("completionMode"),
             other,
             &["NonIndexed", "Indexed"],
         ),
     }
     if let Some(policy) = &spec.pod_failure_policy {
-        policies::failure(found, policy, spec, &at.child("podFailurePolicy"));
+        policies::failure(errors, policy, spec, &at.child("podFailurePolicy"));
     }
     if let Some(policy) = &spec.pod_replacement_policy {
         let supported: &[&str] = if spec.pod_failure_policy.is_some() {
@@ -85,7 +85,7 @@ pub fn validate(found: &mut Found, spec: &JobSpec, at: &At) {
             &["Failed", "TerminatingOrFailed"]
         };
         if !supported.contains(&policy.as_str()) {
-            found.not_supported(
+            errors.not_supported(
                 &at.child("podReplacementPolicy"),
                 policy.as_str(),
                 supported,
@@ -93,45 +93,45 @@ pub fn validate(found: &mut Found, spec: &JobSpec, at: &At) {
         }
     }
     if spec.scheduling.is_some() {
-        found.forbidden(
+        errors.forbidden(
             &at.child("scheduling"),
             "not supported: the pods of a Job are scheduled one by one",
         );
     }
-    pod::spec::validate_template(found, &spec.template, &at.child("template"));
-    restart_policy(found, spec, at);
+    pod::spec::validate_template(errors, &spec.template, &at.child("template"));
+    restart_policy(errors, spec, at);
 }
 
-fn managed_by(found: &mut Found, manager: &str, at: &At) {
+fn managed_by(errors: &mut ErrorList, manager: &str, at: &At) {
     match manager.split_once('/') {
         Some((domain, path)) if !domain.is_empty() && !path.is_empty() => {
-            found.faults(at, domain, names::dns_subdomain(domain));
+            errors.faults(at, domain, names::dns_subdomain(domain));
             let of_urls = |c: char| c.is_ascii_alphanumeric() || PATH.contains(c);
             if !path.chars().all(of_urls) {
                 let why = format!(
                     "Invalid path (regex used for validation is '[A-Za-z0-9{PATH_AS_REGEX}]+')"
                 );
-                found.invalid(at, path, why);
+                errors.invalid(at, path, why);
             }
         }
-        _ => found.invalid(
+        _ => errors.invalid(
             at,
             manager,
             "must be a domain-prefixed path (such as \"acme.io/foo\")",
         ),
     }
     if manager.len() > MANAGED_BY_MAX {
-        found.too_long(at, MANAGED_BY_MAX);
+        errors.too_long(at, MANAGED_BY_MAX);
     }
 }
 
-fn indexed(found: &mut Found, spec: &JobSpec, at: &At) {
+fn indexed(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     let (parallelism_at, failed_at) = (at.child("parallelism"), at.child("maxFailedIndexes"));
     let parallelism = spec.parallelism.unwrap_or(1);
     let failed = spec.max_failed_indexes;
     let mut at_most = |at: &At, value: i32, max: i32, when: &str| {
         if value > max {
-            found.invalid(
+            errors.invalid(
                 at,
                 value,
                 format!("must be less than or equal to {max}{when}"),
@@ -153,12 +153,12 @@ fn indexed(found: &mut Found, spec: &JobSpec, at: &At) {
         at_most(&failed_at, failed.unwrap_or(0), INDEXED_MANY_MAX, &when);
         if failed.is_none() {
             let why = format!("must be specified when completions is above {INDEXED_MAX}");
-            found.required(&failed_at, why);
+            errors.required(&failed_at, why);
         }
     }
     match (spec.completions, failed) {
-        (None, _) => found.required(&at.child("completions"), "when completion mode is Indexed"),
-        (Some(completions), Some(failed)) if failed > completions => found.invalid(
+        (None, _) => errors.required(&at.child("completions"), "when completion mode is Indexed"),
+        (Some(completions), Some(failed)) if failed > completions => errors.invalid(
             &failed_at,
             failed,
             "must be less than or equal to completions",
@@ -166,26 +166,26 @@ fn indexed(found: &mut Found, spec: &JobSpec, at: &At) {
         _ => {}
     }
     if let (Some(policy), true) = (&spec.success_policy, spec.completions.is_some()) {
-        policies::success(found, policy, spec, &at.child("successPolicy"));
+        policies::success(errors, policy, spec, &at.child("successPolicy"));
     }
 }
 
-fn not_indexed(found: &mut Found, spec: &JobSpec, at: &At) {
+fn not_indexed(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     const WHY: &str = "requires indexed completion mode";
     for (name, value) in [
         ("backoffLimitPerIndex", spec.backoff_limit_per_index),
         ("maxFailedIndexes", spec.max_failed_indexes),
     ] {
         if let Some(value) = value {
-            found.invalid(&at.child(name), value, WHY);
+            errors.invalid(&at.child(name), value, WHY);
         }
     }
     if let Some(policy) = &spec.success_policy {
-        found.invalid(&at.child("successPolicy"), serde_json::json!(policy), WHY);
+        errors.invalid(&at.child("successPolicy"), serde_json::json!(policy), WHY);
     }
 }
 
-fn restart_policy(found: &mut Found, spec: &JobSpec, at: &At) {
+fn restart_policy(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     let pod = spec.template.spec.as_ref();
     let policy = pod.and_then(|pod| pod.restart_policy.as_deref());
     let at = at.child("template");
@@ -193,14 +193,14 @@ fn restart_policy(found: &mut Found, spec: &JobSpec, at: &At) {
     let at = at.child("restartPolicy");
     match policy.unwrap_or_default() {
         // The default of pods is no choice that anybody made for a Job.
-        "" | "Always" => found.required(&at, "valid values: \"OnFailure\", \"Never\""),
-        "OnFailure" if spec.pod_failure_policy.is_some() => found.invalid(
+        "" | "Always" => errors.required(&at, "valid values: \"OnFailure\", \"Never\""),
+        "OnFailure" if spec.pod_failure_policy.is_some() => errors.invalid(
             &at,
             "OnFailure",
             "only \"Never\" is supported when podFailurePolicy is specified",
         ),
         "OnFailure" | "Never" => {}
-        other => found.not_supported(&at, other, &["OnFailure", "Never"]),
+        other => errors.not_supported(&at, other, &["OnFailure", "Never"]),
     }
 }
 

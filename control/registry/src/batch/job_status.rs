@@ -7,7 +7,7 @@ use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use serde_json::json;
 
 use super::{indexes, job_spec};
-use crate::found::{At, Found, drop_zero, text};
+use crate::error_list::{At, ErrorList, drop_zero, text};
 
 /// Has the Job this condition?
 pub fn is(status: &JobStatus, kind: &str) -> bool {
@@ -34,18 +34,18 @@ pub fn normalise(status: &mut JobStatus) {
     drop_zero(&mut status.completed_indexes);
 }
 
-pub fn validate(found: &mut Found, new: &Job, old: &Job) {
+pub fn validate(errors: &mut ErrorList, new: &Job, old: &Job) {
     let (before, after) = (
         old.status.clone().unwrap_or_default(),
         new.status.clone().unwrap_or_default(),
     );
     let spec = new.spec.clone().unwrap_or_default();
     let at = At::Root.child("status");
-    counts(found, &after, &at);
-    conditions(found, &before, &after, &spec, &at);
-    times(found, &before, &after, &spec, &at);
-    finished(found, &before, &after, &at);
-    of_indexes(found, &before, &after, &spec, &at);
+    counts(errors, &after, &at);
+    conditions(errors, &before, &after, &spec, &at);
+    times(errors, &before, &after, &spec, &at);
+    finished(errors, &before, &after, &at);
+    of_indexes(errors, &before, &after, &spec, &at);
     let elastic = job_spec::is_indexed(&spec) && spec.completions == spec.parallelism;
     for (name, before, after) in [
         ("failed", before.failed, after.failed),
@@ -53,12 +53,12 @@ pub fn validate(found: &mut Found, new: &Job, old: &Job) {
     ] {
         if after < before && (name == "failed" || !elastic) {
             let why = format!("cannot decrease the {name} counter");
-            found.invalid(&at.child(name), after.unwrap_or(0), why);
+            errors.invalid(&at.child(name), after.unwrap_or(0), why);
         }
     }
 }
 
-fn counts(found: &mut Found, status: &JobStatus, at: &At) {
+fn counts(errors: &mut ErrorList, status: &JobStatus, at: &At) {
     for (name, count) in [
         ("active", status.active),
         ("succeeded", status.succeeded),
@@ -66,7 +66,7 @@ fn counts(found: &mut Found, status: &JobStatus, at: &At) {
         ("ready", status.ready),
         ("terminating", status.terminating),
     ] {
-        found.not_negative(&at.child(name), i64::from(count.unwrap_or(0)));
+        errors.not_negative(&at.child(name), i64::from(count.unwrap_or(0)));
     }
     let Some(uncounted) = &status.uncounted_terminated_pods else {
         return;
@@ -81,15 +81,21 @@ fn counts(found: &mut Found, status: &JobStatus, at: &At) {
             let list = at.child(name);
             let at = list.index(index);
             if uid.is_empty() {
-                found.invalid(&at, "", "must not be empty");
+                errors.invalid(&at, "", "must not be empty");
             } else if !seen.insert(uid) {
-                found.duplicate(&at, uid.as_str());
+                errors.duplicate(&at, uid.as_str());
             }
         }
     }
 }
 
-fn conditions(found: &mut Found, before: &JobStatus, after: &JobStatus, spec: &JobSpec, at: &At) {
+fn conditions(
+    errors: &mut ErrorList,
+    before: &JobStatus,
+    after: &JobStatus,
+    spec: &JobSpec,
+    at: &At,
+) {
     let at = at.child("conditions");
     let is = |kind: &str| is(after, kind);
     let was = |kind: &str| self::is(before, kind);
@@ -132,36 +138,36 @@ fn conditions(found: &mut Found, before: &JobStatus, after: &JobStatus, spec: &J
         ),
     ] {
         if broken {
-            found.wrong(&at, why);
+            errors.wrong(&at, why);
         }
     }
     for kind in ["Failed", "Complete", "FailureTarget"] {
         if was(kind) && !is(kind) {
-            found.wrong(
+            errors.wrong(
                 &at,
                 format!("cannot disable the terminal {kind}=True condition"),
             );
         }
     }
     if was("SuccessCriteriaMet") && !is("SuccessCriteriaMet") {
-        found.wrong(&at, "cannot disable the SuccessCriteriaMet=True condition");
+        errors.wrong(&at, "cannot disable the SuccessCriteriaMet=True condition");
     }
 }
 
-fn times(found: &mut Found, before: &JobStatus, after: &JobStatus, spec: &JobSpec, at: &At) {
+fn times(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, spec: &JobSpec, at: &At) {
     let (start_at, end_at) = (at.child("startTime"), at.child("completionTime"));
     let started = before.start_time != after.start_time;
     let ended = before.completion_time != after.completion_time;
     let complete = is(after, "Complete");
     if complete != is(before, "Complete") || ended {
         match (&after.completion_time, complete) {
-            (Some(time), false) => found.invalid(
+            (Some(time), false) => errors.invalid(
                 &end_at,
                 json!(time),
                 "cannot set completionTime when there is no Complete=True condition",
             ),
             (None, true) => {
-                found.required(&end_at, "completionTime is required for Complete jobs");
+                errors.required(&end_at, "completionTime is required for Complete jobs");
             }
             _ => {}
         }
@@ -170,18 +176,18 @@ fn times(found: &mut Found, before: &JobStatus, after: &JobStatus, spec: &JobSpe
         (&after.start_time, &after.completion_time, started || ended)
         && end.0 < start.0
     {
-        found.invalid(
+        errors.invalid(
             &end_at,
             json!(end),
             "completionTime cannot be set before startTime",
         );
     }
     if before.completion_time.is_some() && after.completion_time.is_some() {
-        found.immutable(&end_at, &after.completion_time, &before.completion_time);
+        errors.immutable(&end_at, &after.completion_time, &before.completion_time);
     }
     let resumes = is(before, "Suspended") && has(after, "Suspended", "False");
     if before.start_time.is_some() && started && !resumes && spec.suspend != Some(true) {
-        found.invalid(
+        errors.invalid(
             &start_at,
             json!(after.start_time),
             "field is immutable for unsuspended job once set",
@@ -193,29 +199,29 @@ fn times(found: &mut Found, before: &JobStatus, after: &JobStatus, spec: &JobSpe
         && !never_started
         && (!is_finished(before) || started)
     {
-        found.required(&start_at, "startTime is required for finished job");
+        errors.required(&start_at, "startTime is required for finished job");
     }
 }
 
 /// Nothing of a Job that has ended may still run or wait to be counted.
-fn finished(found: &mut Found, before: &JobStatus, after: &JobStatus, at: &At) {
+fn finished(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, at: &At) {
     let ends = is_finished(before) != is_finished(after);
     let (active, ready) = (after.active.unwrap_or(0), after.ready.unwrap_or(0));
     if ready > active && (before.ready != after.ready || before.active != after.active) {
         let why = "cannot set more ready pods than active";
-        found.invalid(&at.child("ready"), ready, why);
+        errors.invalid(&at.child("ready"), ready, why);
     }
     if !is_finished(after) {
         return;
     }
     if active > 0 && (ends || before.active != after.active) {
         let why = "active>0 is invalid for finished job";
-        found.invalid(&at.child("active"), active, why);
+        errors.invalid(&at.child("active"), active, why);
     }
     let terminating = after.terminating.unwrap_or(0);
     if terminating > 0 && (ends || before.terminating != after.terminating) {
         let why = "terminating>0 is invalid for finished job";
-        found.invalid(&at.child("terminating"), terminating, why);
+        errors.invalid(&at.child("terminating"), terminating, why);
     }
     let uncounted = &after.uncounted_terminated_pods;
     let some = uncounted.as_ref().is_some_and(|pods| {
@@ -223,7 +229,7 @@ fn finished(found: &mut Found, before: &JobStatus, after: &JobStatus, at: &At) {
         uids.next().is_some()
     });
     if some && (ends || before.uncounted_terminated_pods != *uncounted) {
-        found.invalid(
+        errors.invalid(
             &at.child("uncountedTerminatedPods"),
             json!(uncounted),
             "uncountedTerminatedPods needs to be empty for finished job",
@@ -231,7 +237,13 @@ fn finished(found: &mut Found, before: &JobStatus, after: &JobStatus, at: &At) {
     }
 }
 
-fn of_indexes(found: &mut Found, before: &JobStatus, after: &JobStatus, spec: &JobSpec, at: &At) {
+fn of_indexes(
+    errors: &mut ErrorList,
+    before: &JobStatus,
+    after: &JobStatus,
+    spec: &JobSpec,
+    at: &At,
+) {
     let completed_changed = before.completed_indexes != after.completed_indexes;
     let failed_changed = before.failed_indexes != after.failed_indexes;
     let (completed_at, failed_at) = (at.child("completedIndexes"), at.child("failedIndexes"));
@@ -239,11 +251,11 @@ fn of_indexes(found: &mut Found, before: &JobStatus, after: &JobStatus, spec: &J
     let failed = after.failed_indexes.as_deref();
     if completed_changed && !completed.is_empty() && !job_spec::is_indexed(spec) {
         let why = "cannot set non-empty completedIndexes when non-indexed completion mode";
-        found.invalid(&completed_at, completed, why);
+        errors.invalid(&completed_at, completed, why);
     }
     if let (true, None, Some(failed)) = (failed_changed, spec.backoff_limit_per_index, failed) {
         let why = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
-        found.invalid(&failed_at, failed, why);
+        errors.invalid(&failed_at, failed, why);
     }
     let Some(completions) = spec.completions else {
         return;
@@ -265,14 +277,14 @@ fn of_indexes(found: &mut Found, before: &JobStatus, after: &JobStatus, spec: &J
     ] {
         match indexes::parse(text, completions) {
             Ok(set) => sets.push(set),
-            Err(why) if changed => found.invalid(at, text, format!("error parsing {name}: {why}")),
+            Err(why) if changed => errors.invalid(at, text, format!("error parsing {name}: {why}")),
             Err(_) => {}
         }
     }
     if let ([completed, failed], true) = (&sets[..], completed_changed || failed_changed)
         && let Some(index) = indexes::common(completed, failed)
     {
-        found.invalid(
+        errors.invalid(
             &failed_at,
             after.failed_indexes.clone(),
             format!("failedIndexes and completedIndexes overlap at index: {index}"),

@@ -9,7 +9,7 @@ use k8s_openapi::api::batch::v1::{
 use serde_json::json;
 
 use super::indexes;
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 
 const RULES_MAX: usize = 20;
@@ -23,11 +23,11 @@ const OPERATORS: &[&str] = &["In", "NotIn"];
 const STATUSES: &[&str] = &["False", "True", "Unknown"];
 
 /// The value must be one of these; upstream names them too where there is none.
-fn one_of(found: &mut Found, at: &At, value: &str, supported: &[&str]) {
+fn one_of(errors: &mut ErrorList, at: &At, value: &str, supported: &[&str]) {
     if value.is_empty() {
-        found.required(at, format!("valid values: [{}]", quoted(supported)));
+        errors.required(at, format!("valid values: [{}]", quoted(supported)));
     } else if !supported.contains(&value) {
-        found.not_supported(at, value, supported);
+        errors.not_supported(at, value, supported);
     }
 }
 
@@ -36,44 +36,44 @@ fn quoted(values: &[&str]) -> String {
     quoted.join(" ")
 }
 
-pub fn failure(found: &mut Found, policy: &PodFailurePolicy, spec: &JobSpec, at: &At) {
+pub fn failure(errors: &mut ErrorList, policy: &PodFailurePolicy, spec: &JobSpec, at: &At) {
     let at = at.child("rules");
     if policy.rules.len() > RULES_MAX {
-        found.too_many(&at, policy.rules.len(), RULES_MAX);
+        errors.too_many(&at, policy.rules.len(), RULES_MAX);
     }
     for (index, rule) in policy.rules.iter().enumerate() {
-        failure_rule(found, rule, spec, &at.index(index));
+        failure_rule(errors, rule, spec, &at.index(index));
     }
 }
 
-fn failure_rule(found: &mut Found, rule: &PodFailurePolicyRule, spec: &JobSpec, at: &At) {
+fn failure_rule(errors: &mut ErrorList, rule: &PodFailurePolicyRule, spec: &JobSpec, at: &At) {
     let action_at = at.child("action");
     if rule.action == "FailIndex" && spec.backoff_limit_per_index.is_none() {
         let why = "requires the backoffLimitPerIndex to be set";
-        found.invalid(&action_at, rule.action.as_str(), why);
+        errors.invalid(&action_at, rule.action.as_str(), why);
     }
-    one_of(found, &action_at, &rule.action, ACTIONS);
+    one_of(errors, &action_at, &rule.action, ACTIONS);
     if let Some(codes) = &rule.on_exit_codes {
-        exit_codes(found, codes, spec, &at.child("onExitCodes"));
+        exit_codes(errors, codes, spec, &at.child("onExitCodes"));
     }
     let patterns = rule.on_pod_conditions.as_deref().unwrap_or_default();
     let patterns_at = at.child("onPodConditions");
     if patterns.len() > PATTERNS_MAX {
-        found.too_many(&patterns_at, patterns.len(), PATTERNS_MAX);
+        errors.too_many(&patterns_at, patterns.len(), PATTERNS_MAX);
     }
     for (index, pattern) in patterns.iter().enumerate() {
         let at = patterns_at.index(index);
         let kind = pattern.type_.as_str();
-        found.faults(&at.child("type"), kind, names::qualified_name(kind));
+        errors.faults(&at.child("type"), kind, names::qualified_name(kind));
         let status = pattern.status.as_deref().unwrap_or_default();
-        one_of(found, &at.child("status"), status, STATUSES);
+        one_of(errors, &at.child("status"), status, STATUSES);
     }
     match (rule.on_exit_codes.is_some(), !patterns.is_empty()) {
-        (true, true) => found.wrong(
+        (true, true) => errors.wrong(
             at,
             "specifying both OnExitCodes and OnPodConditions is not supported",
         ),
-        (false, false) => found.wrong(
+        (false, false) => errors.wrong(
             at,
             "specifying one of OnExitCodes and OnPodConditions is required",
         ),
@@ -82,12 +82,12 @@ fn failure_rule(found: &mut Found, rule: &PodFailurePolicyRule, spec: &JobSpec, 
 }
 
 fn exit_codes(
-    found: &mut Found,
+    errors: &mut ErrorList,
     codes: &PodFailurePolicyOnExitCodesRequirement,
     spec: &JobSpec,
     at: &At,
 ) {
-    one_of(found, &at.child("operator"), &codes.operator, OPERATORS);
+    one_of(errors, &at.child("operator"), &codes.operator, OPERATORS);
     if let Some(name) = &codes.container_name {
         let pod = spec.template.spec.as_ref();
         let mut containers = pod.into_iter().flat_map(|pod| {
@@ -96,56 +96,61 @@ fn exit_codes(
         });
         if !containers.any(|container| container.name == *name) {
             let why = "must be one of the container or initContainer names in the pod template";
-            found.invalid(&at.child("containerName"), name.as_str(), why);
+            errors.invalid(&at.child("containerName"), name.as_str(), why);
         }
     }
     let (values, at) = (&codes.values, at.child("values"));
     if values.is_empty() {
-        found.invalid(&at, json!(values), "at least one value is required");
+        errors.invalid(&at, json!(values), "at least one value is required");
     } else if values.len() > EXIT_CODES_MAX {
-        found.too_many(&at, values.len(), EXIT_CODES_MAX);
+        errors.too_many(&at, values.len(), EXIT_CODES_MAX);
     }
     for (index, value) in values.iter().enumerate() {
         let at = at.index(index);
         if codes.operator == "In" && *value == 0 {
-            found.invalid(&at, *value, "must not be 0 for the In operator");
+            errors.invalid(&at, *value, "must not be 0 for the In operator");
         }
         if values[..index].contains(value) {
-            found.duplicate(&at, *value);
+            errors.duplicate(&at, *value);
         }
     }
     if !values.is_sorted() {
-        found.invalid(&at, json!(values), "must be ordered");
+        errors.invalid(&at, json!(values), "must be ordered");
     }
 }
 
-pub fn success(found: &mut Found, policy: &SuccessPolicy, spec: &JobSpec, at: &At) {
+pub fn success(errors: &mut ErrorList, policy: &SuccessPolicy, spec: &JobSpec, at: &At) {
     let at = at.child("rules");
     if policy.rules.is_empty() {
         let why = "at least one rules must be specified when the successPolicy is specified";
-        found.required(&at, why);
+        errors.required(&at, why);
     } else if policy.rules.len() > RULES_MAX {
-        found.too_many(&at, policy.rules.len(), RULES_MAX);
+        errors.too_many(&at, policy.rules.len(), RULES_MAX);
     }
     for (index, rule) in policy.rules.iter().enumerate() {
-        success_rule(found, rule, spec.completions.unwrap_or(0), &at.index(index));
+        success_rule(
+            errors,
+            rule,
+            spec.completions.unwrap_or(0),
+            &at.index(index),
+        );
     }
 }
 
-fn success_rule(found: &mut Found, rule: &SuccessPolicyRule, completions: i32, at: &At) {
+fn success_rule(errors: &mut ErrorList, rule: &SuccessPolicyRule, completions: i32, at: &At) {
     if rule.succeeded_count.is_none() && rule.succeeded_indexes.is_none() {
         let why = "at least one of succeededCount or succeededIndexes must be specified";
-        found.required(at, why);
+        errors.required(at, why);
     }
     let mut named = None;
     if let Some(text) = &rule.succeeded_indexes {
         let at = at.child("succeededIndexes");
         if text.len() > INDEXES_MAX {
-            found.too_long(&at, INDEXES_MAX);
+            errors.too_long(&at, INDEXES_MAX);
         }
         match indexes::parse(text, completions) {
             Ok(intervals) => named = Some(indexes::count(&intervals)),
-            Err(why) => found.invalid(
+            Err(why) => errors.invalid(
                 &at,
                 text.as_str(),
                 format!("error parsing succeededIndexes: {why}"),
@@ -156,9 +161,9 @@ fn success_rule(found: &mut Found, rule: &SuccessPolicyRule, completions: i32, a
         return;
     };
     let at = at.child("succeededCount");
-    found.not_negative(&at, i64::from(count));
+    errors.not_negative(&at, i64::from(count));
     if count > completions {
-        found.invalid(
+        errors.invalid(
             &at,
             count,
             format!(
@@ -167,7 +172,7 @@ fn success_rule(found: &mut Found, rule: &SuccessPolicyRule, completions: i32, a
         );
     }
     if let Some(named) = named.filter(|named| count > *named) {
-        found.invalid(
+        errors.invalid(
             &at,
             count,
             format!("must be less than or equal to {named} (the number of indexes in the specified succeededIndexes field)"),

@@ -6,7 +6,7 @@ use k8s_openapi::api::certificates::v1::{
 };
 
 use super::{signers, x509};
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
 use crate::{conditions, meta, names};
 
@@ -36,8 +36,8 @@ impl Strategy for PodCertificateRequest {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
-        signers::validate_name(&mut found, &spec.signer_name, &at.child("signerName"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        signers::validate_name(&mut errors, &spec.signer_name, &at.child("signerName"));
         for (field, name, uid) in [
             ("pod", &spec.pod_name, &spec.pod_uid),
             (
@@ -48,15 +48,15 @@ impl Strategy for PodCertificateRequest {
             ("node", &spec.node_name, &spec.node_uid),
         ] {
             let (name_field, uid_field) = (format!("{field}Name"), format!("{field}UID"));
-            found.faults(&at.child(&name_field), name, names::dns_subdomain(name));
-            found.required_name(&at.child(&uid_field), uid, |_| Vec::new());
-            found.at_most_bytes(&at.child(&uid_field), uid, 128);
+            errors.faults(&at.child(&name_field), name, names::dns_subdomain(name));
+            errors.required_name(&at.child(&uid_field), uid, |_| Vec::new());
+            errors.at_most_bytes(&at.child(&uid_field), uid, 128);
         }
         if let Some(annotations) = &spec.unverified_user_annotations {
             let at = at.child("unverifiedUserAnnotations");
-            meta::annotations(&mut found, annotations, &at);
+            meta::annotations(&mut errors, annotations, &at);
             if let Some(key) = annotations.keys().find(|key| !key.contains('/')) {
-                found.invalid(
+                errors.invalid(
                     &at,
                     key.as_str(),
                     "must be a domain-prefixed key (such as \"acme.io/foo\")",
@@ -71,36 +71,36 @@ impl Strategy for PodCertificateRequest {
         };
         let (seconds, max) = (spec.max_expiration_seconds.unwrap_or(0), days * 24 * HOUR);
         if !(HOUR..=max).contains(&seconds) {
-            found.invalid(
+            errors.invalid(
                 &at.child("maxExpirationSeconds"),
                 seconds,
                 format!("must be in the range [{HOUR}, {max}]"),
             );
         }
         if let Err(why) = requested_key(spec) {
-            found.wrong(&at.child("stubPKCS10Request"), why);
+            errors.wrong(&at.child("stubPKCS10Request"), why);
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        found.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        errors.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("status"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
         let [new, old] = [self, old].map(|it| it.status.clone().unwrap_or_default());
         let list = at.child("conditions");
-        conditions::validate(&mut found, &new.conditions, 1, &list);
-        found.bounded(&list, &new.conditions, 1, |found, it, at| {
-            found.one_of(
+        conditions::validate(&mut errors, &new.conditions, 1, &list);
+        errors.bounded(&list, &new.conditions, 1, |errors, it, at| {
+            errors.one_of(
                 &at.child("type"),
                 Some(&it.type_),
                 &["Issued", "Denied", "Failed"],
             );
-            found.one_of(&at.child("status"), Some(&it.status), &["True"]);
+            errors.one_of(&at.child("status"), Some(&it.status), &["True"]);
         });
         let bare = PodCertificateRequestStatus {
             conditions: new.conditions.clone(),
@@ -108,19 +108,19 @@ impl Strategy for PodCertificateRequest {
         };
         if old.conditions.is_some() {
             if new != old {
-                found.wrong(
+                errors.wrong(
                     &at,
                     "immutable after PodCertificateRequest is issued, denied, or failed",
                 );
             }
         } else if conditions::is_true(&new.conditions, "Issued") {
             if let Err((field, why)) = issued(&self.spec, &new) {
-                found.wrong(&at.child(field), why);
+                errors.wrong(&at.child(field), why);
             }
         } else if new != bare {
-            found.wrong(&at, "non-condition status fields must be empty unless the PodCertificateRequest is issued");
+            errors.wrong(&at, "non-condition status fields must be empty unless the PodCertificateRequest is issued");
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn field(&self, path: &str) -> Option<String> {

@@ -4,7 +4,7 @@
 //! request may name those identities, whoever approves it.
 
 use super::x509::Request;
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 
 pub const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
@@ -95,12 +95,12 @@ pub fn check(signer: &str, request: &Request, usages: &[String]) -> Result<(), S
     Err(problem.to_owned())
 }
 
-pub(super) fn validate_name(found: &mut Found, signer: &str, at: &At) {
+pub(super) fn validate_name(errors: &mut ErrorList, signer: &str, at: &At) {
     let Some((domain, path)) = signer
         .split_once('/')
         .filter(|(_, path)| !path.contains('/'))
     else {
-        return found.required_name(at, signer, |_| {
+        return errors.required_name(at, signer, |_| {
             vec![
                 "must be a fully qualified domain and path of the form 'example.com/signer-name'"
                     .to_owned(),
@@ -108,17 +108,17 @@ pub(super) fn validate_name(found: &mut Found, signer: &str, at: &At) {
         });
     };
     if signer.len() > 571 {
-        return found.too_long(at, 571);
+        return errors.too_long(at, 571);
     }
-    found.faults(at, domain, names::dns_subdomain(domain));
+    errors.faults(at, domain, names::dns_subdomain(domain));
     if !domain.contains('.') {
-        found.invalid(
+        errors.invalid(
             at,
             domain,
             "should be a domain with at least two segments separated by dots",
         );
     }
-    found.faults(
+    errors.faults(
         at,
         path,
         path.split('.')

@@ -6,7 +6,7 @@ use k8s_openapi::api::certificates::v1::{
 };
 
 use super::{signers, x509};
-use crate::found::{At, Found, drop_zero};
+use crate::error_list::{At, ErrorList, drop_zero};
 use crate::strategy::{NameRule, Strategy};
 
 const USAGES: &[&str] = &[
@@ -91,34 +91,34 @@ impl Strategy for CertificateSigningRequest {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
         if let Err(why) = x509::Request::from_pem(&spec.request.0) {
-            found.wrong(&at.child("request"), why);
+            errors.wrong(&at.child("request"), why);
         }
         let list = at.child("usages");
         if spec.usages.is_none() {
-            found.required(&list, "");
+            errors.required(&list, "");
         }
-        found.no_duplicates(&list, spec.usages.iter().flatten());
-        found.bounded(&list, &spec.usages, USAGES.len(), |found, usage, at| {
-            found.one_of(at, Some(usage), USAGES)
+        errors.no_duplicates(&list, spec.usages.iter().flatten());
+        errors.bounded(&list, &spec.usages, USAGES.len(), |errors, usage, at| {
+            errors.one_of(at, Some(usage), USAGES)
         });
         match spec.signer_name.as_str() {
-            name @ "kubernetes.io/legacy-unknown" => found.invalid(
+            name @ "kubernetes.io/legacy-unknown" => errors.invalid(
                 &at.child("signerName"),
                 name,
                 "the legacy signerName is not allowed via this API version",
             ),
-            name => signers::validate_name(&mut found, name, &at.child("signerName")),
+            name => signers::validate_name(&mut errors, name, &at.child("signerName")),
         }
         if let Some(seconds) = spec.expiration_seconds.filter(|seconds| *seconds < 600) {
-            found.invalid(
+            errors.invalid(
                 &at.child("expirationSeconds"),
                 seconds,
                 "may not specify a duration less than 600 seconds (10 minutes)",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     /// Only metadata changes.
@@ -127,33 +127,33 @@ impl Strategy for CertificateSigningRequest {
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("status"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
         let (conditions, list) = (
             self.status.clone().unwrap_or_default().conditions,
             at.child("conditions"),
         );
-        found.no_duplicates(&list, conditions.iter().flatten().map(|it| &it.type_));
-        found.bounded(&list, &conditions, usize::MAX, |found, it, at| {
-            found.required_name(&at.child("type"), &it.type_, |_| Vec::new());
+        errors.no_duplicates(&list, conditions.iter().flatten().map(|it| &it.type_));
+        errors.bounded(&list, &conditions, usize::MAX, |errors, it, at| {
+            errors.required_name(&at.child("type"), &it.type_, |_| Vec::new());
             let allowed: &[&str] = if FINAL.contains(&it.type_.as_str()) {
                 &["True"]
             } else {
                 &["False", "True", "Unknown"]
             };
-            found.one_of(&at.child("status"), Some(&it.status), allowed);
+            errors.one_of(&at.child("status"), Some(&it.status), allowed);
         });
         if condition(self, "Approved")
             .and(condition(self, "Denied"))
             .is_some()
         {
-            found.wrong(
+            errors.wrong(
                 &list,
                 "Approved and Denied conditions are mutually exclusive",
             );
         }
         for kind in FINAL {
             if condition(old, kind).is_some() && condition(self, kind).is_none() {
-                found.forbidden(
+                errors.forbidden(
                     &list,
                     format!("updates may not remove a condition of type {kind:?}"),
                 );
@@ -162,16 +162,16 @@ impl Strategy for CertificateSigningRequest {
         let at = at.child("certificate");
         match (certificate(self), certificate(old)) {
             (new, Some(old)) if new != Some(old) => {
-                found.forbidden(&at, "updates may not modify existing certificate content")
+                errors.forbidden(&at, "updates may not modify existing certificate content")
             }
             (Some(new), None) => {
                 if let Err(why) = x509::certificates(new) {
-                    found.invalid(&at, "<certificate data>", why);
+                    errors.invalid(&at, "<certificate data>", why);
                 }
             }
             _ => {}
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn field(&self, path: &str) -> Option<String> {

@@ -6,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 
 use super::{signers, x509};
-use crate::found::{At, Found, drop_zero};
+use crate::error_list::{At, ErrorList, drop_zero};
 use crate::names;
 use crate::strategy::{NameRule, Strategy};
 
@@ -22,8 +22,8 @@ impl Strategy for ClusterTrustBundle {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at, metadata) = (
-            Found::new(),
+        let (mut errors, at, metadata) = (
+            ErrorList::new(),
             At::Root.child("spec"),
             At::Root.child("metadata"),
         );
@@ -31,7 +31,7 @@ impl Strategy for ClusterTrustBundle {
         let problems = match &self.spec.signer_name {
             None => names::dns_subdomain(name),
             Some(signer) => {
-                signers::validate_name(&mut found, signer, &at.child("signerName"));
+                signers::validate_name(&mut errors, signer, &at.child("signerName"));
                 let prefix = format!("{}:", signer.replace('/', ":"));
                 let unprefixed = || {
                     vec![format!(
@@ -42,27 +42,27 @@ impl Strategy for ClusterTrustBundle {
                     .map_or_else(unprefixed, names::dns_subdomain)
             }
         };
-        found.faults(&metadata.child("name"), name, problems);
+        errors.faults(&metadata.child("name"), name, problems);
         let at = at.child("trustBundle");
         if self.spec.trust_bundle.len() > BUNDLE_MAX {
-            found.too_long(&at, BUNDLE_MAX);
+            errors.too_long(&at, BUNDLE_MAX);
         } else if let Err(why) = anchors(&self.spec.trust_bundle) {
-            found.invalid(&at, "<value omitted>", why);
+            errors.invalid(&at, "<value omitted>", why);
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        found.immutable(
+        let mut errors = ErrorList::new();
+        errors.immutable(
             &At::Root.child("spec").child("signerName"),
             &self.spec.signer_name,
             &old.spec.signer_name,
         );
-        if found.is_empty() {
+        if errors.is_empty() {
             self.validate()
         } else {
-            found.into_errors()
+            errors.into_errors()
         }
     }
 

@@ -5,7 +5,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::coordination::v1::Lease;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -15,20 +15,20 @@ impl Strategy for Lease {
     const UNCONDITIONAL: bool = false;
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let Some(spec) = &self.spec else {
-            return found.into_errors();
+            return errors.into_errors();
         };
         let at = At::Root.child("spec");
         if let Some(seconds) = spec.lease_duration_seconds.filter(|seconds| *seconds <= 0) {
-            found.invalid(
+            errors.invalid(
                 &at.child("leaseDurationSeconds"),
                 seconds,
                 "must be greater than 0",
             );
         }
         if let Some(count) = spec.lease_transitions {
-            found.not_negative(&at.child("leaseTransitions"), i64::from(count));
+            errors.not_negative(&at.child("leaseTransitions"), i64::from(count));
         }
         match spec.strategy.as_deref() {
             None if spec
@@ -36,24 +36,24 @@ impl Strategy for Lease {
                 .as_ref()
                 .is_some_and(|holder| !holder.is_empty()) =>
             {
-                found.forbidden(
+                errors.forbidden(
                     &at.child("preferredHolder"),
                     "may only be specified when `strategy` is defined",
                 );
             }
             None | Some("OldestEmulationVersion") => {}
             Some(strategy) if strategy.contains('/') => {
-                found.faults(
+                errors.faults(
                     &at.child("strategy"),
                     strategy,
                     names::qualified_name(strategy),
                 );
             }
             Some(strategy) => {
-                found.not_supported(&at.child("strategy"), strategy, &["OldestEmulationVersion"])
+                errors.not_supported(&at.child("strategy"), strategy, &["OldestEmulationVersion"])
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 

@@ -5,7 +5,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::ConfigMap;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -15,7 +15,7 @@ pub const SEALED: &str = "field is immutable when `immutable` is set";
 
 impl Strategy for ConfigMap {
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         let (data_at, binary_at) = (At::Root.child("data"), At::Root.child("binaryData"));
         let mut size = 0;
         for (key, value) in self.data.iter().flatten() {
@@ -44,7 +44,7 @@ impl Strategy for ConfigMap {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         if old.immutable == Some(true) {
             for (name, changed) in [
                 ("immutable", self.immutable != Some(true)),

@@ -6,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints};
 
 use super::pod::container::PROTOCOLS;
-use crate::found::{At, Found, default_text, drop_zero, text};
+use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -42,14 +42,14 @@ impl Strategy for Endpoints {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("subsets");
         for (index, subset) in self.subsets.iter().flatten().enumerate() {
             let at = at.index(index);
             let none =
                 |list: &Option<Vec<EndpointAddress>>| list.as_ref().is_none_or(Vec::is_empty);
             if none(&subset.addresses) && none(&subset.not_ready_addresses) {
-                found.required(&at, "must specify `addresses` or `notReadyAddresses`");
+                errors.required(&at, "must specify `addresses` or `notReadyAddresses`");
             }
             for (name, list) in [
                 ("addresses", &subset.addresses),
@@ -57,7 +57,7 @@ impl Strategy for Endpoints {
             ] {
                 for (index, address) in list.iter().flatten().enumerate() {
                     let at = at.child(name);
-                    validate_address(&mut found, address, &at.index(index));
+                    validate_address(&mut errors, address, &at.index(index));
                 }
             }
             let ports = subset.ports.as_deref().unwrap_or_default();
@@ -65,18 +65,18 @@ impl Strategy for Endpoints {
                 let at = at.child("ports");
                 let at = at.index(index);
                 match text(&port.name) {
-                    Some(name) => found.faults(&at.child("name"), name, names::dns_label(name)),
-                    None if ports.len() > 1 => found.required(&at.child("name"), ""),
+                    Some(name) => errors.faults(&at.child("name"), name, names::dns_label(name)),
+                    None if ports.len() > 1 => errors.required(&at.child("name"), ""),
                     None => {}
                 }
-                found.number_faults(
+                errors.number_faults(
                     &at.child("port"),
                     i64::from(port.port),
                     names::port_number(port.port),
                 );
-                found.one_of(&at.child("protocol"), port.protocol.as_deref(), PROTOCOLS);
+                errors.one_of(&at.child("protocol"), port.protocol.as_deref(), PROTOCOLS);
                 if let Some(protocol) = &port.app_protocol {
-                    found.faults(
+                    errors.faults(
                         &at.child("appProtocol"),
                         protocol,
                         names::qualified_name(protocol),
@@ -84,7 +84,7 @@ impl Strategy for Endpoints {
                 }
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -95,20 +95,20 @@ impl Strategy for Endpoints {
     }
 }
 
-fn validate_address(found: &mut Found, address: &EndpointAddress, at: &At) {
+fn validate_address(errors: &mut ErrorList, address: &EndpointAddress, at: &At) {
     if let Some(name) = text(&address.hostname) {
-        found.faults(&at.child("hostname"), name, names::dns_label(name));
+        errors.faults(&at.child("hostname"), name, names::dns_label(name));
     }
     if let Some(node) = &address.node_name {
-        found.faults(&at.child("nodeName"), node, names::dns_subdomain(node));
+        errors.faults(&at.child("nodeName"), node, names::dns_subdomain(node));
     }
-    non_special_ip(found, &address.ip, &at.child("ip"));
+    non_special_ip(errors, &address.ip, &at.child("ip"));
 }
 
 /// An address that traffic may be sent to: not unspecified, loopback or link-local.
-pub fn non_special_ip(found: &mut Found, text: &str, at: &At) {
+pub fn non_special_ip(errors: &mut ErrorList, text: &str, at: &At) {
     let Ok(ip) = text.parse::<std::net::IpAddr>() else {
-        return found.faults(at, text, names::ip(text));
+        return errors.faults(at, text, names::ip(text));
     };
     let (link_local, link_local_multicast) = match ip {
         std::net::IpAddr::V4(ip) => (ip.is_link_local(), ip.octets()[..3] == [224, 0, 0]),
@@ -118,24 +118,24 @@ pub fn non_special_ip(found: &mut Found, text: &str, at: &At) {
         ),
     };
     if ip.is_unspecified() {
-        found.invalid(at, text, format!("may not be unspecified ({text})"));
+        errors.invalid(at, text, format!("may not be unspecified ({text})"));
     }
     if ip.is_loopback() {
-        found.invalid(
+        errors.invalid(
             at,
             text,
             "may not be in the loopback range (127.0.0.0/8, ::1/128)",
         );
     }
     if link_local {
-        found.invalid(
+        errors.invalid(
             at,
             text,
             "may not be in the link-local range (169.254.0.0/16, fe80::/10)",
         );
     }
     if link_local_multicast {
-        found.invalid(
+        errors.invalid(
             at,
             text,
             "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)",

@@ -5,7 +5,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::Event;
 
-use crate::found::{At, Found, drop_zero, text};
+use crate::error_list::{At, ErrorList, drop_zero, text};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -105,7 +105,7 @@ pub fn field(event: &Event, path: &str) -> Option<String> {
 
 /// What is wrong with an Event; those with an `eventTime` are of the new make and checked in full.
 pub fn validate(event: &Event, names: Names) -> FieldErrors {
-    let mut found = Found::new();
+    let mut errors = ErrorList::new();
     let namespace = event.metadata.namespace.as_deref().unwrap_or_default();
     let about = event
         .involved_object
@@ -117,18 +117,18 @@ pub fn validate(event: &Event, names: Names) -> FieldErrors {
     if about.is_empty() {
         // What has no namespace is told of in the default one, or in the system's.
         if !matches!(namespace, "default" | "kube-system") {
-            found.invalid(&at, about, "does not match event.namespace");
+            errors.invalid(&at, about, "does not match event.namespace");
         }
     } else if about != namespace {
-        found.invalid(&at, about, "does not match event.namespace");
+        errors.invalid(&at, about, "does not match event.namespace");
     }
     if event.event_time.is_none() {
-        return found.into_errors();
+        return errors.into_errors();
     }
     let controller_at = At::Root.child(names.controller);
     match text(&event.reporting_component) {
-        None => found.required(&controller_at, ""),
-        Some(name) => found.faults(&controller_at, name, names::qualified_name(name)),
+        None => errors.required(&controller_at, ""),
+        Some(name) => errors.faults(&controller_at, name, names::qualified_name(name)),
     }
     for (name, value) in [
         ("reportingInstance", &event.reporting_instance),
@@ -137,8 +137,8 @@ pub fn validate(event: &Event, names: Names) -> FieldErrors {
     ] {
         let at = At::Root.child(name);
         match text(value) {
-            None => found.required(&at, ""),
-            Some(value) if value.len() > TEXT_MAX => found.invalid(
+            None => errors.required(&at, ""),
+            Some(value) if value.len() > TEXT_MAX => errors.invalid(
                 &at,
                 value,
                 format!("can have at most {TEXT_MAX} characters"),
@@ -151,13 +151,13 @@ pub fn validate(event: &Event, names: Names) -> FieldErrors {
         .as_ref()
         .is_some_and(|message| message.len() > NOTE_MAX)
     {
-        found.invalid(
+        errors.invalid(
             &At::Root.child(names.note),
             "",
             format!("can have at most {NOTE_MAX} characters"),
         );
     }
-    found.into_errors()
+    errors.into_errors()
 }
 
 #[cfg(test)]

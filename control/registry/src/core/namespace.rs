@@ -5,7 +5,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::meta::{self, NameRule};
 use crate::strategy::{Grace, Strategy};
 
@@ -52,9 +52,9 @@ impl Strategy for Namespace {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        finalizers(&mut found, self);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        finalizers(&mut errors, self);
+        errors.into_errors()
     }
 
     fn validate_update(&self, _: &Self) -> FieldErrors {
@@ -62,7 +62,7 @@ impl Strategy for Namespace {
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let phase = self
             .status
             .as_ref()
@@ -71,13 +71,13 @@ impl Strategy for Namespace {
         let at = At::Root.child("status");
         let at = at.child("Phase");
         match self.metadata.deletion_timestamp {
-            None if phase != "Active" => found.invalid(
+            None if phase != "Active" => errors.invalid(
                 &at,
                 phase,
                 "may only be 'Active' if `deletionTimestamp` is empty",
             ),
             Some(_) if phase != "Terminating" => {
-                found.invalid(
+                errors.invalid(
                     &at,
                     phase,
                     "may only be 'Terminating' if `deletionTimestamp` is not empty",
@@ -85,7 +85,7 @@ impl Strategy for Namespace {
             }
             _ => {}
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn grace(&self, _: Option<i64>) -> Grace {
@@ -114,7 +114,7 @@ impl Strategy for Namespace {
     }
 }
 
-fn finalizers(found: &mut Found, namespace: &Namespace) {
+fn finalizers(errors: &mut ErrorList, namespace: &Namespace) {
     let at = At::Root.child("spec");
     let at = at.child("finalizers");
     let names = namespace
@@ -122,7 +122,7 @@ fn finalizers(found: &mut Found, namespace: &Namespace) {
         .as_ref()
         .and_then(|spec| spec.finalizers.as_ref());
     for name in names.into_iter().flatten() {
-        meta::namespace_finalizer(found, name, &at);
+        meta::namespace_finalizer(errors, name, &at);
     }
 }
 

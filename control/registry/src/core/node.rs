@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus, Taint};
 use serde_json::json;
 
 use super::pod::placement::EFFECTS;
-use crate::found::{At, Found, drop_zero, text};
+use crate::error_list::{At, ErrorList, drop_zero, text};
 use crate::labels;
 use crate::names;
 use crate::quantities;
@@ -72,40 +72,40 @@ impl Strategy for Node {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let spec = self.spec.clone().unwrap_or_default();
-        taints(&mut found, &spec);
-        resources(&mut found, self);
+        taints(&mut errors, &spec);
+        resources(&mut errors, self);
         let at = At::Root.child("spec");
         let at = at.child("podCIDRs");
         let cidrs = spec.pod_cidrs.as_deref().unwrap_or_default();
         for (index, cidr) in cidrs.iter().enumerate() {
-            found.faults(&at.index(index), cidr, names::cidr(cidr));
+            errors.faults(&at.index(index), cidr, names::cidr(cidr));
             if cidrs[..index].contains(cidr) {
-                found.duplicate(&at.index(index), cidr.as_str());
+                errors.duplicate(&at.index(index), cidr.as_str());
             }
         }
         let six = cidrs.iter().filter(|cidr| cidr.contains(':')).count();
         if six > 1 || cidrs.len() - six > 1 {
-            found.invalid(
+            errors.invalid(
                 &at,
                 json!(cidrs),
                 "may specify no more than one CIDR for each IP family",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        changed(&mut found, self, old);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        changed(&mut errors, self, old);
+        errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        changed(&mut found, self, old);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        changed(&mut errors, self, old);
+        errors.into_errors()
     }
 
     fn field(&self, path: &str) -> Option<String> {
@@ -120,8 +120,8 @@ impl Strategy for Node {
     }
 }
 
-fn changed(found: &mut Found, new: &Node, old: &Node) {
-    resources(found, new);
+fn changed(errors: &mut ErrorList, new: &Node, old: &Node) {
+    resources(errors, new);
     let addresses = new
         .status
         .as_ref()
@@ -129,7 +129,7 @@ fn changed(found: &mut Found, new: &Node, old: &Node) {
         .unwrap_or_default();
     for (index, address) in addresses.iter().enumerate() {
         if addresses[..index].contains(address) {
-            found.duplicate(
+            errors.duplicate(
                 &At::Root.child("status").child("addresses").index(index),
                 json!(address),
             );
@@ -146,24 +146,24 @@ fn changed(found: &mut Found, new: &Node, old: &Node) {
         .is_some_and(|cidrs| !cidrs.is_empty())
         && before.pod_cidrs != after.pod_cidrs
     {
-        found.forbidden(
+        errors.forbidden(
             &at.child("podCIDRs"),
             "node updates may not change podCIDR except from \"\" to valid",
         );
     }
     if text(&before.provider_id).is_some() && before.provider_id != after.provider_id {
-        found.forbidden(
+        errors.forbidden(
             &at.child("providerID"),
             "node updates may not change providerID except from \"\" to valid",
         );
     }
     if before.external_id != after.external_id {
-        found.forbidden(&at.child("externalID"), "may not be updated");
+        errors.forbidden(&at.child("externalID"), "may not be updated");
     }
-    taints(found, &after);
+    taints(errors, &after);
 }
 
-fn resources(found: &mut Found, node: &Node) {
+fn resources(errors: &mut ErrorList, node: &Node) {
     let Some(status) = &node.status else { return };
     let at = At::Root.child("status");
     for (name, list) in [
@@ -171,13 +171,13 @@ fn resources(found: &mut Found, node: &Node) {
         ("allocatable", &status.allocatable),
     ] {
         for (resource, amount) in list.iter().flatten() {
-            quantities::validate_amount(found, resource, amount, &at.child(name).child(resource));
+            quantities::validate_amount(errors, resource, amount, &at.child(name).child(resource));
         }
     }
 }
 
 /// Upstream names the taints as if they were metadata.
-fn taints(found: &mut Found, spec: &NodeSpec) {
+fn taints(errors: &mut ErrorList, spec: &NodeSpec) {
     let at = At::Root.child("metadata");
     let at = at.child("taints");
     let mut seen: BTreeSet<(&str, &str)> = BTreeSet::new();
@@ -186,20 +186,20 @@ fn taints(found: &mut Found, spec: &NodeSpec) {
             key, value, effect, ..
         } = taint;
         let at = at.index(index);
-        labels::validate_key(found, key, &at.child("key"));
+        labels::validate_key(errors, key, &at.child("key"));
         let faults = names::label_value(value.as_deref().unwrap_or_default());
         if !faults.is_empty() {
-            found.invalid(
+            errors.invalid(
                 &at.child("value"),
                 value.as_deref().unwrap_or_default(),
                 faults.join(";"),
             );
         }
-        found.one_of(&at.child("effect"), Some(effect), EFFECTS);
+        errors.one_of(&at.child("effect"), Some(effect), EFFECTS);
         if !seen.insert((key, effect)) {
             let mut error = caravel_api::FieldError::duplicate(&at.path(), json!(taint));
             error.detail = "taints must be unique by key and effect pair".to_owned();
-            found.push(error);
+            errors.push(error);
         }
     }
 }

@@ -26,7 +26,7 @@ use caravel_pod::qos;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::strategy::{Grace, Strategy};
 
 impl Strategy for Pod {
@@ -109,8 +109,8 @@ impl Strategy for Pod {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        whole(&mut found, self);
+        let mut errors = ErrorList::new();
+        whole(&mut errors, self);
         let at = At::Root.child("spec");
         let spec = spec_of(self);
         if spec
@@ -118,9 +118,9 @@ impl Strategy for Pod {
             .as_ref()
             .is_some_and(|list| !list.is_empty())
         {
-            found.forbidden(&at.child("ephemeralContainers"), "cannot be set on create");
+            errors.forbidden(&at.child("ephemeralContainers"), "cannot be set on create");
         }
-        references::validate(&mut found, spec, &at);
+        references::validate(&mut errors, spec, &at);
         // Only here: earlier releases stored such pods and templates, and they must stay writable.
         for (name, value) in [
             ("setHostnameAsFQDN", spec.set_hostname_as_fqdn),
@@ -128,7 +128,7 @@ impl Strategy for Pod {
         ] {
             if value == Some(true) && text(&spec.hostname_override).is_some() {
                 let why = format!("may not be specified when {name} is true");
-                found.forbidden(&at.child("hostnameOverride"), why);
+                errors.forbidden(&at.child("hostnameOverride"), why);
             }
         }
         if text(&spec.node_name).is_some()
@@ -137,26 +137,26 @@ impl Strategy for Pod {
                 .as_ref()
                 .is_some_and(|gates| !gates.is_empty())
         {
-            found.forbidden(
+            errors.forbidden(
                 &at.child("nodeName"),
                 "cannot be set until all schedulingGates have been cleared",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        whole(&mut found, self);
-        update::validate(&mut found, self, old);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        whole(&mut errors, self);
+        update::validate(&mut errors, self, old);
+        errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        update::annotations(&mut found, self, old);
-        status::validate(&mut found, self, old);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        update::annotations(&mut errors, self, old);
+        status::validate(&mut errors, self, old);
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -210,18 +210,18 @@ fn spec_of(pod: &Pod) -> &PodSpec {
 }
 
 /// What any pod must be, new or changed.
-fn whole(found: &mut Found, pod: &Pod) {
+fn whole(errors: &mut ErrorList, pod: &Pod) {
     let spec = spec_of(pod);
     if let Some(annotations) = &pod.metadata.annotations {
         spec::validate_annotations(
-            found,
+            errors,
             annotations,
             spec,
             &At::Root.child("metadata").child("annotations"),
         );
     }
     let at = At::Root.child("spec");
-    spec::validate(found, spec, spec::Holder::Pod, &at);
+    spec::validate(errors, spec, spec::Holder::Pod, &at);
     if text(&spec.service_account_name).is_none() {
         for (index, volume) in spec.volumes.iter().flatten().enumerate() {
             let sources = volume
@@ -230,7 +230,7 @@ fn whole(found: &mut Found, pod: &Pod) {
                 .flat_map(|projected| projected.sources.iter().flatten());
             for (source_index, source) in sources.enumerate() {
                 if source.service_account_token.is_some() {
-                    found.forbidden(
+                    errors.forbidden(
                         &at.child("volumes")
                             .index(index)
                             .child("projected")
@@ -252,7 +252,7 @@ fn whole(found: &mut Found, pod: &Pod) {
     ] {
         for (index, container) in containers.iter().enumerate() {
             container::image_spaces(
-                found,
+                errors,
                 container.image.as_deref(),
                 &at.child(list).index(index),
             );

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::PodTemplate;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::pod;
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
 
 impl Strategy for PodTemplate {
@@ -34,10 +34,10 @@ impl Strategy for PodTemplate {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let template = self.template.clone().unwrap_or_default();
-        pod::spec::validate_template(&mut found, &template, &At::Root.child("template"));
-        found.into_errors()
+        pod::spec::validate_template(&mut errors, &template, &At::Root.child("template"));
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {

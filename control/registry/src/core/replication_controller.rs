@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 
 use super::pod;
-use crate::found::{At, Found, drop_zero};
+use crate::error_list::{At, ErrorList, drop_zero};
 use crate::strategy::Strategy;
 
 fn spec_of(controller: &ReplicationController) -> &ReplicationControllerSpec {
@@ -88,45 +88,45 @@ impl Strategy for ReplicationController {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let (spec, at) = (spec_of(self), At::Root.child("spec"));
         for (name, value) in [
             ("minReadySeconds", spec.min_ready_seconds),
             ("replicas", spec.replicas),
         ] {
-            found.not_negative(&at.child(name), i64::from(value.unwrap_or(0)));
+            errors.not_negative(&at.child(name), i64::from(value.unwrap_or(0)));
         }
         let none = BTreeMap::new();
         let selector = spec.selector.as_ref().unwrap_or(&none);
         if selector.is_empty() {
-            found.required(&at.child("selector"), "");
+            errors.required(&at.child("selector"), "");
         }
         let at = at.child("template");
         match &spec.template {
-            None => found.required(&at, ""),
-            Some(template) => validate_template(&mut found, template, selector, &at),
+            None => errors.required(&at, ""),
+            Some(template) => validate_template(&mut errors, template, selector, &at),
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
-        found.not_negative(&at.child("replicas"), i64::from(status.replicas));
+        errors.not_negative(&at.child("replicas"), i64::from(status.replicas));
         for (name, count) in [
             ("fullyLabeledReplicas", status.fully_labeled_replicas),
             ("readyReplicas", status.ready_replicas),
             ("availableReplicas", status.available_replicas),
         ] {
             let count = count.unwrap_or(0);
-            found.not_negative(&at.child(name), i64::from(count));
+            errors.not_negative(&at.child(name), i64::from(count));
             if count > status.replicas {
                 let why = "cannot be greater than status.replicas";
-                found.invalid(&at.child(name), count, why);
+                errors.invalid(&at.child(name), count, why);
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -145,28 +145,28 @@ impl Strategy for ReplicationController {
 }
 
 fn validate_template(
-    found: &mut Found,
+    errors: &mut ErrorList,
     template: &PodTemplateSpec,
     selector: &BTreeMap<String, String>,
     at: &At,
 ) {
     let carried = labels_of(template).cloned().unwrap_or_default();
     if !Selector::from_map(selector).matches(&carried) {
-        found.invalid(
+        errors.invalid(
             &at.child("metadata").child("labels"),
             json!(carried),
             "`selector` does not match template `labels`",
         );
     }
-    pod::spec::validate_template(found, template, at);
+    pod::spec::validate_template(errors, template, at);
     let Some(pod) = &template.spec else { return };
     let at = at.child("spec");
     let policy = pod.restart_policy.as_deref().unwrap_or_default();
     if policy != "Always" {
-        found.not_supported(&at.child("restartPolicy"), policy, &["Always"]);
+        errors.not_supported(&at.child("restartPolicy"), policy, &["Always"]);
     }
     if pod.active_deadline_seconds.is_some() {
-        found.forbidden(
+        errors.forbidden(
             &at.child("activeDeadlineSeconds"),
             "activeDeadlineSeconds in ReplicationController is not Supported",
         );

@@ -7,7 +7,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
 use super::config_map::{DATA_MAX, SEALED};
-use crate::found::{At, Found, default_text};
+use crate::error_list::{At, ErrorList, default_text};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -38,7 +38,7 @@ impl Strategy for Secret {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         let at = At::Root.child("data");
         let mut size = 0;
         for (key, value) in self.data.iter().flatten() {
@@ -103,7 +103,7 @@ impl Strategy for Secret {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         found.immutable(&At::Root.child("type"), &self.type_, &old.type_);
         if old.immutable == Some(true) {
             for (name, changed) in [
@@ -125,7 +125,7 @@ impl Strategy for Secret {
     }
 }
 
-fn docker(found: &mut Found, value: Option<&[u8]>, at: &At) {
+fn docker(found: &mut ErrorList, value: Option<&[u8]>, at: &At) {
     match value.map(serde_json::from_slice::<serde_json::Map<String, serde_json::Value>>) {
         None => found.required(at, ""),
         Some(Err(cause)) => found.invalid(at, "<secret contents redacted>", cause.to_string()),

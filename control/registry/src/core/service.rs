@@ -18,7 +18,7 @@ use serde_json::json;
 use super::endpoints::non_special_ip;
 use super::pod::container::PROTOCOLS;
 use super::pod::probe;
-use crate::found::{At, Found, default_text, drop_zero, text};
+use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::labels;
 use crate::meta::NameRule;
 use crate::names;
@@ -126,7 +126,7 @@ impl Strategy for Service {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         if let Some(spec) = &self.spec {
             validate_spec(&mut found, spec, &At::Root.child("spec"));
         }
@@ -134,7 +134,7 @@ impl Strategy for Service {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         if let (Some(new), Some(old)) = (&self.spec, &old.spec) {
             let at = At::Root.child("spec");
             addresses::validate_change(&mut found, new, old, &at);
@@ -162,7 +162,7 @@ impl Strategy for Service {
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         let at = At::Root.child("status");
         let at = at.child("loadBalancer");
         let status = self
@@ -268,7 +268,7 @@ fn drop_what_the_type_lost(new: &mut ServiceSpec, old: &ServiceSpec) {
     }
 }
 
-fn validate_spec(found: &mut Found, spec: &ServiceSpec, at: &At) {
+fn validate_spec(found: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     let kind = spec.type_.as_deref().unwrap_or_default();
     let headless = addresses::is_headless(spec);
     let ports = spec.ports.as_deref().unwrap_or_default();
@@ -321,7 +321,7 @@ fn validate_spec(found: &mut Found, spec: &ServiceSpec, at: &At) {
     traffic(found, spec, kind, at);
 }
 
-fn external_name(found: &mut Found, spec: &ServiceSpec, at: &At) {
+fn external_name(found: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     for (name, there) in [
         (
             "clusterIPs",
@@ -349,7 +349,7 @@ fn external_name(found: &mut Found, spec: &ServiceSpec, at: &At) {
     }
 }
 
-fn validate_ports(found: &mut Found, ports: &[ServicePort], kind: &str, at: &At) {
+fn validate_ports(found: &mut ErrorList, ports: &[ServicePort], kind: &str, at: &At) {
     let (mut seen_names, mut seen_ports, mut seen_node_ports) =
         (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (index, port) in ports.iter().enumerate() {
@@ -392,7 +392,7 @@ fn validate_ports(found: &mut Found, ports: &[ServicePort], kind: &str, at: &At)
     }
 }
 
-fn session_affinity(found: &mut Found, spec: &ServiceSpec, at: &At) {
+fn session_affinity(found: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     let affinity = spec.session_affinity.as_deref();
     found.one_of(
         &at.child("sessionAffinity"),
@@ -429,7 +429,7 @@ fn session_affinity(found: &mut Found, spec: &ServiceSpec, at: &At) {
     }
 }
 
-fn traffic(found: &mut Found, spec: &ServiceSpec, kind: &str, at: &At) {
+fn traffic(found: &mut ErrorList, spec: &ServiceSpec, kind: &str, at: &At) {
     let external_at = at.child("externalTrafficPolicy");
     match (
         externally_accessible(spec),

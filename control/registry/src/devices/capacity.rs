@@ -3,22 +3,22 @@
 use k8s_openapi::api::resource::v1::DeviceCapacity;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::quantities::parsed;
 
-pub fn validate(found: &mut Found, capacity: &DeviceCapacity, shared: bool, at: &At) {
+pub fn validate(errors: &mut ErrorList, capacity: &DeviceCapacity, shared: bool, at: &At) {
     let (Some(policy), at) = (&capacity.request_policy, at.child("requestPolicy")) else {
         return;
     };
     if !shared {
-        return found.forbidden(&at, "allowMultipleAllocations must be true");
+        return errors.forbidden(&at, "allowMultipleAllocations must be true");
     }
     let nanos = |amount: &Amount| parsed(amount).nanos();
     let (total, default) = (nanos(&capacity.value), policy.default.as_ref().map(nanos));
     match (&policy.valid_values, &policy.valid_range, default) {
         (None, None, _) => {}
-        (Some(_), Some(_), _) => found.forbidden(&at, r#"exactly one policy can be specified, cannot specify "validValues" and "validRange" at the same time"#),
-        (_, _, None) => found.required(&at.child("default"), "required when validValues or validRange is defined"),
+        (Some(_), Some(_), _) => errors.forbidden(&at, r#"exactly one policy can be specified, cannot specify "validValues" and "validRange" at the same time"#),
+        (_, _, None) => errors.required(&at.child("default"), "required when validValues or validRange is defined"),
         (Some(values), None, Some(default)) => {
             let values: Vec<_> = values.iter().map(nanos).collect();
             let rules = [
@@ -27,7 +27,7 @@ pub fn validate(found: &mut Found, capacity: &DeviceCapacity, shared: bool, at: 
                 (values.iter().all(|value| *value <= total), "an option is larger than the capacity value"),
                 (values.contains(&default), "default value is not valid according to the requestPolicy"),
             ];
-            require(found, &rules, &at.child("validValues"));
+            require(errors, &rules, &at.child("validValues"));
         }
         (None, Some(range), Some(default)) => {
             let (min, max, step) = (nanos(&range.min), range.max.as_ref().map(nanos), range.step.as_ref().map(nanos));
@@ -38,13 +38,13 @@ pub fn validate(found: &mut Found, capacity: &DeviceCapacity, shared: bool, at: 
                 (min <= default && max.is_none_or(|max| default <= max), "default is not between min and max"),
                 (on_step(default) && max.is_none_or(on_step), "default and max must be min plus a multiple of a positive step"),
             ];
-            require(found, &rules, &at.child("validRange"));
+            require(errors, &rules, &at.child("validRange"));
         }
     }
 }
 
-fn require(found: &mut Found, rules: &[(bool, &str)], at: &At) {
+fn require(errors: &mut ErrorList, rules: &[(bool, &str)], at: &At) {
     for (_, why) in rules.iter().filter(|(holds, _)| !holds) {
-        found.wrong(at, *why);
+        errors.wrong(at, *why);
     }
 }

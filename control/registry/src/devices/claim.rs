@@ -10,7 +10,7 @@ use k8s_openapi::api::resource::v1::{
 
 use super::fields::{self, LIST_MAX};
 use super::{allocation, taint};
-use crate::found::{At, Found, default_text, drop_zero};
+use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::strategy::Strategy;
 use crate::{labels, meta, names};
 
@@ -41,15 +41,15 @@ impl Strategy for ResourceClaim {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        validate(&mut found, self.spec.as_ref(), &At::Root.child("spec"));
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        validate(&mut errors, self.spec.as_ref(), &At::Root.child("spec"));
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        found.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        errors.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
@@ -68,30 +68,30 @@ impl Strategy for ResourceClaimTemplate {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
         let template = self.spec.clone().unwrap_or_default();
-        validate(&mut found, template.spec.as_ref(), &at.child("spec"));
+        validate(&mut errors, template.spec.as_ref(), &at.child("spec"));
         let (mut metadata, at) = (template.metadata.unwrap_or_default(), at.child("metadata"));
         labels::validate(
-            &mut found,
+            &mut errors,
             &metadata.labels.take().unwrap_or_default(),
             &at.child("labels"),
         );
         meta::annotations(
-            &mut found,
+            &mut errors,
             &metadata.annotations.take().unwrap_or_default(),
             &at.child("annotations"),
         );
         if metadata != Default::default() {
-            found.forbidden(&at, "only labels and annotations may be set");
+            errors.forbidden(&at, "only labels and annotations may be set");
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        found.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        errors.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        errors.into_errors()
     }
 }
 
@@ -137,36 +137,36 @@ fn request_names(spec: Option<&ResourceClaimSpec>) -> BTreeSet<String> {
     names
 }
 
-fn validate(found: &mut Found, spec: Option<&ResourceClaimSpec>, at: &At) {
+fn validate(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &At) {
     let Some(devices) = spec.and_then(|spec| spec.devices.as_ref()) else {
         return;
     };
     let (known, at) = (request_names(spec), at.child("devices"));
-    found.no_duplicates(
+    errors.no_duplicates(
         &at.child("requests"),
         devices.requests.iter().flatten().map(|it| &it.name),
     );
-    found.bounded(&at.child("requests"), &devices.requests, LIST_MAX, request);
-    found.bounded(
+    errors.bounded(&at.child("requests"), &devices.requests, LIST_MAX, request);
+    errors.bounded(
         &at.child("constraints"),
         &devices.constraints,
         LIST_MAX,
-        |found, constraint, at| {
-            allocation::references(found, &constraint.requests, &known, at);
+        |errors, constraint, at| {
+            allocation::references(errors, &constraint.requests, &known, at);
             let (field, name) = match (&constraint.match_attribute, &constraint.distinct_attribute)
             {
                 (Some(name), None) => ("matchAttribute", name),
                 (None, Some(name)) => ("distinctAttribute", name),
                 _ => {
-                    return found.required(
+                    return errors.required(
                         at,
                         r#"exactly one of "matchAttribute" or "distinctAttribute" is required"#,
                     );
                 }
             };
-            fields::attribute_name(found, name, &at.child(field));
+            fields::attribute_name(errors, name, &at.child(field));
             if !name.contains('/') {
-                found.invalid(
+                errors.invalid(
                     &at.child(field),
                     name.as_str(),
                     "a fully qualified name must be a domain and a name separated by a slash",
@@ -174,77 +174,77 @@ fn validate(found: &mut Found, spec: Option<&ResourceClaimSpec>, at: &At) {
             }
         },
     );
-    found.bounded(
+    errors.bounded(
         &at.child("config"),
         &devices.config,
         LIST_MAX,
-        |found, config, at| {
-            allocation::references(found, &config.requests, &known, at);
-            fields::opaque(found, config.opaque.as_ref(), at);
+        |errors, config, at| {
+            allocation::references(errors, &config.requests, &known, at);
+            fields::opaque(errors, config.opaque.as_ref(), at);
         },
     );
 }
 
-fn request(found: &mut Found, request: &DeviceRequest, at: &At) {
-    found.faults(
+fn request(errors: &mut ErrorList, request: &DeviceRequest, at: &At) {
+    errors.faults(
         &at.child("name"),
         &request.name,
         names::dns_label(&request.name),
     );
     match (&request.exactly, &request.first_available) {
-        (None, None) => found.required(at, ONE_FORM),
-        (Some(_), Some(_)) => found.wrong(at, format!("{ONE_FORM}, but multiple fields are set")),
+        (None, None) => errors.required(at, ONE_FORM),
+        (Some(_), Some(_)) => errors.wrong(at, format!("{ONE_FORM}, but multiple fields are set")),
         (Some(it), None) => {
             let at = at.child("exactly");
             filters(
-                found,
+                errors,
                 &it.device_class_name,
                 &it.selectors,
                 &it.tolerations,
                 &at,
             );
-            count(found, it.allocation_mode.as_deref(), it.count, &at);
+            count(errors, it.allocation_mode.as_deref(), it.count, &at);
         }
         (None, choices) => {
             let at = at.child("firstAvailable");
-            found.no_duplicates(&at, choices.iter().flatten().map(|it| &it.name));
-            found.bounded(&at, choices, 8, |found, it, at| {
-                found.faults(&at.child("name"), &it.name, names::dns_label(&it.name));
+            errors.no_duplicates(&at, choices.iter().flatten().map(|it| &it.name));
+            errors.bounded(&at, choices, 8, |errors, it, at| {
+                errors.faults(&at.child("name"), &it.name, names::dns_label(&it.name));
                 filters(
-                    found,
+                    errors,
                     &it.device_class_name,
                     &it.selectors,
                     &it.tolerations,
                     at,
                 );
-                count(found, it.allocation_mode.as_deref(), it.count, at);
+                count(errors, it.allocation_mode.as_deref(), it.count, at);
             });
         }
     }
 }
 
 fn filters(
-    found: &mut Found,
+    errors: &mut ErrorList,
     class: &str,
     selectors: &Option<Vec<DeviceSelector>>,
     tolerations: &Option<Vec<DeviceToleration>>,
     at: &At,
 ) {
-    found.required_name(&at.child("deviceClassName"), class, names::dns_subdomain);
-    fields::selectors(found, selectors, at);
-    found.bounded(&at.child("tolerations"), tolerations, 16, taint::toleration);
+    errors.required_name(&at.child("deviceClassName"), class, names::dns_subdomain);
+    fields::selectors(errors, selectors, at);
+    errors.bounded(&at.child("tolerations"), tolerations, 16, taint::toleration);
 }
 
-fn count(found: &mut Found, mode: Option<&str>, count: Option<i64>, at: &At) {
-    found.one_of(&at.child("allocationMode"), mode, &["All", "ExactCount"]);
+fn count(errors: &mut ErrorList, mode: Option<&str>, count: Option<i64>, at: &At) {
+    errors.one_of(&at.child("allocationMode"), mode, &["All", "ExactCount"]);
     match (mode, count) {
-        (Some("All"), Some(count)) => found.invalid(
+        (Some("All"), Some(count)) => errors.invalid(
             &at.child("count"),
             count,
             "must not be specified when allocationMode is 'All'",
         ),
         (_, Some(count)) if count < 0 => {
-            found.invalid(&at.child("count"), count, "must be greater than zero")
+            errors.invalid(&at.child("count"), count, "must be greater than zero")
         }
         _ => {}
     }

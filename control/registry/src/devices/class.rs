@@ -4,7 +4,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::resource::v1::DeviceClass;
 
 use super::fields::{self, LIST_MAX};
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::quantities;
 use crate::strategy::Strategy;
 
@@ -20,28 +20,28 @@ impl Strategy for DeviceClass {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
         let spec = self.spec.clone().unwrap_or_default();
-        fields::selectors(&mut found, &spec.selectors, &at);
-        found.bounded(
+        fields::selectors(&mut errors, &spec.selectors, &at);
+        errors.bounded(
             &at.child("config"),
             &spec.config,
             LIST_MAX,
-            |found, config, at| {
-                fields::opaque(found, config.opaque.as_ref(), at);
+            |errors, config, at| {
+                fields::opaque(errors, config.opaque.as_ref(), at);
             },
         );
         if let Some(name) = spec
             .extended_resource_name
             .filter(|name| !quantities::is_extended(name))
         {
-            found.invalid(
+            errors.invalid(
                 &at.child("extendedResourceName"),
                 name,
                 "must be a valid extended resource name",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 

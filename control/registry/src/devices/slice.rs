@@ -9,7 +9,7 @@ use k8s_openapi::api::resource::v1::{Counter, Device, DeviceAttribute, ResourceS
 use super::fields::{self, LIST_MAX};
 use super::{capacity, taint};
 use crate::core::pod::placement::validate_node_selector;
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -30,45 +30,45 @@ impl Strategy for ResourceSlice {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
-        found.driver_name(&at.child("driver"), &spec.driver);
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        errors.driver_name(&at.child("driver"), &spec.driver);
         let pool = at.child("pool");
-        fields::pool_name(&mut found, &spec.pool.name, &pool.child("name"));
-        found.not_negative(&pool.child("generation"), spec.pool.generation);
+        fields::pool_name(&mut errors, &spec.pool.name, &pool.child("name"));
+        errors.not_negative(&pool.child("generation"), spec.pool.generation);
         if spec.pool.resource_slice_count <= 0 {
-            found.invalid(
+            errors.invalid(
                 &pool.child("resourceSliceCount"),
                 spec.pool.resource_slice_count,
                 "must be greater than zero",
             );
         }
         let per_device = only_true(
-            &mut found,
+            &mut errors,
             spec.per_device_node_selection,
             &at.child("perDeviceNodeSelection"),
         );
         let set = nodes(
-            &mut found,
+            &mut errors,
             &spec.node_name,
             &spec.node_selector,
             spec.all_nodes,
             &at,
         );
         if set + usize::from(per_device) != 1 {
-            found.required(&at, "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required");
+            errors.required(&at, "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required");
         }
         if spec
             .node_selector
             .as_ref()
             .is_some_and(|it| it.node_selector_terms.len() != 1)
         {
-            found.wrong(
+            errors.wrong(
                 &at.child("nodeSelector").child("nodeSelectorTerms"),
                 "must have exactly one node selector term",
             );
         }
         if spec.shared_counters.is_some() && spec.devices.is_some() {
-            found.wrong(&at, "only one of `sharedCounters` or `devices` is allowed");
+            errors.wrong(&at, "only one of `sharedCounters` or `devices` is allowed");
         }
         let advanced = spec
             .devices
@@ -76,42 +76,42 @@ impl Strategy for ResourceSlice {
             .flatten()
             .any(|it| it.taints.is_some() || it.consumes_counters.is_some());
         let list = at.child("devices");
-        found.no_duplicates(&list, spec.devices.iter().flatten().map(|it| &it.name));
-        found.bounded(
+        errors.no_duplicates(&list, spec.devices.iter().flatten().map(|it| &it.name));
+        errors.bounded(
             &list,
             &spec.devices,
             if advanced { 64 } else { 128 },
-            |found, it, at| device(found, it, per_device, at),
+            |errors, it, at| device(errors, it, per_device, at),
         );
         let list = at.child("sharedCounters");
-        found.no_duplicates(
+        errors.no_duplicates(
             &list,
             spec.shared_counters.iter().flatten().map(|it| &it.name),
         );
-        found.bounded(&list, &spec.shared_counters, 8, |found, set, at| {
-            found.required_name(&at.child("name"), &set.name, names::dns_label);
-            counters(found, &set.counters, at);
+        errors.bounded(&list, &spec.shared_counters, 8, |errors, set, at| {
+            errors.required_name(&at.child("name"), &set.name, names::dns_label);
+            counters(errors, &set.counters, at);
         });
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("spec"));
-        found.immutable(&at.child("driver"), &self.spec.driver, &old.spec.driver);
-        found.immutable(
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        errors.immutable(&at.child("driver"), &self.spec.driver, &old.spec.driver);
+        errors.immutable(
             &at.child("nodeName"),
             &self.spec.node_name,
             &old.spec.node_name,
         );
-        found.immutable(
+        errors.immutable(
             &at.child("pool").child("name"),
             &self.spec.pool.name,
             &old.spec.pool.name,
         );
-        if found.is_empty() {
+        if errors.is_empty() {
             self.validate()
         } else {
-            found.into_errors()
+            errors.into_errors()
         }
     }
 
@@ -125,33 +125,33 @@ impl Strategy for ResourceSlice {
     }
 }
 
-fn only_true(found: &mut Found, flag: Option<bool>, at: &At) -> bool {
+fn only_true(errors: &mut ErrorList, flag: Option<bool>, at: &At) -> bool {
     if flag == Some(false) {
-        found.invalid(at, false, "must be either unset or set to true");
+        errors.invalid(at, false, "must be either unset or set to true");
     }
     flag == Some(true)
 }
 
 /// Validates the three ways to select nodes, and returns how many are used.
 fn nodes(
-    found: &mut Found,
+    errors: &mut ErrorList,
     name: &Option<String>,
     selector: &Option<NodeSelector>,
     all: Option<bool>,
     at: &At,
 ) -> usize {
     if let Some(name) = name {
-        found.required_name(&at.child("nodeName"), name, names::dns_subdomain);
+        errors.required_name(&at.child("nodeName"), name, names::dns_subdomain);
     }
     if let Some(selector) = selector {
-        validate_node_selector(found, selector, &at.child("nodeSelector"));
+        validate_node_selector(errors, selector, &at.child("nodeSelector"));
     }
-    let all = only_true(found, all, &at.child("allNodes"));
+    let all = only_true(errors, all, &at.child("allNodes"));
     usize::from(name.is_some()) + usize::from(selector.is_some()) + usize::from(all)
 }
 
-fn device(found: &mut Found, device: &Device, per_device: bool, at: &At) {
-    found.faults(
+fn device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &At) {
+    errors.faults(
         &at.child("name"),
         &device.name,
         names::dns_label(&device.name),
@@ -159,28 +159,28 @@ fn device(found: &mut Found, device: &Device, per_device: bool, at: &At) {
     let count =
         device.attributes.iter().flatten().count() + device.capacity.iter().flatten().count();
     if count > LIST_MAX {
-        return found.invalid(
+        return errors.invalid(
             at,
             count,
             format!("the total number of attributes and capacities must not exceed {LIST_MAX}"),
         );
     }
     for (name, value) in device.attributes.iter().flatten() {
-        fields::attribute_name(found, name, &at.child("attributes"));
-        attribute(found, value, &at.child("attributes").key(name));
+        fields::attribute_name(errors, name, &at.child("attributes"));
+        attribute(errors, value, &at.child("attributes").key(name));
     }
     for (name, value) in device.capacity.iter().flatten() {
-        fields::attribute_name(found, name, &at.child("capacity"));
+        fields::attribute_name(errors, name, &at.child("capacity"));
         capacity::validate(
-            found,
+            errors,
             value,
             device.allow_multiple_allocations == Some(true),
             &at.child("capacity").key(name),
         );
     }
-    found.bounded(&at.child("taints"), &device.taints, 16, taint::taint);
+    errors.bounded(&at.child("taints"), &device.taints, 16, taint::taint);
     let list = at.child("consumesCounters");
-    found.no_duplicates(
+    errors.no_duplicates(
         &list,
         device
             .consumes_counters
@@ -188,29 +188,29 @@ fn device(found: &mut Found, device: &Device, per_device: bool, at: &At) {
             .flatten()
             .map(|it| &it.counter_set),
     );
-    found.bounded(&list, &device.consumes_counters, 2, |found, used, at| {
-        found.required_name(&at.child("counterSet"), &used.counter_set, names::dns_label);
-        counters(found, &used.counters, at);
+    errors.bounded(&list, &device.consumes_counters, 2, |errors, used, at| {
+        errors.required_name(&at.child("counterSet"), &used.counter_set, names::dns_label);
+        counters(errors, &used.counters, at);
     });
     if nodes(
-        found,
+        errors,
         &device.node_name,
         &device.node_selector,
         device.all_nodes,
         at,
     ) != usize::from(per_device)
     {
-        found.wrong(at, "exactly one of `nodeName`, `nodeSelector` or `allNodes` must be set if `perDeviceNodeSelection` is true in the ResourceSlice spec, and none otherwise");
+        errors.wrong(at, "exactly one of `nodeName`, `nodeSelector` or `allNodes` must be set if `perDeviceNodeSelection` is true in the ResourceSlice spec, and none otherwise");
     }
     fields::binding_conditions(
-        found,
+        errors,
         &device.binding_conditions,
         &device.binding_failure_conditions,
         at,
     );
 }
 
-fn attribute(found: &mut Found, it: &DeviceAttribute, at: &At) {
+fn attribute(errors: &mut ErrorList, it: &DeviceAttribute, at: &At) {
     let set = [
         it.bool.is_some(),
         it.int.is_some(),
@@ -222,15 +222,15 @@ fn attribute(found: &mut Found, it: &DeviceAttribute, at: &At) {
         it.versions.is_some(),
     ];
     if set.into_iter().filter(|set| *set).count() != 1 {
-        found.wrong(at, "exactly one value must be specified");
+        errors.wrong(at, "exactly one value must be specified");
     }
     for text in it.string.iter().chain(it.strings.iter().flatten()) {
-        found.at_most_bytes(&at.child("string"), text, 64);
+        errors.at_most_bytes(&at.child("string"), text, 64);
     }
     for version in it.version.iter().chain(it.versions.iter().flatten()) {
-        found.at_most_bytes(&at.child("version"), version, 64);
+        errors.at_most_bytes(&at.child("version"), version, 64);
         if semver::Version::parse(version).is_err() {
-            found.invalid(
+            errors.invalid(
                 &at.child("version"),
                 version.as_str(),
                 "must be a string compatible with semver.org spec 2.0.0",
@@ -239,14 +239,14 @@ fn attribute(found: &mut Found, it: &DeviceAttribute, at: &At) {
     }
 }
 
-fn counters(found: &mut Found, counters: &BTreeMap<String, Counter>, at: &At) {
+fn counters(errors: &mut ErrorList, counters: &BTreeMap<String, Counter>, at: &At) {
     let at = at.child("counters");
     match counters.len() {
-        0 => found.required(&at, ""),
+        0 => errors.required(&at, ""),
         1..=LIST_MAX => counters
             .keys()
-            .for_each(|name| found.faults(&at, name, names::dns_label(name))),
-        count => found.too_many(&at, count, LIST_MAX),
+            .for_each(|name| errors.faults(&at, name, names::dns_label(name))),
+        count => errors.too_many(&at, count, LIST_MAX),
     }
 }
 

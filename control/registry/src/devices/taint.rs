@@ -4,7 +4,7 @@ use caravel_api::{FieldErrors, time};
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, DeviceToleration};
 
 use super::fields;
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::strategy::Strategy;
 use crate::{conditions, labels, names};
 
@@ -40,33 +40,33 @@ impl Strategy for DeviceTaintRule {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("spec"));
-        taint(&mut found, &self.spec.taint, &at.child("taint"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        taint(&mut errors, &self.spec.taint, &at.child("taint"));
         let (selector, at) = (
             self.spec.device_selector.clone().unwrap_or_default(),
             at.child("deviceSelector"),
         );
         if let Some(driver) = &selector.driver {
-            found.driver_name(&at.child("driver"), driver);
+            errors.driver_name(&at.child("driver"), driver);
         }
         if let Some(pool) = &selector.pool {
-            fields::pool_name(&mut found, pool, &at.child("pool"));
+            fields::pool_name(&mut errors, pool, &at.child("pool"));
         }
         if let Some(device) = &selector.device {
-            found.faults(&at.child("device"), device, names::dns_label(device));
+            errors.faults(&at.child("device"), device, names::dns_label(device));
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let (mut found, status) = (Found::new(), self.status.clone().unwrap_or_default());
+        let (mut errors, status) = (ErrorList::new(), self.status.clone().unwrap_or_default());
         conditions::validate(
-            &mut found,
+            &mut errors,
             &status.conditions,
             8,
             &At::Root.child("status").child("conditions"),
         );
-        found.into_errors()
+        errors.into_errors()
     }
 }
 
@@ -76,33 +76,33 @@ pub fn stamp(taint: &mut DeviceTaint) {
         .get_or_insert_with(|| time::time(time::now()));
 }
 
-pub fn taint(found: &mut Found, taint: &DeviceTaint, at: &At) {
-    labels::validate_key(found, &taint.key, &at.child("key"));
+pub fn taint(errors: &mut ErrorList, taint: &DeviceTaint, at: &At) {
+    labels::validate_key(errors, &taint.key, &at.child("key"));
     let value = taint.value.as_deref().unwrap_or_default();
-    found.faults(&at.child("value"), value, names::label_value(value));
-    found.one_of(&at.child("effect"), Some(&taint.effect), EFFECTS);
+    errors.faults(&at.child("value"), value, names::label_value(value));
+    errors.one_of(&at.child("effect"), Some(&taint.effect), EFFECTS);
 }
 
-pub fn toleration(found: &mut Found, toleration: &DeviceToleration, at: &At) {
+pub fn toleration(errors: &mut ErrorList, toleration: &DeviceToleration, at: &At) {
     if let Some(key) = text(&toleration.key) {
-        labels::validate_key(found, key, &at.child("key"));
+        labels::validate_key(errors, key, &at.child("key"));
     }
-    found.one_of(
+    errors.one_of(
         &at.child("operator"),
         toleration.operator.as_deref(),
         &["Equal", "Exists"],
     );
     match (text(&toleration.value), toleration.operator.as_deref()) {
-        (Some(value), Some("Exists")) => found.invalid(
+        (Some(value), Some("Exists")) => errors.invalid(
             &at.child("value"),
             value,
             "must be empty for operator `Exists`",
         ),
-        (Some(value), _) => found.faults(&at.child("value"), value, names::label_value(value)),
+        (Some(value), _) => errors.faults(&at.child("value"), value, names::label_value(value)),
         (None, _) => {}
     }
     if let Some(effect) = text(&toleration.effect) {
-        found.one_of(&at.child("effect"), Some(effect), EFFECTS);
+        errors.one_of(&at.child("effect"), Some(effect), EFFECTS);
     }
 }
 

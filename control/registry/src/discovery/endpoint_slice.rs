@@ -9,7 +9,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 
 use crate::core::endpoints::non_special_ip;
 use crate::core::pod::container::PROTOCOLS;
-use crate::found::{At, Found, default_text, text};
+use crate::error_list::{At, ErrorList, default_text, text};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -35,7 +35,7 @@ impl Strategy for EndpointSlice {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         found.one_of(
             &At::Root.child("addressType"),
             Some(&self.address_type),
@@ -60,7 +60,7 @@ impl Strategy for EndpointSlice {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         found.immutable(
             &At::Root.child("addressType"),
             &self.address_type,
@@ -71,7 +71,7 @@ impl Strategy for EndpointSlice {
     }
 }
 
-fn validate_endpoint(found: &mut Found, endpoint: &Endpoint, family: &str, at: &At) {
+fn validate_endpoint(found: &mut ErrorList, endpoint: &Endpoint, family: &str, at: &At) {
     let addresses_at = at.child("addresses");
     if endpoint.addresses.is_empty() {
         found.required(&addresses_at, "must contain at least 1 address");
@@ -119,7 +119,7 @@ fn validate_endpoint(found: &mut Found, endpoint: &Endpoint, family: &str, at: &
     }
 }
 
-fn validate_ports(found: &mut Found, ports: &[EndpointPort], at: &At) {
+fn validate_ports(found: &mut ErrorList, ports: &[EndpointPort], at: &At) {
     if ports.len() > PORTS_MAX {
         return found.too_many(at, ports.len(), PORTS_MAX);
     }

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::events::v1::{Event, EventSeries};
 
 use crate::core::event::{self, Names};
-use crate::found::{At, Found, drop_zero, text};
+use crate::error_list::{At, ErrorList, drop_zero, text};
 use crate::strategy::Strategy;
 
 impl Strategy for Event {
@@ -40,7 +40,7 @@ impl Strategy for Event {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         if self.event_time.is_none() {
             found.required(&At::Root.child("eventTime"), "");
         }
@@ -89,7 +89,7 @@ impl Strategy for Event {
 
     /// Old Events are served in this version too; their writers may go on counting.
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         for (name, same) in [
             ("eventTime", self.event_time == old.event_time),
             (

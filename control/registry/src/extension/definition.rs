@@ -8,7 +8,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinitionSpec, CustomResourceDefinitionStatus, JSONSchemaProps,
 };
 
-use crate::found::{At, Found, default_text, drop_zero};
+use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::strategy::Strategy;
 
 mod approval;
@@ -93,7 +93,7 @@ impl Strategy for CustomResourceDefinition {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         named(&mut found, self);
         spec::validate(&mut found, &self.spec, None);
         status(&mut found, self);
@@ -102,7 +102,7 @@ impl Strategy for CustomResourceDefinition {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         spec::validate(&mut found, &self.spec, Some(&old.spec));
         let at = At::Root.child("spec");
         let names_at = at.child("names");
@@ -120,7 +120,7 @@ impl Strategy for CustomResourceDefinition {
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         if let Some(accepted) = self
             .status
             .as_ref()
@@ -212,7 +212,7 @@ pub fn set_condition(
     }
 }
 
-fn named(found: &mut Found, definition: &CustomResourceDefinition) {
+fn named(found: &mut ErrorList, definition: &CustomResourceDefinition) {
     let spec = &definition.spec;
     let name = definition.metadata.name.as_deref().unwrap_or_default();
     if name != format!("{}.{}", spec.names.plural, spec.group) {
@@ -225,7 +225,7 @@ fn named(found: &mut Found, definition: &CustomResourceDefinition) {
     }
 }
 
-fn status(found: &mut Found, definition: &CustomResourceDefinition) {
+fn status(found: &mut ErrorList, definition: &CustomResourceDefinition) {
     let at = At::Root.child("status");
     let status = definition.status.clone().unwrap_or_default();
     if let Some(accepted) = &status.accepted_names {

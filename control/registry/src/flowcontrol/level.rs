@@ -6,7 +6,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use super::defaults::{CATCH_ALL, EXEMPT, LEVELS};
-use crate::found::{At, Found, drop_zero};
+use crate::error_list::{At, ErrorList, drop_zero};
 use crate::names::inclusive_range;
 use crate::strategy::Strategy;
 
@@ -57,24 +57,24 @@ impl Strategy for PriorityLevelConfiguration {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
         let name = self.metadata.name.as_deref().unwrap_or_default();
-        found.one_of(&at.child("type"), Some(&spec.type_), &["Exempt", "Limited"]);
+        errors.one_of(&at.child("type"), Some(&spec.type_), &["Exempt", "Limited"]);
         let is_exempt = spec.type_ == "Exempt";
         if (name == EXEMPT) != is_exempt {
-            found.invalid(
+            errors.invalid(
                 &at.child("type"),
                 spec.type_.as_str(),
                 "must be 'Exempt' if and only if `name` is 'exempt'",
             );
         }
         match (&spec.limited, is_exempt) {
-            (Some(it), false) => limited(&mut found, it, &at.child("limited")),
-            (Some(_), true) => found.forbidden(
+            (Some(it), false) => limited(&mut errors, it, &at.child("limited")),
+            (Some(_), true) => errors.forbidden(
                 &at.child("limited"),
                 "must be nil if the type is not Limited",
             ),
-            (None, false) => found.required(
+            (None, false) => errors.required(
                 &at.child("limited"),
                 "must not be empty when type is Limited",
             ),
@@ -82,12 +82,12 @@ impl Strategy for PriorityLevelConfiguration {
         }
         match &spec.exempt {
             Some(it) if is_exempt => shares(
-                &mut found,
+                &mut errors,
                 it.nominal_concurrency_shares,
                 it.lendable_percent,
                 &at.child("exempt"),
             ),
-            Some(_) => found.forbidden(&at.child("exempt"), "must be nil if the type is Limited"),
+            Some(_) => errors.forbidden(&at.child("exempt"), "must be nil if the type is Limited"),
             None => {}
         }
         let is_default = || {
@@ -96,9 +96,9 @@ impl Strategy for PriorityLevelConfiguration {
                 .any(|level| level.metadata.name == self.metadata.name && level.spec == *spec)
         };
         if name == CATCH_ALL && !is_default() {
-            found.wrong(&at, "spec of 'catch-all' must equal the fixed value");
+            errors.wrong(&at, "spec of 'catch-all' must equal the fixed value");
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
@@ -110,67 +110,67 @@ impl Strategy for PriorityLevelConfiguration {
     }
 }
 
-fn shares(found: &mut Found, shares: Option<i32>, lendable: Option<i32>, at: &At) {
-    found.not_negative(
+fn shares(errors: &mut ErrorList, shares: Option<i32>, lendable: Option<i32>, at: &At) {
+    errors.not_negative(
         &at.child("nominalConcurrencyShares"),
         shares.unwrap_or(0).into(),
     );
-    between(found, lendable, 0, 100, &at.child("lendablePercent"));
+    between(errors, lendable, 0, 100, &at.child("lendablePercent"));
 }
 
-fn between(found: &mut Found, value: Option<i32>, min: i32, max: i32, at: &At) {
+fn between(errors: &mut ErrorList, value: Option<i32>, min: i32, max: i32, at: &At) {
     if let Some(value) = value.filter(|value| !(min..=max).contains(value)) {
-        found.invalid(at, value, inclusive_range(min.into(), max.into()));
+        errors.invalid(at, value, inclusive_range(min.into(), max.into()));
     }
 }
 
-fn limited(found: &mut Found, level: &LimitedPriorityLevelConfiguration, at: &At) {
+fn limited(errors: &mut ErrorList, level: &LimitedPriorityLevelConfiguration, at: &At) {
     shares(
-        found,
+        errors,
         level.nominal_concurrency_shares,
         level.lendable_percent,
         at,
     );
-    found.not_negative(
+    errors.not_negative(
         &at.child("borrowingLimitPercent"),
         level.borrowing_limit_percent.unwrap_or(0).into(),
     );
     let (response, at) = (&level.limit_response, at.child("limitResponse"));
-    found.one_of(
+    errors.one_of(
         &at.child("type"),
         Some(&response.type_),
         &["Queue", "Reject"],
     );
     let at = at.child("queuing");
     match (response.type_.as_str(), &response.queuing) {
-        ("Queue", Some(it)) => queuing(found, it, &at),
-        ("Queue", None) => found.required(
+        ("Queue", Some(it)) => queuing(errors, it, &at),
+        ("Queue", None) => errors.required(
             &at,
             "must not be empty if limited.limitResponse.type is Queue",
         ),
         ("Reject", Some(_)) => {
-            found.forbidden(&at, "must be nil if limited.limitResponse.type is Reject")
+            errors.forbidden(&at, "must be nil if limited.limitResponse.type is Reject")
         }
         _ => {}
     }
 }
 
-fn queuing(found: &mut Found, it: &QueuingConfiguration, at: &At) {
+fn queuing(errors: &mut ErrorList, it: &QueuingConfiguration, at: &At) {
     let (queues, hand) = (it.queues.unwrap_or(1), it.hand_size.unwrap_or(1));
     between(
-        found,
+        errors,
         it.queue_length_limit,
         1,
         i32::MAX,
         &at.child("queueLengthLimit"),
     );
-    between(found, it.queues, 1, QUEUES_MAX, &at.child("queues"));
-    between(found, it.hand_size, 1, queues, &at.child("handSize"));
+    between(errors, it.queues, 1, QUEUES_MAX, &at.child("queues"));
+    between(errors, it.hand_size, 1, queues, &at.child("handSize"));
     if f64::from(queues).log2() * f64::from(hand) > HASH_BITS {
         let why = format!(
             "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than {HASH_BITS}"
         );
-        found.invalid(&at.child("handSize"), hand, why);
+        errors.invalid(&at.child("handSize"), hand, why);
     }
 }
 

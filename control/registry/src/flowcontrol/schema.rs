@@ -6,7 +6,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use super::defaults::{CATCH_ALL, EXEMPT, SCHEMAS};
-use crate::found::{At, Found, drop_zero};
+use crate::error_list::{At, ErrorList, drop_zero};
 use crate::names::{self, Problems};
 use crate::strategy::Strategy;
 
@@ -55,40 +55,40 @@ impl Strategy for FlowSchema {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
         let name = self.metadata.name.as_deref().unwrap_or_default();
         let precedence_at = at.child("matchingPrecedence");
         match spec.matching_precedence.unwrap_or(0) {
-            1 if name != EXEMPT => found.invalid(
+            1 if name != EXEMPT => errors.invalid(
                 &precedence_at,
                 1,
                 "only the schema named 'exempt' may have matchingPrecedence 1",
             ),
             1..=10_000 => {}
-            other => found.invalid(&precedence_at, other, names::inclusive_range(1, 10_000)),
+            other => errors.invalid(&precedence_at, other, names::inclusive_range(1, 10_000)),
         }
         if let Some(method) = &spec.distinguisher_method {
-            found.one_of(
+            errors.one_of(
                 &at.child("distinguisherMethod").child("type"),
                 Some(&method.type_),
                 &["ByNamespace", "ByUser"],
             );
         }
-        found.required_name(
+        errors.required_name(
             &at.child("priorityLevelConfiguration").child("name"),
             &spec.priority_level_configuration.name,
             names::dns_subdomain,
         );
-        found.bounded(&at.child("rules"), &spec.rules, usize::MAX, rule);
+        errors.bounded(&at.child("rules"), &spec.rules, usize::MAX, rule);
         let is_default = || {
             SCHEMAS
                 .iter()
                 .any(|schema| schema.metadata.name == self.metadata.name && schema.spec == *spec)
         };
         if matches!(name, EXEMPT | CATCH_ALL) && !is_default() {
-            found.wrong(&at, format!("spec of '{name}' must equal the fixed value"));
+            errors.wrong(&at, format!("spec of '{name}' must equal the fixed value"));
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
@@ -101,50 +101,50 @@ impl Strategy for FlowSchema {
 }
 
 pub(super) fn condition_types(types: Vec<&String>) -> FieldErrors {
-    let (mut found, status) = (Found::new(), At::Root.child("status"));
+    let (mut errors, status) = (ErrorList::new(), At::Root.child("status"));
     let at = status.child("conditions");
     if let Some(index) = types.iter().position(|kind| kind.is_empty()) {
-        found.required(&at.index(index).child("type"), "");
+        errors.required(&at.index(index).child("type"), "");
     }
-    found.no_duplicates(&at, types.into_iter());
-    found.into_errors()
+    errors.no_duplicates(&at, types.into_iter());
+    errors.into_errors()
 }
 
-fn rule(found: &mut Found, rule: &PolicyRulesWithSubjects, at: &At) {
+fn rule(errors: &mut ErrorList, rule: &PolicyRulesWithSubjects, at: &At) {
     if rule.subjects.is_empty() {
-        found.required(
+        errors.required(
             &at.child("subjects"),
             "subjects must contain at least one value",
         );
     }
     for (index, one) in rule.subjects.iter().enumerate() {
-        subject(found, one, &at.child("subjects").index(index));
+        subject(errors, one, &at.child("subjects").index(index));
     }
     if rule.resource_rules.is_none() && rule.non_resource_rules.is_none() {
-        found.required(
+        errors.required(
             at,
             "at least one of resourceRules and nonResourceRules has to be non-empty",
         );
     }
-    found.bounded(
+    errors.bounded(
         &at.child("resourceRules"),
         &rule.resource_rules,
         usize::MAX,
         resource_rule,
     );
-    found.bounded(
+    errors.bounded(
         &at.child("nonResourceRules"),
         &rule.non_resource_rules,
         usize::MAX,
-        |found, rule, at| {
-            values(found, "verbs", &rule.verbs, verb, at);
-            values(found, "nonResourceURLs", &rule.non_resource_urls, url, at);
+        |errors, rule, at| {
+            values(errors, "verbs", &rule.verbs, verb, at);
+            values(errors, "nonResourceURLs", &rule.non_resource_urls, url, at);
         },
     );
 }
 
-fn subject(found: &mut Found, subject: &Subject, at: &At) {
-    found.one_of(
+fn subject(errors: &mut ErrorList, subject: &Subject, at: &At) {
+    errors.one_of(
         &at.child("kind"),
         Some(&subject.kind),
         &["Group", "ServiceAccount", "User"],
@@ -161,23 +161,23 @@ fn subject(found: &mut Found, subject: &Subject, at: &At) {
     ] {
         let at = at.child(field);
         match (name, subject.kind == kind) {
-            (None, true) => found.required(
+            (None, true) => errors.required(
                 &at,
                 format!("{field} is required when subject kind is '{kind}'"),
             ),
-            (Some(_), false) => found.forbidden(
+            (Some(_), false) => errors.forbidden(
                 &at,
                 format!("{field} is forbidden when subject kind is not '{kind}'"),
             ),
             (Some(name), true) if kind == "ServiceAccount" && name != "*" => {
-                found.required_name(&at.child("name"), name, names::dns_subdomain)
+                errors.required_name(&at.child("name"), name, names::dns_subdomain)
             }
-            (Some(name), true) => found.required_name(&at.child("name"), name, |_| Vec::new()),
+            (Some(name), true) => errors.required_name(&at.child("name"), name, |_| Vec::new()),
             (None, false) => {}
         }
     }
     if let Some(account) = account {
-        found.required_name(
+        errors.required_name(
             &at.child("serviceAccount").child("namespace"),
             &account.namespace,
             names::dns_label,
@@ -185,13 +185,13 @@ fn subject(found: &mut Found, subject: &Subject, at: &At) {
     }
 }
 
-fn resource_rule(found: &mut Found, rule: &ResourcePolicyRule, at: &At) {
-    values(found, "verbs", &rule.verbs, verb, at);
-    values(found, "apiGroups", &rule.api_groups, |_| Vec::new(), at);
-    values(found, "resources", &rule.resources, |_| Vec::new(), at);
+fn resource_rule(errors: &mut ErrorList, rule: &ResourcePolicyRule, at: &At) {
+    values(errors, "verbs", &rule.verbs, verb, at);
+    values(errors, "apiGroups", &rule.api_groups, |_| Vec::new(), at);
+    values(errors, "resources", &rule.resources, |_| Vec::new(), at);
     if rule.namespaces.is_some() || rule.cluster_scope != Some(true) {
         values(
-            found,
+            errors,
             "namespaces",
             rule.namespaces.as_deref().unwrap_or_default(),
             names::dns_label,
@@ -201,21 +201,27 @@ fn resource_rule(found: &mut Found, rule: &ResourcePolicyRule, at: &At) {
 }
 
 /// A list is `*` alone, or one or more values that follow `rule`.
-fn values(found: &mut Found, field: &str, values: &[String], rule: fn(&str) -> Problems, at: &At) {
+fn values(
+    errors: &mut ErrorList,
+    field: &str,
+    values: &[String],
+    rule: fn(&str) -> Problems,
+    at: &At,
+) {
     let at = at.child(field);
     if values.is_empty() {
-        found.required(&at, format!("{field} must contain at least one value"));
+        errors.required(&at, format!("{field} must contain at least one value"));
     }
     for (index, value) in values.iter().enumerate() {
         match value.as_str() {
             "*" if values.len() > 1 => {
-                return found.wrong(
+                return errors.wrong(
                     &at,
                     format!("if '*' is present, must not specify other {field}"),
                 );
             }
             "*" => {}
-            value => found.faults(&at.index(index), value, rule(value)),
+            value => errors.faults(&at.index(index), value, rule(value)),
         }
     }
 }

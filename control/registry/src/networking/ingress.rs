@@ -7,7 +7,7 @@ use k8s_openapi::api::networking::v1::{
     HTTPIngressPath, Ingress, IngressBackend, IngressLoadBalancerStatus, IngressStatus,
 };
 
-use crate::found::{At, Found, drop_zero, text};
+use crate::error_list::{At, ErrorList, drop_zero, text};
 use crate::strategy::Strategy;
 
 const PATH_TYPES: &[&str] = &["Exact", "ImplementationSpecific", "Prefix"];
@@ -40,18 +40,18 @@ impl Strategy for Ingress {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
         let spec = self.spec.clone().unwrap_or_default();
         let rules = spec.rules.unwrap_or_default();
         match &spec.default_backend {
-            Some(default) => backend(&mut found, default, &at.child("defaultBackend")),
+            Some(default) => backend(&mut errors, default, &at.child("defaultBackend")),
             None if rules.is_empty() => {
-                found.wrong(&at, "either `defaultBackend` or `rules` must be specified")
+                errors.wrong(&at, "either `defaultBackend` or `rules` must be specified")
             }
             None => {}
         }
         if let Some(class) = &spec.ingress_class_name {
-            found.faults(
+            errors.faults(
                 &at.child("ingressClassName"),
                 class,
                 names::dns_subdomain(class),
@@ -61,50 +61,53 @@ impl Strategy for Ingress {
             let rules_at = at.child("rules");
             let at = rules_at.index(index);
             if let Some(name) = &rule.host {
-                host(&mut found, name, &at.child("host"));
+                host(&mut errors, name, &at.child("host"));
             }
             let Some(http) = &rule.http else { continue };
             let http_at = at.child("http");
             let at = http_at.child("paths");
             if http.paths.is_empty() {
-                found.required(&at, "");
+                errors.required(&at, "");
             }
             for (index, one) in http.paths.iter().enumerate() {
-                path(&mut found, one, &at.index(index));
+                path(&mut errors, one, &at.index(index));
             }
         }
         for (index, tls) in spec.tls.iter().flatten().enumerate() {
             let tls_at = at.child("tls");
             let at = tls_at.index(index);
             for (index, name) in tls.hosts.iter().flatten().enumerate() {
-                found.faults(&at.child("hosts").index(index), name, host_faults(name));
+                errors.faults(&at.child("hosts").index(index), name, host_faults(name));
             }
             if let Some(secret) = text(&tls.secret_name) {
-                found.faults(
+                errors.faults(
                     &at.child("secretName"),
                     secret,
                     names::dns_subdomain(secret),
                 );
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("status.loadBalancer.ingress"));
+        let (mut errors, at) = (
+            ErrorList::new(),
+            At::Root.child("status.loadBalancer.ingress"),
+        );
         let balancer = self.status.iter().flat_map(|status| &status.load_balancer);
         for (index, point) in balancer
             .flat_map(|it| it.ingress.iter().flatten())
             .enumerate()
         {
             if let Some(ip) = text(&point.ip) {
-                found.faults(&at.index(index).child("ip"), ip, names::ip(ip));
+                errors.faults(&at.index(index).child("ip"), ip, names::ip(ip));
             }
             if let Some(name) = text(&point.hostname) {
-                host(&mut found, name, &at.index(index).child("hostname"));
+                host(&mut errors, name, &at.index(index).child("hostname"));
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 
@@ -112,49 +115,49 @@ fn host_faults(name: &str) -> Vec<String> {
     names::dns_subdomain(name.strip_prefix("*.").unwrap_or(name))
 }
 
-fn host(found: &mut Found, name: &str, at: &At) {
+fn host(errors: &mut ErrorList, name: &str, at: &At) {
     if name.parse::<IpAddr>().is_ok() {
-        found.invalid(at, name, NOT_AN_ADDRESS);
+        errors.invalid(at, name, NOT_AN_ADDRESS);
     }
-    found.faults(at, name, host_faults(name));
+    errors.faults(at, name, host_faults(name));
 }
 
-fn path(found: &mut Found, path: &HTTPIngressPath, at: &At) {
+fn path(errors: &mut ErrorList, path: &HTTPIngressPath, at: &At) {
     let (text, text_at) = (path.path.as_deref().unwrap_or_default(), at.child("path"));
     match path.path_type.as_str() {
-        "" => found.required(&at.child("pathType"), "pathType must be specified"),
+        "" => errors.required(&at.child("pathType"), "pathType must be specified"),
         "ImplementationSpecific" if text.is_empty() || text.starts_with('/') => {}
         kind if !PATH_TYPES.contains(&kind) => {
-            found.not_supported(&at.child("pathType"), kind, PATH_TYPES)
+            errors.not_supported(&at.child("pathType"), kind, PATH_TYPES)
         }
-        _ if !text.starts_with('/') => found.invalid(&text_at, text, "must be an absolute path"),
+        _ if !text.starts_with('/') => errors.invalid(&text_at, text, "must be an absolute path"),
         _ => {
             for part in ["//", "/./", "/../", "%2f", "%2F"]
                 .into_iter()
                 .filter(|part| text.contains(part))
             {
-                found.invalid(&text_at, text, format!("must not contain '{part}'"));
+                errors.invalid(&text_at, text, format!("must not contain '{part}'"));
             }
             for end in ["/..", "/."].into_iter().filter(|end| text.ends_with(end)) {
-                found.invalid(&text_at, text, format!("cannot end with '{end}'"));
+                errors.invalid(&text_at, text, format!("cannot end with '{end}'"));
             }
         }
     }
-    backend(found, &path.backend, &at.child("backend"));
+    backend(errors, &path.backend, &at.child("backend"));
 }
 
-fn backend(found: &mut Found, backend: &IngressBackend, at: &At) {
+fn backend(errors: &mut ErrorList, backend: &IngressBackend, at: &At) {
     let service = match (&backend.service, &backend.resource) {
         (Some(_), Some(_)) => {
-            return found.invalid(at, "", "cannot set both resource and service backends");
+            return errors.invalid(at, "", "cannot set both resource and service backends");
         }
-        (None, None) => return found.invalid(at, "", "resource or service backend is required"),
+        (None, None) => return errors.invalid(at, "", "resource or service backend is required"),
         (None, Some(resource)) => {
             for (field, _) in [("kind", &resource.kind), ("name", &resource.name)]
                 .iter()
                 .filter(|(_, text)| text.is_empty())
             {
-                found.required(&at.child("resource").child(field), "");
+                errors.required(&at.child("resource").child(field), "");
             }
             return;
         }
@@ -162,18 +165,18 @@ fn backend(found: &mut Found, backend: &IngressBackend, at: &At) {
     };
     let service_at = at.child("service");
     match service.name.as_str() {
-        "" => found.required(&service_at.child("name"), ""),
-        name => found.faults(&service_at.child("name"), name, names::dns_label(name)),
+        "" => errors.required(&service_at.child("name"), ""),
+        name => errors.faults(&service_at.child("name"), name, names::dns_label(name)),
     }
     let (port, port_at) = (
         service.port.clone().unwrap_or_default(),
         service_at.child("port"),
     );
     match (text(&port.name), port.number.filter(|number| *number != 0)) {
-        (Some(_), Some(_)) => found.invalid(at, "", "cannot set both port name & port number"),
-        (None, None) => found.required(at, "port name or number is required"),
-        (Some(name), None) => found.faults(&port_at.child("name"), name, names::port_name(name)),
-        (None, Some(number)) => found.number_faults(
+        (Some(_), Some(_)) => errors.invalid(at, "", "cannot set both port name & port number"),
+        (None, None) => errors.required(at, "port name or number is required"),
+        (Some(name), None) => errors.faults(&port_at.child("name"), name, names::port_name(name)),
+        (None, Some(number)) => errors.number_faults(
             &port_at.child("number"),
             number.into(),
             names::port_number(number),

@@ -3,7 +3,7 @@
 use caravel_api::{FieldErrors, names};
 use k8s_openapi::api::networking::v1::IngressClass;
 
-use crate::found::{At, Found, default_text, text};
+use crate::error_list::{At, ErrorList, default_text, text};
 use crate::strategy::Strategy;
 
 const LONGEST_CONTROLLER: usize = 250;
@@ -28,7 +28,7 @@ impl Strategy for IngressClass {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec) = (Found::new(), At::Root.child("spec"));
+        let (mut found, spec) = (ErrorList::new(), At::Root.child("spec"));
         let (controller, at) = (controller(self), spec.child("controller"));
         match controller.split_once('/') {
             _ if controller.is_empty() => found.required(&at, ""),
@@ -70,7 +70,7 @@ impl Strategy for IngressClass {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         found.immutable(
             &At::Root.child("spec").child("controller"),
             &controller(self),

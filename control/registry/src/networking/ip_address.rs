@@ -5,7 +5,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::networking::v1::IPAddress;
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::meta::NameRule;
 use crate::names;
 use crate::strategy::Strategy;
@@ -20,7 +20,7 @@ impl Strategy for IPAddress {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         let parent = &self.spec.parent_ref;
         let at = At::Root.child("spec");
         let at = at.child("parentRef");
@@ -50,7 +50,7 @@ impl Strategy for IPAddress {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         found.immutable(
             &At::Root.child("spec").child("parentRef"),
             &self.spec.parent_ref,

@@ -7,7 +7,7 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
 use crate::{labels, names};
 
@@ -38,12 +38,12 @@ impl Strategy for NetworkPolicy {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
         let Some(spec) = &self.spec else {
-            return found.into_errors();
+            return errors.into_errors();
         };
         if let Some(selector) = &spec.pod_selector {
-            labels::validate_selector(&mut found, selector, &at.child("podSelector"));
+            labels::validate_selector(&mut errors, selector, &at.child("podSelector"));
         }
         let ingress = spec.ingress.iter().flatten().enumerate();
         let ingress = ingress.map(|(index, it)| ("ingress", index, &it.ports, "from", &it.from));
@@ -53,99 +53,99 @@ impl Strategy for NetworkPolicy {
             let list = at.child(direction);
             let at = list.index(index);
             for (index, one) in ports.iter().flatten().enumerate() {
-                port(&mut found, one, &at.child("ports").index(index));
+                port(&mut errors, one, &at.child("ports").index(index));
             }
             for (index, one) in peers.iter().flatten().enumerate() {
-                peer(&mut found, one, &at.child(side).index(index));
+                peer(&mut errors, one, &at.child(side).index(index));
             }
         }
         let at = at.child("policyTypes");
         let types = spec.policy_types.as_deref().unwrap_or_default();
         if types.len() > TYPES.len() {
-            found.invalid(&at, types, "may not specify more than two policyTypes");
-            return found.into_errors();
+            errors.invalid(&at, types, "may not specify more than two policyTypes");
+            return errors.into_errors();
         }
         for (index, name) in types.iter().enumerate() {
             if !TYPES.contains(&name.as_str()) {
-                found.not_supported(&at.index(index), name.as_str(), TYPES);
+                errors.not_supported(&at.index(index), name.as_str(), TYPES);
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 
-fn port(found: &mut Found, port: &NetworkPolicyPort, at: &At) {
+fn port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &At) {
     let protocols = ["TCP", "UDP", "SCTP"];
     if let Some(other) = (port.protocol.as_deref()).filter(|it| !protocols.contains(it)) {
-        found.not_supported(&at.child("protocol"), other, &protocols);
+        errors.not_supported(&at.child("protocol"), other, &protocols);
     }
     let (first_at, end_at) = (at.child("port"), at.child("endPort"));
-    let number = |found: &mut Found, at: &At, port: i32| {
-        found.number_faults(at, port.into(), names::port_number(port));
+    let number = |errors: &mut ErrorList, at: &At, port: i32| {
+        errors.number_faults(at, port.into(), names::port_number(port));
     };
     match (&port.port, port.end_port) {
         (None, None) => {}
         (None, Some(end)) => {
             let why = "may not be specified when `port` is not specified";
-            found.invalid(&end_at, end, why);
+            errors.invalid(&end_at, end, why);
         }
         (Some(IntOrString::String(name)), end) => {
             if let Some(end) = end {
                 let why = "may not be specified when `port` is non-numeric";
-                found.invalid(&end_at, end, why);
+                errors.invalid(&end_at, end, why);
             }
-            found.faults(&first_at, name, names::port_name(name));
+            errors.faults(&first_at, name, names::port_name(name));
         }
         (Some(IntOrString::Int(first)), end) => {
-            number(found, &first_at, *first);
+            number(errors, &first_at, *first);
             if let Some(end) = end {
                 if end < *first {
-                    found.invalid(&end_at, *first, "must be greater than or equal to `port`");
+                    errors.invalid(&end_at, *first, "must be greater than or equal to `port`");
                 }
-                number(found, &end_at, end);
+                number(errors, &end_at, end);
             }
         }
     }
 }
 
-fn peer(found: &mut Found, peer: &NetworkPolicyPeer, at: &At) {
+fn peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &At) {
     for (name, selector) in [
         ("podSelector", &peer.pod_selector),
         ("namespaceSelector", &peer.namespace_selector),
     ] {
         if let Some(selector) = selector {
-            labels::validate_selector(found, selector, &at.child(name));
+            labels::validate_selector(errors, selector, &at.child(name));
         }
     }
     let selects = peer.pod_selector.is_some() || peer.namespace_selector.is_some();
     match &peer.ip_block {
         None if selects => {}
-        None => found.required(at, "must specify a peer"),
+        None => errors.required(at, "must specify a peer"),
         Some(one) => {
-            block(found, one, &at.child("ipBlock"));
+            block(errors, one, &at.child("ipBlock"));
             if selects {
-                found.forbidden(at, "may not specify both ipBlock and another peer");
+                errors.forbidden(at, "may not specify both ipBlock and another peer");
             }
         }
     }
 }
 
-fn block(found: &mut Found, block: &IPBlock, at: &At) {
+fn block(errors: &mut ErrorList, block: &IPBlock, at: &At) {
     if block.cidr.is_empty() {
-        return found.required(&at.child("cidr"), "");
+        return errors.required(&at.child("cidr"), "");
     }
-    found.faults(&at.child("cidr"), &block.cidr, names::cidr(&block.cidr));
+    errors.faults(&at.child("cidr"), &block.cidr, names::cidr(&block.cidr));
     let Ok(cidr) = block.cidr.parse::<IpNet>() else {
         return;
     };
     let list = at.child("except");
     for (index, text) in block.except.iter().flatten().enumerate() {
         let at = list.index(index);
-        found.faults(&at, text, names::cidr(text));
+        errors.faults(&at, text, names::cidr(text));
         if let Ok(except) = text.parse::<IpNet>()
             && (!cidr.contains(&except) || cidr.prefix_len() >= except.prefix_len())
         {
-            found.invalid(&at, text.as_str(), "must be a strict subset of `cidr`");
+            errors.invalid(&at, text.as_str(), "must be a strict subset of `cidr`");
         }
     }
 }

@@ -6,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::networking::v1::{ServiceCIDR, ServiceCIDRStatus};
 use serde_json::json;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -30,19 +30,19 @@ impl Strategy for ServiceCIDR {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("spec");
         let at = at.child("cidrs");
         let cidrs = cidrs(self);
         if cidrs.is_empty() {
-            found.required(&at, "at least one CIDR required");
+            errors.required(&at, "at least one CIDR required");
         }
         for (index, cidr) in cidrs.iter().enumerate() {
             let at = at.index(index);
             match cidr.parse::<ipnet::IpNet>() {
-                Err(_) => found.faults(&at, cidr, names::cidr(cidr)),
+                Err(_) => errors.faults(&at, cidr, names::cidr(cidr)),
                 Ok(net) if net.trunc().to_string() != *cidr => {
-                    found.invalid(
+                    errors.invalid(
                         &at,
                         cidr.as_str(),
                         "must be in canonical form (with no host bits set)",
@@ -53,9 +53,9 @@ impl Strategy for ServiceCIDR {
         }
         let six = cidrs.iter().filter(|cidr| cidr.contains(':')).count();
         if cidrs.len() > 2 || six > 1 || cidrs.len() - six > 1 {
-            found.invalid(&at, json!(cidrs), "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64");
+            errors.invalid(&at, json!(cidrs), "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64");
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     /// A second family may be added; what is there stays.
@@ -64,9 +64,9 @@ impl Strategy for ServiceCIDR {
         if !old.is_empty() && new.len() > old.len() && new.starts_with(old) {
             return self.validate();
         }
-        let mut found = Found::new();
-        found.immutable(&At::Root.child("spec").child("cidrs"), &new, &old);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        errors.immutable(&At::Root.child("spec").child("cidrs"), &new, &old);
+        errors.into_errors()
     }
 }
 

@@ -4,7 +4,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 
 use crate::apps::amount::{count_or_percent, is_too_much};
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::labels;
 use crate::strategy::Strategy;
 
@@ -35,30 +35,30 @@ impl Strategy for PodDisruptionBudget {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
         let spec = self.spec.clone().unwrap_or_default();
         if spec.min_available.is_some() && spec.max_unavailable.is_some() {
-            found.wrong(&at, "minAvailable and maxUnavailable cannot be both set");
+            errors.wrong(&at, "minAvailable and maxUnavailable cannot be both set");
         }
         for (name, amount) in [
             ("minAvailable", &spec.min_available),
             ("maxUnavailable", &spec.max_unavailable),
         ] {
             if let Some(amount) = amount {
-                count_or_percent(&mut found, amount, &at.child(name));
-                is_too_much(&mut found, amount, &at.child(name));
+                count_or_percent(&mut errors, amount, &at.child(name));
+                is_too_much(&mut errors, amount, &at.child(name));
             }
         }
         if let Some(selector) = &spec.selector {
-            labels::validate_selector(&mut found, selector, &at.child("selector"));
+            labels::validate_selector(&mut errors, selector, &at.child("selector"));
         }
         if let policy @ Some(_) = spec.unhealthy_pod_eviction_policy.as_deref() {
-            found.one_of(
+            errors.one_of(
                 &at.child("unhealthyPodEvictionPolicy"),
                 policy,
                 &["AlwaysAllow", "IfHealthyBudget"],
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }

@@ -7,7 +7,7 @@ use caravel_pod::resources::read;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::quantities::{self, Amounts};
 use crate::strategy::Strategy;
 
@@ -64,25 +64,26 @@ impl Strategy for LimitRange {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec, mut types) = (Found::new(), At::Root.child("spec"), BTreeSet::new());
+        let (mut errors, spec, mut types) =
+            (ErrorList::new(), At::Root.child("spec"), BTreeSet::new());
         let limits = spec.child("limits");
         for (index, item) in self.spec.iter().flat_map(|spec| &spec.limits).enumerate() {
             let at = limits.index(index);
-            found.one_of(
+            errors.one_of(
                 &at.child("type"),
                 Some(&item.type_),
                 &["Container", "PersistentVolumeClaim", "Pod"],
             );
             if !types.insert(&item.type_) {
-                found.duplicate(&at.child("type"), item.type_.as_str());
+                errors.duplicate(&at.child("type"), item.type_.as_str());
             }
-            validate_item(&mut found, item, &at);
+            validate_item(&mut errors, item, &at);
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 
-fn validate_item(found: &mut Found, item: &LimitRangeItem, at: &At) {
+fn validate_item(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
     // No list may exceed one that follows it.
     let lists = [
         ("min", "min", &item.min),
@@ -93,10 +94,10 @@ fn validate_item(found: &mut Found, item: &LimitRangeItem, at: &At) {
     for (index, (field, word, list)) in lists.iter().enumerate() {
         let at = at.child(field);
         if item.type_ == "Pod" && field.starts_with("default") && list.is_some() {
-            found.forbidden(&at, "may not be specified when `type` is 'Pod'");
+            errors.forbidden(&at, "may not be specified when `type` is 'Pod'");
         }
         for (name, amount) in list.iter().flatten() {
-            quantities::validate_amount(found, name, amount, &at.key(name));
+            quantities::validate_amount(errors, name, amount, &at.key(name));
             let low = quantities::parsed(amount);
             for (_, other, later) in &lists[index + 1..] {
                 if let Some(high) = later
@@ -105,7 +106,7 @@ fn validate_item(found: &mut Found, item: &LimitRangeItem, at: &At) {
                     .map(quantities::parsed)
                     .filter(|high| low > *high)
                 {
-                    found.invalid(
+                    errors.invalid(
                         &at.key(name),
                         low.to_string(),
                         format!("{word} value {low} is greater than {other} value {high}"),
@@ -121,14 +122,14 @@ fn validate_item(found: &mut Found, item: &LimitRangeItem, at: &At) {
             .chain(&item.max)
             .any(|list| list.contains_key("storage"))
     {
-        found.required(
+        errors.required(
             &at.child("limits"),
             "either minimum or maximum storage value is required, but neither was provided",
         );
     }
     for (name, ratio) in read(item.max_limit_request_ratio.as_ref()) {
         if ratio < Quantity::from_value(1) {
-            found.invalid(
+            errors.invalid(
                 &at.child("maxLimitRequestRatio").key(&name),
                 ratio.to_string(),
                 format!("ratio {ratio} is less than 1"),

@@ -5,7 +5,7 @@ use caravel_api::pod_preset::PodPreset;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 use crate::core::pod::{env, volume};
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::labels;
 use crate::strategy::Strategy;
 
@@ -42,23 +42,23 @@ impl Strategy for PodPreset {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at, spec) = (Found::new(), At::Root.child("spec"), &self.spec);
-        labels::validate_selector(&mut found, &spec.selector, &at.child("selector"));
+        let (mut errors, at, spec) = (ErrorList::new(), At::Root.child("spec"), &self.spec);
+        labels::validate_selector(&mut errors, &spec.selector, &at.child("selector"));
         if spec.env.is_empty() && spec.env_from.is_empty() && spec.volumes.is_empty() {
-            found.required(&at, "must specify at least one of env, envFrom and volumes");
+            errors.required(&at, "must specify at least one of env, envFrom and volumes");
         }
-        env::validate(&mut found, &spec.env, &at.child("env"));
-        env::validate_from(&mut found, &spec.env_from, &at.child("envFrom"));
-        let volumes = volume::validate(&mut found, &spec.volumes, &at.child("volumes"));
+        env::validate(&mut errors, &spec.env, &at.child("env"));
+        env::validate_from(&mut errors, &spec.env_from, &at.child("envFrom"));
+        let volumes = volume::validate(&mut errors, &spec.volumes, &at.child("volumes"));
         let mounts = at.child("volumeMounts");
         for (index, mount) in spec.volume_mounts.iter().enumerate() {
             if !volumes.contains_key(mount.name.as_str()) {
-                found.not_found(&mounts.index(index).child("name"), mount.name.as_str());
+                errors.not_found(&mounts.index(index).child("name"), mount.name.as_str());
             }
             if mount.mount_path.is_empty() {
-                found.required(&mounts.index(index).child("mountPath"), "");
+                errors.required(&mounts.index(index).child("mountPath"), "");
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }

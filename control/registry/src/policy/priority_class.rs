@@ -4,7 +4,7 @@ use caravel_api::FieldErrors;
 use caravel_pod::spec::CRITICAL;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
-use crate::found::{At, Found, default_text, drop_zero};
+use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::strategy::Strategy;
 
 /// The classes that every cluster has.
@@ -28,46 +28,46 @@ impl Strategy for PriorityClass {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let (name, value) = (
             self.metadata.name.as_deref().unwrap_or_default(),
             self.value.unwrap_or(0),
         );
         if name.starts_with("system-") {
             if !SYSTEM.contains(&(name, value)) || self.global_default == Some(true) {
-                found.forbidden(
+                errors.forbidden(
                     &At::Root.child("metadata").child("name"),
                     "priority class names with 'system-' prefix are reserved for system use only",
                 );
             }
         } else if value > HIGHEST_OF_USERS {
-            found.forbidden(
+            errors.forbidden(
                 &At::Root.child("value"),
                 format!("maximum allowed value of a user defined priority is {HIGHEST_OF_USERS}"),
             );
         }
-        found.one_of(
+        errors.one_of(
             &At::Root.child("preemptionPolicy"),
             self.preemption_policy.as_deref(),
             &["Never", "PreemptLowerPriority"],
         );
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         if self.value != old.value {
-            found.forbidden(&At::Root.child("value"), "may not be changed in an update.");
+            errors.forbidden(&At::Root.child("value"), "may not be changed in an update.");
         }
-        found.immutable(
+        errors.immutable(
             &At::Root.child("preemptionPolicy"),
             &self.preemption_policy,
             &old.preemption_policy,
         );
-        if found.is_empty() {
+        if errors.is_empty() {
             self.validate()
         } else {
-            found.into_errors()
+            errors.into_errors()
         }
     }
 }

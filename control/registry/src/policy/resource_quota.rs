@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{ResourceQuota, ScopedResourceSelectorRequiremen
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::usage::{COMPUTE, COUNTED, scopes};
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
 use crate::{names, quantities};
 
@@ -62,7 +62,7 @@ impl Strategy for ResourceQuota {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("spec"));
+        let (mut found, at) = (ErrorList::new(), At::Root.child("spec"));
         let hard = at.child("hard");
         let mut standard = Vec::new();
         for (name, amount) in self.spec.iter().flat_map(|spec| spec.hard.iter().flatten()) {
@@ -108,7 +108,7 @@ impl Strategy for ResourceQuota {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         let scopes = |quota: &Self| quota.spec.as_ref()?.scopes.clone();
         found.immutable(
             &At::Root.child("spec").child("scopes"),
@@ -122,7 +122,7 @@ impl Strategy for ResourceQuota {
 }
 
 fn validate_scope(
-    found: &mut Found,
+    found: &mut ErrorList,
     scope: &ScopedResourceSelectorRequirement,
     resources: &[&str],
     at: &At,

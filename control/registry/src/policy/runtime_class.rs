@@ -5,7 +5,7 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use crate::core::pod::placement;
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
 use crate::{labels, quantities};
 
@@ -25,7 +25,7 @@ impl Strategy for RuntimeClass {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         for why in names::dns_label(&self.handler) {
             found.invalid(&At::Root.child("handler"), self.handler.as_str(), why);
         }
@@ -51,7 +51,7 @@ impl Strategy for RuntimeClass {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         found.immutable(&At::Root.child("handler"), &self.handler, &old.handler);
         let mut errors = found.into_errors();
         errors.extend(self.validate());

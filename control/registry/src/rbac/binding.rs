@@ -6,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding, RoleRef, Subject};
 use serde_json::json;
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::meta::NameRule;
 use crate::names;
 use crate::strategy::Strategy;
@@ -75,7 +75,7 @@ fn defaults(role: &mut RoleRef, subjects: Option<&mut [Subject]>) {
 }
 
 fn changed(new: &RoleRef, old: &RoleRef, mut errors: FieldErrors) -> FieldErrors {
-    let mut found = Found::new();
+    let mut found = ErrorList::new();
     if new != old {
         found.invalid(
             &At::Root.child("roleRef"),
@@ -93,7 +93,7 @@ fn validate(
     kinds: &[&str],
     namespaced: bool,
 ) -> FieldErrors {
-    let mut found = Found::new();
+    let mut found = ErrorList::new();
     let at = At::Root.child("roleRef");
     if role.api_group.as_deref() != Some(GROUP) {
         found.not_supported(
@@ -121,7 +121,7 @@ fn validate(
     found.into_errors()
 }
 
-fn validate_subject(found: &mut Found, subject: &Subject, namespaced: bool, at: &At) {
+fn validate_subject(found: &mut ErrorList, subject: &Subject, namespaced: bool, at: &At) {
     if subject.name.is_empty() {
         found.required(&at.child("name"), "");
     }

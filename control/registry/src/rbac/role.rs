@@ -6,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule, Role};
 use serde_json::json;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::labels;
 use crate::meta::NameRule;
 use crate::strategy::Strategy;
@@ -16,9 +16,9 @@ impl Strategy for Role {
     const CREATED_BY_PUT: bool = true;
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        rules(&mut found, self.rules.as_deref(), true);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        rules(&mut errors, self.rules.as_deref(), true);
+        errors.into_errors()
     }
 }
 
@@ -27,8 +27,8 @@ impl Strategy for ClusterRole {
     const CREATED_BY_PUT: bool = true;
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        rules(&mut found, self.rules.as_deref(), false);
+        let mut errors = ErrorList::new();
+        rules(&mut errors, self.rules.as_deref(), false);
         if let Some(aggregation) = &self.aggregation_rule {
             let at = At::Root.child("aggregationRule");
             let at = at.child("clusterRoleSelectors");
@@ -37,42 +37,42 @@ impl Strategy for ClusterRole {
                 .as_deref()
                 .unwrap_or_default();
             if selectors.is_empty() {
-                found.required(
+                errors.required(
                     &at,
                     "at least one clusterRoleSelector required if aggregationRule is non-nil",
                 );
             }
             for (index, selector) in selectors.iter().enumerate() {
-                labels::validate_selector(&mut found, selector, &at.index(index));
+                labels::validate_selector(&mut errors, selector, &at.index(index));
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 
-fn rules(found: &mut Found, rules: Option<&[PolicyRule]>, namespaced: bool) {
+fn rules(errors: &mut ErrorList, rules: Option<&[PolicyRule]>, namespaced: bool) {
     let at = At::Root.child("rules");
     for (index, rule) in rules.unwrap_or_default().iter().enumerate() {
-        validate_rule(found, rule, namespaced, &at.index(index));
+        validate_rule(errors, rule, namespaced, &at.index(index));
     }
 }
 
-fn validate_rule(found: &mut Found, rule: &PolicyRule, namespaced: bool, at: &At) {
+fn validate_rule(errors: &mut ErrorList, rule: &PolicyRule, namespaced: bool, at: &At) {
     let empty = |list: &Option<Vec<String>>| list.as_ref().is_none_or(Vec::is_empty);
     if rule.verbs.is_empty() {
-        found.required(&at.child("verbs"), "verbs must contain at least one value");
+        errors.required(&at.child("verbs"), "verbs must contain at least one value");
     }
     if !empty(&rule.non_resource_urls) {
         let urls_at = at.child("nonResourceURLs");
         if namespaced {
-            found.invalid(
+            errors.invalid(
                 &urls_at,
                 json!(rule.non_resource_urls),
                 "namespaced rules cannot apply to non-resource URLs",
             );
         }
         if !(empty(&rule.api_groups) && empty(&rule.resources) && empty(&rule.resource_names)) {
-            found.invalid(
+            errors.invalid(
                 &urls_at,
                 json!(rule.non_resource_urls),
                 "rules cannot apply to both regular resources and non-resource URLs",
@@ -81,13 +81,13 @@ fn validate_rule(found: &mut Found, rule: &PolicyRule, namespaced: bool, at: &At
         return;
     }
     if empty(&rule.api_groups) {
-        found.required(
+        errors.required(
             &at.child("apiGroups"),
             "resource rules must supply at least one api group",
         );
     }
     if empty(&rule.resources) {
-        found.required(
+        errors.required(
             &at.child("resources"),
             "resource rules must supply at least one resource",
         );

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeSpec;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 
 use super::{claim, volume};
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -30,9 +30,9 @@ impl Strategy for VolumeAttachment {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
-        found.driver_name(&at.child("attacher"), &spec.attacher);
-        found.faults(
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        errors.driver_name(&at.child("attacher"), &spec.attacher);
+        errors.faults(
             &at.child("nodeName"),
             &spec.node_name,
             names::dns_subdomain(&spec.node_name),
@@ -42,28 +42,28 @@ impl Strategy for VolumeAttachment {
             &spec.source.persistent_volume_name,
             &spec.source.inline_volume_spec,
         ) {
-            (None, None) => found.required(&at, ONE_SOURCE),
-            (Some(_), Some(_)) => found.forbidden(&at, ONE_SOURCE),
-            (Some(name), None) => found.required_name(
+            (None, None) => errors.required(&at, ONE_SOURCE),
+            (Some(_), Some(_)) => errors.forbidden(&at, ONE_SOURCE),
+            (Some(name), None) => errors.required_name(
                 &at.child("persistentVolumeName"),
                 name,
                 names::dns_subdomain,
             ),
             (None, Some(inline)) => {
-                inline_volume(&mut found, inline, &at.child("inlineVolumeSpec"))
+                inline_volume(&mut errors, inline, &at.child("inlineVolumeSpec"))
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        found.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        errors.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        errors.into_errors()
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("status"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
         let status = self.status.clone().unwrap_or_default();
         let metadata = status.attachment_metadata.iter().flatten();
         if metadata
@@ -71,34 +71,34 @@ impl Strategy for VolumeAttachment {
             .sum::<usize>()
             > METADATA_MAX
         {
-            found.too_long(&at.child("attachmentMetadata"), METADATA_MAX);
+            errors.too_long(&at.child("attachmentMetadata"), METADATA_MAX);
         }
         for (field, error) in [
             ("attachError", status.attach_error),
             ("detachError", status.detach_error),
         ] {
             let (error, at) = (error.unwrap_or_default(), at.child(field));
-            found.at_most_bytes(
+            errors.at_most_bytes(
                 &at.child("message"),
                 &error.message.unwrap_or_default(),
                 1024,
             );
-            found.not_negative(&at.child("errorCode"), error.error_code.unwrap_or(0).into());
+            errors.not_negative(&at.child("errorCode"), error.error_code.unwrap_or(0).into());
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 
-fn inline_volume(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
+fn inline_volume(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
     claim::access_modes(
-        found,
+        errors,
         spec.access_modes.as_deref(),
         "",
         &at.child("accessModes"),
     );
-    volume::validate_source(found, spec, at);
+    volume::validate_source(errors, spec, at);
     if spec.csi.is_none() {
-        found.required(
+        errors.required(
             &at.child("csi"),
             "has to be specified in the context of inline volumes",
         );
@@ -109,11 +109,11 @@ fn inline_volume(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
         ("nodeAffinity", spec.node_affinity.is_some()),
         (
             "storageClassName",
-            crate::found::text(&spec.storage_class_name).is_some(),
+            crate::error_list::text(&spec.storage_class_name).is_some(),
         ),
     ] {
         if set {
-            found.forbidden(
+            errors.forbidden(
                 &at.child(field),
                 "may not be specified in the context of inline volumes",
             );

@@ -4,37 +4,41 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 
 use super::class;
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
 
 impl Strategy for VolumeAttributesClass {
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        class::provisioner(&mut found, &self.driver_name, &At::Root.child("driverName"));
-        class::parameters(&mut found, self.parameters.as_ref());
+        let mut errors = ErrorList::new();
+        class::provisioner(
+            &mut errors,
+            &self.driver_name,
+            &At::Root.child("driverName"),
+        );
+        class::parameters(&mut errors, self.parameters.as_ref());
         if self.parameters.is_none() {
-            found.required(
+            errors.required(
                 &At::Root.child("parameters"),
                 "must contain at least one key/value pair",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         for (field, changed) in [
             ("driverName", self.driver_name != old.driver_name),
             ("parameters", self.parameters != old.parameters),
         ] {
             if changed {
-                found.forbidden(
+                errors.forbidden(
                     &At::Root.child(field),
                     format!("updates to {field} are forbidden."),
                 );
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 

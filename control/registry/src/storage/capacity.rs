@@ -3,7 +3,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
 use crate::{labels, names, quantities};
 
@@ -12,43 +12,43 @@ impl Strategy for CSIStorageCapacity {
     const QUANTITIES_BY_SCHEMA: bool = true;
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         if let Some(selector) = &self.node_topology {
-            labels::validate_selector(&mut found, selector, &At::Root.child("nodeTopology"));
+            labels::validate_selector(&mut errors, selector, &At::Root.child("nodeTopology"));
         }
         let class = &self.storage_class_name;
-        found.faults(
+        errors.faults(
             &At::Root.child("storageClassName"),
             class,
             names::dns_subdomain(class),
         );
         if let Some(capacity) = &self.capacity {
             quantities::validate_amount(
-                &mut found,
+                &mut errors,
                 "storage",
                 capacity,
                 &At::Root.child("capacity"),
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        found.immutable(
+        let mut errors = ErrorList::new();
+        errors.immutable(
             &At::Root.child("nodeTopology"),
             &self.node_topology,
             &old.node_topology,
         );
-        found.immutable(
+        errors.immutable(
             &At::Root.child("storageClassName"),
             &self.storage_class_name,
             &old.storage_class_name,
         );
-        if found.is_empty() {
+        if errors.is_empty() {
             self.validate()
         } else {
-            found.into_errors()
+            errors.into_errors()
         }
     }
 }

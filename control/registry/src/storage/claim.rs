@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 
 use crate::difference::difference;
-use crate::found::{At, Found, default_text, drop_zero, text};
+use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::labels;
 use crate::names;
 use crate::quantities;
@@ -62,27 +62,27 @@ impl Strategy for PersistentVolumeClaim {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        validate_spec(&mut found, &spec_of(self), &At::Root.child("spec"));
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        validate_spec(&mut errors, &spec_of(self), &At::Root.child("spec"));
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        validate_spec(&mut found, &spec_of(self), &At::Root.child("spec"));
-        validate_change(&mut found, self, old);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        validate_spec(&mut errors, &spec_of(self), &At::Root.child("spec"));
+        validate_change(&mut errors, self, old);
+        errors.into_errors()
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("status");
         let at = at.child("capacity");
         let status = self.status.clone().unwrap_or_default();
         for (resource, amount) in status.capacity.iter().flatten() {
-            not_negative(&mut found, amount, &at.key(resource));
+            not_negative(&mut errors, amount, &at.key(resource));
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -187,14 +187,19 @@ fn same_source(spec: &mut PersistentVolumeClaimSpec) {
 }
 
 /// What is wrong with how a volume may be reached, of a claim or of a volume. `missing` is said where nothing is.
-pub(super) fn access_modes(found: &mut Found, modes: Option<&[String]>, missing: &str, at: &At) {
+pub(super) fn access_modes(
+    errors: &mut ErrorList,
+    modes: Option<&[String]>,
+    missing: &str,
+    at: &At,
+) {
     let modes = modes.unwrap_or_default();
     if modes.is_empty() {
-        found.required(at, missing);
+        errors.required(at, missing);
     }
     for mode in modes {
         if !ACCESS_MODES.contains(&mode.as_str()) {
-            found.not_supported(at, mode.as_str(), ACCESS_MODES);
+            errors.not_supported(at, mode.as_str(), ACCESS_MODES);
         }
     }
     let single = modes.iter().any(|mode| mode == "ReadWriteOncePod");
@@ -202,13 +207,13 @@ pub(super) fn access_modes(found: &mut Found, modes: Option<&[String]>, missing:
         .iter()
         .any(|mode| mode != "ReadWriteOncePod" && ACCESS_MODES.contains(&mode.as_str()));
     if single && other {
-        found.forbidden(at, "may not use ReadWriteOncePod with other access modes");
+        errors.forbidden(at, "may not use ReadWriteOncePod with other access modes");
     }
 }
 
-pub(super) fn not_negative(found: &mut Found, amount: &Amount, at: &At) {
+pub(super) fn not_negative(errors: &mut ErrorList, amount: &Amount, at: &At) {
     if quantities::parsed(amount).is_negative() {
-        found.invalid(
+        errors.invalid(
             at,
             quantities::parsed(amount).value(),
             "must be a valid resource quantity",
@@ -216,27 +221,27 @@ pub(super) fn not_negative(found: &mut Found, amount: &Amount, at: &At) {
     }
 }
 
-pub(super) fn positive(found: &mut Found, amount: &Amount, at: &At) {
+pub(super) fn positive(errors: &mut ErrorList, amount: &Amount, at: &At) {
     if quantities::parsed(amount).nanos() <= 0 {
-        found.invalid(at, amount.0.as_str(), "must be greater than zero");
+        errors.invalid(at, amount.0.as_str(), "must be greater than zero");
     }
 }
 
 /// What is wrong with a claim, on its own or in a template.
-pub fn validate_spec(found: &mut Found, spec: &PersistentVolumeClaimSpec, at: &At) {
+pub fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &At) {
     access_modes(
-        found,
+        errors,
         spec.access_modes.as_deref(),
         "at least 1 access mode is required",
         &at.child("accessModes"),
     );
     if let Some(selector) = &spec.selector {
-        labels::validate_selector(found, selector, &at.child("selector"));
+        labels::validate_selector(errors, selector, &at.child("selector"));
     }
     let resources_at = at.child("resources");
     match requested(spec) {
-        None => found.required(&resources_at.key("storage"), ""),
-        Some(size) => positive(found, size, &resources_at.key("storage")),
+        None => errors.required(&resources_at.key("storage"), ""),
+        Some(size) => positive(errors, size, &resources_at.key("storage")),
     }
     for (name, class) in [
         ("storageClassName", &spec.storage_class_name),
@@ -246,32 +251,32 @@ pub fn validate_spec(found: &mut Found, spec: &PersistentVolumeClaimSpec, at: &A
         ),
     ] {
         if let Some(class) = text(class) {
-            found.faults(&at.child(name), class, names::dns_subdomain(class));
+            errors.faults(&at.child(name), class, names::dns_subdomain(class));
         }
     }
     if let Some(mode) = spec.volume_mode.as_deref()
         && !VOLUME_MODES.contains(&mode)
     {
-        found.not_supported(&at.child("volumeMode"), mode, VOLUME_MODES);
+        errors.not_supported(&at.child("volumeMode"), mode, VOLUME_MODES);
     }
-    data_sources(found, spec, at);
+    data_sources(errors, spec, at);
 }
 
-fn data_sources(found: &mut Found, spec: &PersistentVolumeClaimSpec, at: &At) {
+fn data_sources(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &At) {
     let mut check = |at: &At, group: &Option<String>, kind: &str, name: &str| {
         for (member, value) in [("name", name), ("kind", kind)] {
             if value.is_empty() {
-                found.required(&at.child(member), "");
+                errors.required(&at.child(member), "");
             }
         }
         match text(group) {
-            None if kind != "PersistentVolumeClaim" => found.invalid(
+            None if kind != "PersistentVolumeClaim" => errors.invalid(
                 at,
                 kind,
                 "must be 'PersistentVolumeClaim' when referencing the default apiGroup",
             ),
             None => {}
-            Some(group) => found.faults(&at.child("apiGroup"), group, names::dns_subdomain(group)),
+            Some(group) => errors.faults(&at.child("apiGroup"), group, names::dns_subdomain(group)),
         }
     };
     if let Some(source) = &spec.data_source {
@@ -282,7 +287,7 @@ fn data_sources(found: &mut Found, spec: &PersistentVolumeClaimSpec, at: &At) {
         let at = at.child("dataSourceRef");
         check(&at, &source.api_group, &source.kind, &source.name);
         if let Some(namespace) = text(&source.namespace) {
-            found.faults(
+            errors.faults(
                 &at.child("namespace"),
                 namespace,
                 names::dns_label(namespace),
@@ -299,11 +304,15 @@ fn data_sources(found: &mut Found, spec: &PersistentVolumeClaimSpec, at: &At) {
     } else {
         return;
     };
-    found.invalid(at, "dataSource", said);
+    errors.invalid(at, "dataSource", said);
 }
 
 /// A claim says once what it wants; the cluster adds the volume, and a bound one may ask for more room.
-fn validate_change(found: &mut Found, new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) {
+fn validate_change(
+    errors: &mut ErrorList,
+    new: &PersistentVolumeClaim,
+    old: &PersistentVolumeClaim,
+) {
     let (wanted, before) = (spec_of(new), spec_of(old));
     let bound = old
         .status
@@ -315,7 +324,7 @@ fn validate_change(found: &mut Found, new: &PersistentVolumeClaim, old: &Persist
     }
     let class = annotation(&old.metadata, OLD_CLASS);
     if annotation(&new.metadata, OLD_CLASS) != class {
-        found.invalid(
+        errors.invalid(
             &At::Root
                 .child("metadata")
                 .child("annotations")
@@ -346,7 +355,7 @@ fn validate_change(found: &mut Found, new: &PersistentVolumeClaim, old: &Persist
             "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims\n{}",
             difference("spec", &json!(before), &json!(allowed))
         );
-        found.forbidden(&At::Root.child("spec"), said);
+        errors.forbidden(&At::Root.child("spec"), said);
     }
     let size = |amount: Option<&Amount>| amount.map_or(Quantity::ZERO, quantities::parsed).nanos();
     let (now, then) = (size(requested(&wanted)), size(requested(&before)));
@@ -358,12 +367,12 @@ fn validate_change(found: &mut Found, new: &PersistentVolumeClaim, old: &Persist
         let at = At::Root.child("spec");
         let at = at.child("resources");
         let at = at.child("requests");
-        found.forbidden(
+        errors.forbidden(
             &at.child("storage"),
             "field can not be less than status.capacity",
         );
     }
-    found.immutable(
+    errors.immutable(
         &At::Root.child("volumeMode"),
         &wanted.volume_mode,
         &before.volume_mode,

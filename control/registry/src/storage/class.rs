@@ -8,7 +8,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::TopologySelectorTerm;
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use crate::found::{At, Found, default_text};
+use crate::error_list::{At, ErrorList, default_text};
 use crate::labels;
 use crate::names;
 use crate::strategy::Strategy;
@@ -25,7 +25,7 @@ impl Strategy for StorageClass {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         provisioner(
             &mut found,
             &self.provisioner,
@@ -51,7 +51,7 @@ impl Strategy for StorageClass {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         found.immutable(
             &At::Root.child("parameters"),
             &self.parameters,
@@ -77,11 +77,11 @@ impl Strategy for StorageClass {
     }
 }
 
-pub(super) fn provisioner(found: &mut Found, name: &str, at: &At) {
+pub(super) fn provisioner(found: &mut ErrorList, name: &str, at: &At) {
     found.required_name(at, &name.to_lowercase(), names::qualified_name);
 }
 
-pub(super) fn parameters(found: &mut Found, parameters: Option<&BTreeMap<String, String>>) {
+pub(super) fn parameters(found: &mut ErrorList, parameters: Option<&BTreeMap<String, String>>) {
     let at = At::Root.child("parameters");
     let Some(parameters) = parameters else {
         return;
@@ -101,7 +101,7 @@ pub(super) fn parameters(found: &mut Found, parameters: Option<&BTreeMap<String,
     }
 }
 
-fn topologies(found: &mut Found, terms: &[TopologySelectorTerm]) {
+fn topologies(found: &mut ErrorList, terms: &[TopologySelectorTerm]) {
     let list = At::Root.child("allowedTopologies");
     for (index, term) in terms.iter().enumerate() {
         let at = list.index(index);

@@ -3,7 +3,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::CSIDriver;
 
-use crate::found::{At, Found, default_text};
+use crate::error_list::{At, ErrorList, default_text};
 use crate::strategy::Strategy;
 
 const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
@@ -33,38 +33,38 @@ impl Strategy for CSIDriver {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec, at) = (Found::new(), &self.spec, At::Root.child("spec"));
-        found.one_of(
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        errors.one_of(
             &at.child("fsGroupPolicy"),
             spec.fs_group_policy.as_deref(),
             &["File", "None", DEFAULT_FS_GROUP_POLICY],
         );
         for mode in spec.volume_lifecycle_modes.iter().flatten() {
-            found.one_of(
+            errors.one_of(
                 &at.child("volumeLifecycleModes"),
                 Some(mode),
                 &["Persistent", "Ephemeral"],
             );
         }
         let tokens_at = at.child("tokenRequests");
-        found.no_duplicates(
+        errors.no_duplicates(
             &tokens_at,
             spec.token_requests
                 .iter()
                 .flatten()
                 .map(|token| &token.audience),
         );
-        found.bounded(
+        errors.bounded(
             &tokens_at,
             &spec.token_requests,
             usize::MAX,
-            |found, token, at| {
+            |errors, token, at| {
                 let (seconds, why) = match token.expiration_seconds {
                     Some(seconds) if seconds < 600 => (seconds, "less than 10 minutes"),
                     Some(seconds) if seconds > 1 << 32 => (seconds, "larger than 2^32 seconds"),
                     _ => return,
                 };
-                found.invalid(
+                errors.invalid(
                     &at.child("expirationSeconds"),
                     seconds,
                     format!("may not specify a duration {why}"),
@@ -75,38 +75,38 @@ impl Strategy for CSIDriver {
             .node_allocatable_update_period_seconds
             .filter(|period| *period < 10)
         {
-            found.invalid(
+            errors.invalid(
                 &at.child("nodeAllocatableUpdatePeriodSeconds"),
                 period,
                 "must be greater than or equal to 10 seconds",
             );
         }
         if let (Some(set), None) = (spec.service_account_token_in_secrets, &spec.token_requests) {
-            found.invalid(
+            errors.invalid(
                 &at.child("serviceAccountTokenInSecrets"),
                 set,
                 "serviceAccountTokenInSecrets is set but no tokenRequests are specified",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("spec"));
-        found.immutable(
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        errors.immutable(
             &at.child("attachRequired"),
             &self.spec.attach_required,
             &old.spec.attach_required,
         );
-        found.immutable(
+        errors.immutable(
             &at.child("volumeLifecycleModes"),
             &self.spec.volume_lifecycle_modes,
             &old.spec.volume_lifecycle_modes,
         );
-        if found.is_empty() {
+        if errors.is_empty() {
             self.validate()
         } else {
-            found.into_errors()
+            errors.into_errors()
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver};
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -18,31 +18,31 @@ impl Strategy for CSINode {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec) = (Found::new(), At::Root.child("spec"));
+        let (mut errors, spec) = (ErrorList::new(), At::Root.child("spec"));
         let list = spec.child("drivers");
-        found.no_duplicates(&list, self.spec.drivers.iter().map(|driver| &driver.name));
+        errors.no_duplicates(&list, self.spec.drivers.iter().map(|driver| &driver.name));
         for (index, driver) in self.spec.drivers.iter().enumerate() {
             let at = list.index(index);
-            found.driver_name(&at.child("name"), &driver.name);
-            found.required_name(&at.child("nodeID"), &driver.node_id, |_| Vec::new());
-            found.at_most_bytes(&at.child("nodeID"), &driver.node_id, 256);
+            errors.driver_name(&at.child("name"), &driver.name);
+            errors.required_name(&at.child("nodeID"), &driver.node_id, |_| Vec::new());
+            errors.at_most_bytes(&at.child("nodeID"), &driver.node_id, 256);
             let count = driver.allocatable.as_ref().and_then(|it| it.count);
-            found.not_negative(
+            errors.not_negative(
                 &at.child("allocatable").child("count"),
                 count.unwrap_or(0).into(),
             );
             let keys = at.child("topologyKeys");
-            found.no_duplicates(&keys, driver.topology_keys.iter().flatten());
-            found.bounded(
+            errors.no_duplicates(&keys, driver.topology_keys.iter().flatten());
+            errors.bounded(
                 &keys,
                 &driver.topology_keys,
                 usize::MAX,
-                |found, key, at| {
-                    found.required_name(at, key, names::qualified_name);
+                |errors, key, at| {
+                    errors.required_name(at, key, names::qualified_name);
                 },
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
@@ -56,20 +56,20 @@ impl Strategy for CSINode {
             .iter()
             .map(|driver| (&driver.name, fixed(driver)))
             .collect();
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         for driver in &self.spec.drivers {
             if let Some(before) = before.get(&driver.name) {
-                found.immutable(
+                errors.immutable(
                     &At::Root.child("spec").child("drivers"),
                     &fixed(driver),
                     before,
                 );
             }
         }
-        if found.is_empty() {
+        if errors.is_empty() {
             self.validate()
         } else {
-            found.into_errors()
+            errors.into_errors()
         }
     }
 }

@@ -4,7 +4,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 
 use crate::conditions::{self, is_true};
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::names;
 use crate::strategy::Strategy;
 
@@ -25,60 +25,60 @@ impl Strategy for StorageVersionMigration {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec) = (Found::new(), At::Root.child("spec"));
+        let (mut errors, spec) = (ErrorList::new(), At::Root.child("spec"));
         let (target, at) = (
             self.spec.clone().unwrap_or_default().resource,
             spec.child("resource"),
         );
-        found.required_name(
+        errors.required_name(
             &at.child("resource"),
             &target.resource,
             names::dns_1035_label,
         );
         if !target.group.is_empty() {
-            found.faults(
+            errors.faults(
                 &at.child("group"),
                 &target.group,
                 names::dns_subdomain(&target.group),
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
-        found.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        errors.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let (mut found, at) = (Found::new(), At::Root.child("status"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
         let [new, old] = [self, old].map(|it| it.status.clone().unwrap_or_default());
         let version_at = at.child("resourceVersion");
         if text(&old.resource_version).is_some() {
-            found.immutable(&version_at, &new.resource_version, &old.resource_version);
+            errors.immutable(&version_at, &new.resource_version, &old.resource_version);
         } else if let Some(version) =
             text(&new.resource_version).filter(|version| version.parse::<u64>().is_err())
         {
-            found.invalid(&version_at, version, "must be a resource version");
+            errors.invalid(&version_at, version, "must be a resource version");
         }
         let at = at.child("conditions");
-        conditions::validate(&mut found, &new.conditions, usize::MAX, &at);
+        conditions::validate(&mut errors, &new.conditions, usize::MAX, &at);
         if is_true(&new.conditions, "Succeeded") && is_true(&new.conditions, "Failed") {
-            found.wrong(
+            errors.wrong(
                 &at,
                 "Both success and failed conditions cannot be true at the same time",
             );
         }
         for (kind, name) in [("Succeeded", "Success"), ("Failed", "Failed")] {
             if is_true(&old.conditions, kind) && !is_true(&new.conditions, kind) {
-                found.wrong(
+                errors.wrong(
                     &at,
                     format!("{name} condition cannot be set to false once it is true"),
                 );
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 }
 

@@ -14,7 +14,7 @@ use serde_json::json;
 use super::claim::{self, VOLUME_MODES};
 use crate::core::pod::{placement, volume as pod_volume};
 use crate::difference::difference;
-use crate::found::{At, Found, default_text, drop_zero, text};
+use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::names;
 use crate::quantities;
 use crate::strategy::Strategy;
@@ -74,15 +74,15 @@ impl Strategy for PersistentVolume {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = Found::new();
-        validate_spec(&mut found, &spec_of(self), &At::Root.child("spec"));
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        validate_spec(&mut errors, &spec_of(self), &At::Root.child("spec"));
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = Found::new();
+        let mut errors = ErrorList::new();
         let (new, old) = (spec_of(self), spec_of(old));
-        validate_spec(&mut found, &new, &At::Root.child("spec"));
+        validate_spec(&mut errors, &new, &At::Root.child("spec"));
         let (source, before) = (source(&new), source(&old));
         if source != before {
             let at = At::Root.child("spec");
@@ -90,21 +90,21 @@ impl Strategy for PersistentVolume {
                 "spec.persistentvolumesource is immutable after creation\n{}",
                 difference("spec", &json!(before), &json!(source))
             );
-            found.forbidden(&at.child("persistentvolumesource"), said);
+            errors.forbidden(&at.child("persistentvolumesource"), said);
         }
-        found.immutable(
+        errors.immutable(
             &At::Root.child("volumeMode"),
             &new.volume_mode,
             &old.volume_mode,
         );
         if old.node_affinity.is_some() {
-            found.immutable(
+            errors.immutable(
                 &At::Root.child("nodeAffinity"),
                 &new.node_affinity,
                 &old.node_affinity,
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -202,9 +202,9 @@ fn source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
     source
 }
 
-fn validate_spec(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
+fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
     claim::access_modes(
-        found,
+        errors,
         spec.access_modes.as_deref(),
         "",
         &at.child("accessModes"),
@@ -212,14 +212,14 @@ fn validate_spec(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
     let capacity_at = at.child("capacity");
     let capacity = spec.capacity.clone().unwrap_or_default();
     if capacity.is_empty() {
-        found.required(&capacity_at, "");
+        errors.required(&capacity_at, "");
     }
     if !capacity.contains_key("storage") || capacity.len() > 1 {
-        found.not_supported(&capacity_at, json!(capacity), &["storage"]);
+        errors.not_supported(&capacity_at, json!(capacity), &["storage"]);
     }
     for (resource, amount) in &capacity {
-        claim::not_negative(found, amount, &capacity_at.key(resource));
-        claim::positive(found, amount, &capacity_at.key(resource));
+        claim::not_negative(errors, amount, &capacity_at.key(resource));
+        claim::positive(errors, amount, &capacity_at.key(resource));
     }
     let policy = spec
         .persistent_volume_reclaim_policy
@@ -227,17 +227,17 @@ fn validate_spec(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
         .unwrap_or_default();
     let policy_at = at.child("persistentVolumeReclaimPolicy");
     if !policy.is_empty() && !POLICIES.contains(&policy) {
-        found.not_supported(&policy_at, policy, POLICIES);
+        errors.not_supported(&policy_at, policy, POLICIES);
     }
     if let Some(affinity) = &spec.node_affinity {
         let at = at.child("nodeAffinity");
         let at = at.child("required");
         match &affinity.required {
-            Some(selector) => placement::validate_node_selector(found, selector, &at),
-            None => found.required(&at, "must specify required node constraints"),
+            Some(selector) => placement::validate_node_selector(errors, selector, &at),
+            None => errors.required(&at, "must specify required node constraints"),
         }
     }
-    validate_source(found, spec, at);
+    validate_source(errors, spec, at);
     let is_root = |path: &str| File::new(path).components().count() == 1 && path.starts_with('/');
     if spec
         .host_path
@@ -245,7 +245,7 @@ fn validate_spec(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
         .is_some_and(|source| is_root(&source.path))
         && policy == "Recycle"
     {
-        found.forbidden(
+        errors.forbidden(
             &policy_at,
             "may not be 'recycle' for a hostPath mount of '/'",
         );
@@ -258,40 +258,40 @@ fn validate_spec(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
         ),
     ] {
         if let Some(class) = text(class) {
-            found.faults(&at.child(name), class, names::dns_subdomain(class));
+            errors.faults(&at.child(name), class, names::dns_subdomain(class));
         }
     }
     if let Some(mode) = spec.volume_mode.as_deref()
         && !VOLUME_MODES.contains(&mode)
     {
-        found.not_supported(&at.child("volumeMode"), mode, VOLUME_MODES);
+        errors.not_supported(&at.child("volumeMode"), mode, VOLUME_MODES);
     }
 }
 
-pub(super) fn validate_source(found: &mut Found, spec: &PersistentVolumeSpec, at: &At) {
+pub(super) fn validate_source(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
     let mut named = sources(spec);
     if named.next().is_none() {
-        found.required(at, "must specify a volume type");
+        errors.required(at, "must specify a volume type");
     }
     for extra in named {
-        found.forbidden(&at.child(extra), "may not specify more than 1 volume type");
+        errors.forbidden(&at.child(extra), "may not specify more than 1 volume type");
     }
     if let Some(source) = &spec.host_path {
-        pod_volume::host_path(found, source, &at.child("hostPath"));
+        pod_volume::host_path(errors, source, &at.child("hostPath"));
     }
     if let Some(source) = &spec.nfs {
-        pod_volume::nfs(found, source, &at.child("nfs"));
+        pod_volume::nfs(errors, source, &at.child("nfs"));
     }
     if let Some(source) = &spec.local {
         let path_at = at.child("local");
         let path_at = path_at.child("path");
         if source.path.is_empty() {
-            found.required(&path_at, "");
+            errors.required(&path_at, "");
         } else {
-            pod_volume::no_backsteps(found, &source.path, &path_at);
+            pod_volume::no_backsteps(errors, &source.path, &path_at);
         }
         if spec.node_affinity.is_none() {
-            found.required(
+            errors.required(
                 &at.child("nodeAffinity"),
                 "Local volume requires node affinity",
             );
@@ -300,17 +300,17 @@ pub(super) fn validate_source(found: &mut Found, spec: &PersistentVolumeSpec, at
     if let Some(source) = &spec.csi {
         let at = at.child("csi");
         if source.driver.is_empty() {
-            found.required(&at.child("driver"), "");
+            errors.required(&at.child("driver"), "");
         } else {
             let name = source.driver.to_lowercase();
-            found.faults(
+            errors.faults(
                 &at.child("driver"),
                 &source.driver,
                 names::dns_subdomain(&name),
             );
         }
         if source.volume_handle.is_empty() {
-            found.required(&at.child("volumeHandle"), "");
+            errors.required(&at.child("volumeHandle"), "");
         }
     }
 }

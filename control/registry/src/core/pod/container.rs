@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{
 use serde_json::json;
 
 use super::{env, probe, security, volume};
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::names;
 use crate::quantities;
 
@@ -33,44 +33,44 @@ impl Around<'_> {
     }
 }
 
-pub fn validate_all(found: &mut Found, around: &Around, at: &At) {
+pub fn validate_all(errors: &mut ErrorList, around: &Around, at: &At) {
     let spec = around.spec;
     let regular_at = at.child("containers");
     if spec.containers.is_empty() {
-        found.required(&regular_at, "");
+        errors.required(&regular_at, "");
     }
     let mut seen = BTreeSet::new();
     for (index, container) in spec.containers.iter().enumerate() {
         let at = regular_at.index(index);
-        validate_common(found, container, around, &at);
+        validate_common(errors, container, around, &at);
         if !seen.insert(container.name.as_str()) {
-            found.duplicate(&at.child("name"), container.name.as_str());
+            errors.duplicate(&at.child("name"), container.name.as_str());
         }
-        validate_running(found, container, around, &at);
+        validate_running(errors, container, around, &at);
         if container.restart_policy.is_some()
             && container
                 .restart_policy_rules
                 .as_ref()
                 .is_none_or(Vec::is_empty)
         {
-            container_restart_policy(found, container, &at);
+            container_restart_policy(errors, container, &at);
         }
     }
-    host_port_conflicts(found, &spec.containers, &regular_at);
+    host_port_conflicts(errors, &spec.containers, &regular_at);
     let init_at = at.child("initContainers");
     for (index, container) in spec.init_containers.iter().flatten().enumerate() {
         let at = init_at.index(index);
-        validate_common(found, container, around, &at);
+        validate_common(errors, container, around, &at);
         let sidecar = container.restart_policy.as_deref() == Some("Always");
         if container.restart_policy.is_some() {
-            container_restart_policy(found, container, &at);
+            container_restart_policy(errors, container, &at);
         }
         if !container.name.is_empty() && !seen.insert(container.name.as_str()) {
-            found.duplicate(&at.child("name"), container.name.as_str());
+            errors.duplicate(&at.child("name"), container.name.as_str());
         }
-        host_port_conflicts(found, std::slice::from_ref(container), &init_at);
+        host_port_conflicts(errors, std::slice::from_ref(container), &init_at);
         if sidecar {
-            validate_running(found, container, around, &at);
+            validate_running(errors, container, around, &at);
         } else {
             for (name, there) in [
                 ("lifecycle", container.lifecycle.is_some()),
@@ -79,7 +79,7 @@ pub fn validate_all(found: &mut Found, around: &Around, at: &At) {
                 ("startupProbe", container.startup_probe.is_some()),
             ] {
                 if there {
-                    found.forbidden(
+                    errors.forbidden(
                         &at.child(name),
                         "may not be set for init containers without restartPolicy=Always",
                     );
@@ -91,20 +91,20 @@ pub fn validate_all(found: &mut Found, around: &Around, at: &At) {
     let others = seen.clone();
     for (index, container) in spec.ephemeral_containers.iter().flatten().enumerate() {
         let at = ephemeral_at.index(index);
-        validate_ephemeral(found, container, around, &others, &at);
+        validate_ephemeral(errors, container, around, &others, &at);
         if !seen.insert(container.name.as_str()) {
-            found.duplicate(&at.child("name"), container.name.as_str());
+            errors.duplicate(&at.child("name"), container.name.as_str());
         }
     }
 }
 
-fn container_restart_policy(found: &mut Found, container: &Container, at: &At) {
+fn container_restart_policy(errors: &mut ErrorList, container: &Container, at: &At) {
     if let Some(policy) = container
         .restart_policy
         .as_deref()
         .filter(|policy| !matches!(*policy, "Always" | "OnFailure" | "Never"))
     {
-        found.not_supported(
+        errors.not_supported(
             &at.child("restartPolicy"),
             policy,
             &["Always", "Never", "OnFailure"],
@@ -113,9 +113,9 @@ fn container_restart_policy(found: &mut Found, container: &Container, at: &At) {
 }
 
 /// Hooks and probes, for what runs along.
-fn validate_running(found: &mut Found, container: &Container, around: &Around, at: &At) {
+fn validate_running(errors: &mut ErrorList, container: &Container, around: &Around, at: &At) {
     if let Some(lifecycle) = &container.lifecycle {
-        probe::validate_lifecycle(found, lifecycle, around.grace(), &at.child("lifecycle"));
+        probe::validate_lifecycle(errors, lifecycle, around.grace(), &at.child("lifecycle"));
     }
     for (name, which, probe) in [
         (
@@ -135,45 +135,45 @@ fn validate_running(found: &mut Found, container: &Container, around: &Around, a
         ),
     ] {
         if let Some(probe) = probe {
-            probe::validate(found, probe, which, around.grace(), &at.child(name));
+            probe::validate(errors, probe, which, around.grace(), &at.child(name));
         }
     }
 }
 
 /// What any container must be.
-fn validate_common(found: &mut Found, container: &Container, around: &Around, at: &At) {
+fn validate_common(errors: &mut ErrorList, container: &Container, around: &Around, at: &At) {
     let name_at = at.child("name");
     if container.name.is_empty() {
-        found.required(&name_at, "");
+        errors.required(&name_at, "");
     } else {
-        found.faults(&name_at, &container.name, names::dns_label(&container.name));
+        errors.faults(&name_at, &container.name, names::dns_label(&container.name));
     }
     if text(&container.image).is_none() {
-        found.required(&at.child("image"), "");
+        errors.required(&at.child("image"), "");
     }
-    found.one_of(
+    errors.one_of(
         &at.child("terminationMessagePolicy"),
         container.termination_message_policy.as_deref(),
         &["FallbackToLogsOnError", "File"],
     );
     ports(
-        found,
+        errors,
         container.ports.as_deref().unwrap_or_default(),
         &at.child("ports"),
     );
     env::validate(
-        found,
+        errors,
         container.env.as_deref().unwrap_or_default(),
         &at.child("env"),
     );
     env::validate_from(
-        found,
+        errors,
         container.env_from.as_deref().unwrap_or_default(),
         &at.child("envFrom"),
     );
-    mounts(found, container, around, &at.child("volumeMounts"));
-    devices(found, container, around, &at.child("volumeDevices"));
-    found.one_of(
+    mounts(errors, container, around, &at.child("volumeMounts"));
+    devices(errors, container, around, &at.child("volumeDevices"));
+    errors.one_of(
         &at.child("imagePullPolicy"),
         container.image_pull_policy.as_deref(),
         PULL_POLICIES,
@@ -181,7 +181,7 @@ fn validate_common(found: &mut Found, container: &Container, around: &Around, at
     if let Some(resources) = &container.resources {
         let at = at.child("resources");
         quantities::validate_requirements(
-            found,
+            errors,
             resources.limits.as_ref(),
             resources.requests.as_ref(),
             false,
@@ -189,14 +189,14 @@ fn validate_common(found: &mut Found, container: &Container, around: &Around, at
         );
         for (index, claim) in resources.claims.iter().flatten().enumerate() {
             if !around.claims.contains(&claim.name.as_str()) {
-                found.not_found(&at.child("claims").index(index), claim.name.as_str());
+                errors.not_found(&at.child("claims").index(index), claim.name.as_str());
             }
         }
     }
-    resize_policies(found, container, around, &at.child("resizePolicy"));
+    resize_policies(errors, container, around, &at.child("resizePolicy"));
     if let Some(context) = &container.security_context {
         security::validate_container(
-            found,
+            errors,
             context,
             around.spec.host_users.unwrap_or(true),
             &at.child("securityContext"),
@@ -204,14 +204,14 @@ fn validate_common(found: &mut Found, container: &Container, around: &Around, at
     }
 }
 
-fn resize_policies(found: &mut Found, container: &Container, around: &Around, at: &At) {
+fn resize_policies(errors: &mut ErrorList, container: &Container, around: &Around, at: &At) {
     let mut seen = BTreeSet::new();
     for (index, policy) in container.resize_policy.iter().flatten().enumerate() {
         if !seen.insert(policy.resource_name.as_str()) {
-            found.duplicate(&at.index(index), policy.resource_name.as_str());
+            errors.duplicate(&at.index(index), policy.resource_name.as_str());
         }
-        found.one_of(at, Some(&policy.resource_name), &["cpu", "memory"]);
-        found.one_of(
+        errors.one_of(at, Some(&policy.resource_name), &["cpu", "memory"]);
+        errors.one_of(
             at,
             Some(&policy.restart_policy),
             &["NotRequired", "RestartContainer"],
@@ -219,7 +219,7 @@ fn resize_policies(found: &mut Found, container: &Container, around: &Around, at
         if around.spec.restart_policy.as_deref() == Some("Never")
             && policy.restart_policy != "NotRequired"
         {
-            found.invalid(
+            errors.invalid(
                 at,
                 policy.restart_policy.as_str(),
                 "must be 'NotRequired' when `restartPolicy` is 'Never'",
@@ -228,39 +228,39 @@ fn resize_policies(found: &mut Found, container: &Container, around: &Around, at
     }
 }
 
-fn ports(found: &mut Found, ports: &[ContainerPort], at: &At) {
+fn ports(errors: &mut ErrorList, ports: &[ContainerPort], at: &At) {
     let mut seen = BTreeSet::new();
     for (index, port) in ports.iter().enumerate() {
         let at = at.index(index);
         if let Some(name) = text(&port.name) {
             let faults = names::port_name(name);
             if !faults.is_empty() {
-                found.faults(&at.child("name"), name, faults);
+                errors.faults(&at.child("name"), name, faults);
             } else if !seen.insert(name) {
-                found.duplicate(&at.child("name"), name);
+                errors.duplicate(&at.child("name"), name);
             }
         }
         if port.container_port == 0 {
-            found.required(&at.child("containerPort"), "");
+            errors.required(&at.child("containerPort"), "");
         } else {
-            found.number_faults(
+            errors.number_faults(
                 &at.child("containerPort"),
                 i64::from(port.container_port),
                 names::port_number(port.container_port),
             );
         }
         if let Some(host) = port.host_port.filter(|host| *host != 0) {
-            found.number_faults(
+            errors.number_faults(
                 &at.child("hostPort"),
                 i64::from(host),
                 names::port_number(host),
             );
         }
-        found.one_of(&at.child("protocol"), port.protocol.as_deref(), PROTOCOLS);
+        errors.one_of(&at.child("protocol"), port.protocol.as_deref(), PROTOCOLS);
     }
 }
 
-fn host_port_conflicts(found: &mut Found, containers: &[Container], at: &At) {
+fn host_port_conflicts(errors: &mut ErrorList, containers: &[Container], at: &At) {
     let mut seen = BTreeSet::new();
     for (index, container) in containers.iter().enumerate() {
         for (port_index, port) in container.ports.iter().flatten().enumerate() {
@@ -273,7 +273,7 @@ fn host_port_conflicts(found: &mut Found, containers: &[Container], at: &At) {
                 port.host_ip.as_deref().unwrap_or_default()
             );
             if !seen.insert(said.clone()) {
-                found.duplicate(
+                errors.duplicate(
                     &at.index(index)
                         .child("ports")
                         .index(port_index)
@@ -285,7 +285,7 @@ fn host_port_conflicts(found: &mut Found, containers: &[Container], at: &At) {
     }
 }
 
-fn mounts(found: &mut Found, container: &Container, around: &Around, at: &At) {
+fn mounts(errors: &mut ErrorList, container: &Container, around: &Around, at: &At) {
     let devices = container.volume_devices.iter().flatten();
     let (device_names, device_paths): (BTreeSet<_>, BTreeSet<_>) =
         devices.map(|it| (&it.name, &it.device_path)).unzip();
@@ -299,99 +299,99 @@ fn mounts(found: &mut Found, container: &Container, around: &Around, at: &At) {
         let item = at.index(index);
         let (name_at, path_at) = (item.child("name"), item.child("mountPath"));
         if mount.name.is_empty() {
-            found.required(&name_at, "");
+            errors.required(&name_at, "");
         }
         let named = around.volumes.get(mount.name.as_str());
         if named.is_none() {
-            found.not_found(&name_at, mount.name.as_str());
+            errors.not_found(&name_at, mount.name.as_str());
         }
         if mount.mount_path.is_empty() {
-            found.required(&path_at, "");
+            errors.required(&path_at, "");
         }
         if !paths.insert(mount.mount_path.as_str()) {
-            found.invalid(&path_at, mount.mount_path.as_str(), "must be unique");
+            errors.invalid(&path_at, mount.mount_path.as_str(), "must be unique");
         }
         if device_names.contains(&mount.name) {
-            found.invalid(
+            errors.invalid(
                 &name_at,
                 mount.name.as_str(),
                 "must not already exist in volumeDevices",
             );
         }
         if device_paths.contains(&mount.mount_path) {
-            found.invalid(
+            errors.invalid(
                 &path_at,
                 mount.mount_path.as_str(),
                 "must not already exist as a path in volumeDevices",
             );
         }
-        sub_paths(found, mount, at, &item);
+        sub_paths(errors, mount, at, &item);
         // Upstream leaves the index out of these.
         if let Some(propagation) = mount.mount_propagation.as_deref() {
             let at = at.child("mountPropagation");
-            found.one_of(
+            errors.one_of(
                 &at,
                 Some(propagation),
                 &["Bidirectional", "HostToContainer", "None"],
             );
             if propagation == "Bidirectional" && !privileged {
-                found.forbidden(
+                errors.forbidden(
                     &at,
                     "Bidirectional mount propagation is available only to privileged containers",
                 );
             }
         }
-        recursive_read_only(found, mount, &at.child("recursiveReadOnly"));
+        recursive_read_only(errors, mount, &at.child("recursiveReadOnly"));
     }
 }
 
-fn sub_paths(found: &mut Found, mount: &VolumeMount, at: &At, item: &At) {
+fn sub_paths(errors: &mut ErrorList, mount: &VolumeMount, at: &At, item: &At) {
     if let Some(path) = text(&mount.sub_path) {
-        volume::local_descending(found, path, &at.child("subPath"));
+        volume::local_descending(errors, path, &at.child("subPath"));
     }
     if let Some(expression) = text(&mount.sub_path_expr) {
         if text(&mount.sub_path).is_some() {
-            found.invalid(
+            errors.invalid(
                 &item.child("subPathExpr"),
                 expression,
                 "subPathExpr and subPath are mutually exclusive",
             );
         }
-        volume::local_descending(found, expression, &at.child("subPathExpr"));
+        volume::local_descending(errors, expression, &at.child("subPathExpr"));
     }
 }
 
-fn recursive_read_only(found: &mut Found, mount: &VolumeMount, at: &At) {
+fn recursive_read_only(errors: &mut ErrorList, mount: &VolumeMount, at: &At) {
     match mount.recursive_read_only.as_deref() {
         None | Some("Disabled") => {}
         Some("Enabled" | "IfPossible") => {
             if mount.read_only != Some(true) {
-                found.forbidden(at, "may only be specified when readOnly is true");
+                errors.forbidden(at, "may only be specified when readOnly is true");
             }
             if !matches!(mount.mount_propagation.as_deref(), None | Some("None")) {
-                found.forbidden(
+                errors.forbidden(
                     at,
                     "may only be specified when mountPropagation is None or not specified",
                 );
             }
         }
-        Some(other) => found.not_supported(at, other, &["Disabled", "Enabled", "IfPossible"]),
+        Some(other) => errors.not_supported(at, other, &["Disabled", "Enabled", "IfPossible"]),
     }
 }
 
-fn devices(found: &mut Found, container: &Container, around: &Around, at: &At) {
+fn devices(errors: &mut ErrorList, container: &Container, around: &Around, at: &At) {
     let (mut seen_names, mut seen_paths) = (BTreeSet::new(), BTreeSet::new());
     for (index, device) in container.volume_devices.iter().flatten().enumerate() {
         let at = at.index(index);
         let (name_at, path_at) = (at.child("name"), at.child("devicePath"));
         if device.name.is_empty() {
-            found.required(&name_at, "");
+            errors.required(&name_at, "");
         } else if !seen_names.insert(device.name.as_str()) {
-            found.invalid(&name_at, device.name.as_str(), "must be unique");
+            errors.invalid(&name_at, device.name.as_str(), "must be unique");
         }
         match around.volumes.get(device.name.as_str()) {
-            None => found.not_found(&name_at, device.name.as_str()),
-            Some(volume) if volume.persistent_volume_claim.is_none() && volume.ephemeral.is_none() => found.invalid(
+            None => errors.not_found(&name_at, device.name.as_str()),
+            Some(volume) if volume.persistent_volume_claim.is_none() && volume.ephemeral.is_none() => errors.invalid(
                 &name_at,
                 device.name.as_str(),
                 "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode",
@@ -399,37 +399,37 @@ fn devices(found: &mut Found, container: &Container, around: &Around, at: &At) {
             Some(_) => {}
         }
         if device.device_path.is_empty() {
-            found.required(&path_at, "");
+            errors.required(&path_at, "");
         } else if device.device_path.split('/').any(|part| part == "..") {
-            found.invalid(
+            errors.invalid(
                 &path_at,
                 device.device_path.as_str(),
                 "can not contain backsteps ('..')",
             );
         } else if !seen_paths.insert(device.device_path.as_str()) {
-            found.invalid(&path_at, device.device_path.as_str(), "must be unique");
+            errors.invalid(&path_at, device.device_path.as_str(), "must be unique");
         }
     }
 }
 
 fn validate_ephemeral(
-    found: &mut Found,
+    errors: &mut ErrorList,
     container: &EphemeralContainer,
     around: &Around,
     others: &BTreeSet<&str>,
     at: &At,
 ) {
     validate_common(
-        found,
+        errors,
         &caravel_pod::spec::of_ephemeral(container),
         around,
         at,
     );
-    image_spaces(found, container.image.as_deref(), at);
+    image_spaces(errors, container.image.as_deref(), at);
     if let Some(target) =
         text(&container.target_container_name).filter(|target| !others.contains(target))
     {
-        found.not_found(&at.child("targetContainerName"), target);
+        errors.not_found(&at.child("targetContainerName"), target);
     }
     let asks = container
         .resources
@@ -456,7 +456,7 @@ fn validate_ephemeral(
         ("resizePolicy", container.resize_policy.is_some()),
     ] {
         if there {
-            found.forbidden(&at.child(name), "cannot be set for an Ephemeral Container");
+            errors.forbidden(&at.child(name), "cannot be set for an Ephemeral Container");
         }
     }
     for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
@@ -465,7 +465,7 @@ fn validate_ephemeral(
             ("subPathExpr", &mount.sub_path_expr),
         ] {
             if text(value).is_some() {
-                found.forbidden(
+                errors.forbidden(
                     &at.child("volumeMounts").index(index).child(name),
                     "cannot be set for an Ephemeral Container",
                 );
@@ -475,9 +475,9 @@ fn validate_ephemeral(
 }
 
 /// Pods (not templates, for their history's sake) have images without spaces around.
-pub fn image_spaces(found: &mut Found, image: Option<&str>, at: &At) {
+pub fn image_spaces(errors: &mut ErrorList, image: Option<&str>, at: &At) {
     if let Some(image) = image.filter(|image| image.trim().len() != image.len()) {
-        found.invalid(
+        errors.invalid(
             &at.child("image"),
             image,
             "must not have leading or trailing whitespace",

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::image;
-use crate::found::default_text;
+use crate::error_list::default_text;
 use crate::quantities;
 
 /// Files of mounted configuration: rw-r--r--.

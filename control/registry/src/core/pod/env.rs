@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{
     EnvFromSource, EnvVar, ObjectFieldSelector, ResourceFieldSelector,
 };
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::names;
 
 /// Fields that an environment variable may take its value from.
@@ -58,33 +58,33 @@ const BYTES: &[&str] = &[
     "1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei",
 ];
 
-pub fn validate(found: &mut Found, vars: &[EnvVar], at: &At) {
+pub fn validate(errors: &mut ErrorList, vars: &[EnvVar], at: &At) {
     for (index, var) in vars.iter().enumerate() {
         let at = at.index(index);
         if var.name.is_empty() {
-            found.required(&at.child("name"), "");
+            errors.required(&at.child("name"), "");
         } else {
-            found.faults(&at.child("name"), &var.name, names::env_name(&var.name));
+            errors.faults(&at.child("name"), &var.name, names::env_name(&var.name));
         }
-        value_from(found, var, &at.child("valueFrom"));
+        value_from(errors, var, &at.child("valueFrom"));
     }
 }
 
-fn value_from(found: &mut Found, var: &EnvVar, at: &At) {
+fn value_from(errors: &mut ErrorList, var: &EnvVar, at: &At) {
     let Some(from) = &var.value_from else { return };
     let mut count = 0;
     if let Some(reference) = &from.field_ref {
         count += 1;
-        field_ref(found, reference, ENV_FIELDS, &at.child("fieldRef"));
+        field_ref(errors, reference, ENV_FIELDS, &at.child("fieldRef"));
     }
     if let Some(reference) = &from.resource_field_ref {
         count += 1;
-        resource_ref(found, reference, false, &at.child("resourceFieldRef"));
+        resource_ref(errors, reference, false, &at.child("resourceFieldRef"));
     }
     if let Some(reference) = &from.config_map_key_ref {
         count += 1;
         key_ref(
-            found,
+            errors,
             &reference.name,
             &reference.key,
             &at.child("configMapKeyRef"),
@@ -93,7 +93,7 @@ fn value_from(found: &mut Found, var: &EnvVar, at: &At) {
     if let Some(reference) = &from.secret_key_ref {
         count += 1;
         key_ref(
-            found,
+            errors,
             &reference.name,
             &reference.key,
             &at.child("secretKeyRef"),
@@ -108,16 +108,16 @@ fn value_from(found: &mut Found, var: &EnvVar, at: &At) {
             ("path", &reference.path),
         ] {
             if value.is_empty() {
-                found.required(&at.child(name), "");
+                errors.required(&at.child(name), "");
             }
         }
     }
     if count == 0 {
-        found.invalid(at, "", "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`");
+        errors.invalid(at, "", "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`");
     } else if text(&var.value).is_some() {
-        found.invalid(at, "", "may not be specified when `value` is not empty");
+        errors.invalid(at, "", "may not be specified when `value` is not empty");
     } else if count > 1 {
-        found.invalid(
+        errors.invalid(
             at,
             "",
             "may not have more than one field specified at a time",
@@ -125,12 +125,12 @@ fn value_from(found: &mut Found, var: &EnvVar, at: &At) {
     }
 }
 
-fn key_ref(found: &mut Found, name: &str, key: &str, at: &At) {
-    found.faults(&at.child("name"), name, names::dns_subdomain(name));
+fn key_ref(errors: &mut ErrorList, name: &str, key: &str, at: &At) {
+    errors.faults(&at.child("name"), name, names::dns_subdomain(name));
     if key.is_empty() {
-        found.required(&at.child("key"), "");
+        errors.required(&at.child("key"), "");
     } else {
-        found.faults(&at.child("key"), key, names::config_key(key));
+        errors.faults(&at.child("key"), key, names::config_key(key));
     }
 }
 
@@ -139,22 +139,27 @@ fn subscript(path: &str) -> Option<(&str, &str)> {
     path.strip_suffix("']")?.split_once("['")
 }
 
-pub fn field_ref(found: &mut Found, reference: &ObjectFieldSelector, allowed: &[&str], at: &At) {
+pub fn field_ref(
+    errors: &mut ErrorList,
+    reference: &ObjectFieldSelector,
+    allowed: &[&str],
+    at: &At,
+) {
     if text(&reference.api_version).is_none() {
-        return found.required(&at.child("apiVersion"), "");
+        return errors.required(&at.child("apiVersion"), "");
     }
     let path = reference.field_path.as_str();
     let path_at = at.child("fieldPath");
     if path.is_empty() {
-        return found.required(&path_at, "");
+        return errors.required(&path_at, "");
     }
     if let Some((map, key)) = subscript(path) {
         return match map {
             "metadata.annotations" => {
-                found.faults(at, key, names::qualified_name(&key.to_lowercase()))
+                errors.faults(at, key, names::qualified_name(&key.to_lowercase()))
             }
-            "metadata.labels" => found.faults(at, key, names::qualified_name(key)),
-            _ => found.invalid(
+            "metadata.labels" => errors.faults(at, key, names::qualified_name(key)),
+            _ => errors.invalid(
                 &path_at,
                 path,
                 format!(
@@ -164,18 +169,18 @@ pub fn field_ref(found: &mut Found, reference: &ObjectFieldSelector, allowed: &[
         };
     }
     if !KNOWN.contains(&path) {
-        found.invalid(
+        errors.invalid(
             &path_at,
             path,
             format!("error converting fieldPath: field label not supported: {path}"),
         );
     } else if !allowed.contains(&path) {
-        found.not_supported(&path_at, path, allowed);
+        errors.not_supported(&path_at, path, allowed);
     }
 }
 
 pub fn resource_ref(
-    found: &mut Found,
+    errors: &mut ErrorList,
     reference: &ResourceFieldSelector,
     in_volume: bool,
     at: &At,
@@ -184,11 +189,11 @@ pub fn resource_ref(
     let huge =
         resource.starts_with("limits.hugepages-") || resource.starts_with("requests.hugepages-");
     if in_volume && text(&reference.container_name).is_none() {
-        found.required(&at.child("containerName"), "");
+        errors.required(&at.child("containerName"), "");
     } else if resource.is_empty() {
-        found.required(&at.child("resource"), "");
+        errors.required(&at.child("resource"), "");
     } else if !RESOURCES.contains(&resource) && !huge {
-        found.not_supported(&at.child("resource"), resource, RESOURCES);
+        errors.not_supported(&at.child("resource"), resource, RESOURCES);
     }
     let Some(divisor) = reference
         .divisor
@@ -218,7 +223,7 @@ pub fn resource_ref(
         _ => return,
     };
     if !allowed.contains(&divisor) {
-        found.invalid(
+        errors.invalid(
             &at.child("divisor"),
             resource,
             format!("only divisor's values {said} are supported with the {what} resource"),
@@ -226,11 +231,11 @@ pub fn resource_ref(
     }
 }
 
-pub fn validate_from(found: &mut Found, sources: &[EnvFromSource], at: &At) {
+pub fn validate_from(errors: &mut ErrorList, sources: &[EnvFromSource], at: &At) {
     for (index, source) in sources.iter().enumerate() {
         let item = at.index(index);
         if let Some(prefix) = text(&source.prefix) {
-            found.faults(&item.child("prefix"), prefix, names::env_name(prefix));
+            errors.faults(&item.child("prefix"), prefix, names::env_name(prefix));
         }
         let named = [
             (
@@ -252,15 +257,15 @@ pub fn validate_from(found: &mut Found, sources: &[EnvFromSource], at: &At) {
             let member_at = item.child(member);
             let name_at = member_at.child("name");
             if name.is_empty() {
-                found.required(&name_at, "");
+                errors.required(&name_at, "");
             } else {
-                found.faults(&name_at, name, names::dns_subdomain(name));
+                errors.faults(&name_at, name, names::dns_subdomain(name));
             }
         }
         match named.iter().filter(|(_, name)| name.is_some()).count() {
-            0 => found.invalid(at, "", "must specify one of: `configMapRef` or `secretRef`"),
+            0 => errors.invalid(at, "", "must specify one of: `configMapRef` or `secretRef`"),
             1 => {}
-            _ => found.invalid(
+            _ => errors.invalid(
                 at,
                 "",
                 "may not have more than one field specified at a time",
@@ -316,7 +321,7 @@ mod tests {
             ),
         ] {
             let vars: Vec<EnvVar> = serde_json::from_value(json!([given])).unwrap();
-            let mut found = Found::new();
+            let mut found = ErrorList::new();
             validate(&mut found, &vars, &At::Root.child("e"));
             let message = found.into_errors().message();
             assert!(message.contains(want), "{given}: {message}");

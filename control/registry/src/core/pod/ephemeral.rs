@@ -7,7 +7,7 @@ use caravel_api::storage::annotation;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{spec_of, whole};
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 
 /// Makes `new` the old pod with the new list.
 pub fn prepare(new: &mut Pod, old: &Pod) {
@@ -22,13 +22,13 @@ pub fn prepare(new: &mut Pod, old: &Pod) {
 }
 
 pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
-    let mut found = Found::new();
+    let mut errors = ErrorList::new();
     let spec = At::Root.child("spec");
     let at = spec.child("ephemeralContainers");
     if annotation(&old.metadata, "kubernetes.io/config.mirror").is_some() {
-        found.forbidden(&at, "static pods do not support ephemeral containers");
+        errors.forbidden(&at, "static pods do not support ephemeral containers");
     }
-    whole(&mut found, new);
+    whole(&mut errors, new);
     for before in spec_of(old).ephemeral_containers.iter().flatten() {
         let mut all = spec_of(new).ephemeral_containers.iter().flatten();
         let what = match all.find(|now| now.name == before.name) {
@@ -40,7 +40,7 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
             "existing ephemeral containers {:?} may not be {what}",
             before.name
         );
-        found.forbidden(&at, why);
+        errors.forbidden(&at, why);
     }
-    found.into_errors()
+    errors.into_errors()
 }

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::found::{drop_zero, text};
+use crate::error_list::{drop_zero, text};
 use crate::quantities;
 use crate::storage::claim;
 

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::labels;
 use crate::names;
 
@@ -19,11 +19,11 @@ pub const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "PreferNoSchedule"];
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-pub fn validate_affinity(found: &mut Found, affinity: &Affinity, at: &At) {
+pub fn validate_affinity(errors: &mut ErrorList, affinity: &Affinity, at: &At) {
     if let Some(node) = &affinity.node_affinity {
         let at = at.child("nodeAffinity");
         if let Some(selector) = &node.required_during_scheduling_ignored_during_execution {
-            validate_node_selector(found, selector, &at.child(REQUIRED));
+            validate_node_selector(errors, selector, &at.child(REQUIRED));
         }
         for (index, term) in node
             .preferred_during_scheduling_ignored_during_execution
@@ -33,20 +33,20 @@ pub fn validate_affinity(found: &mut Found, affinity: &Affinity, at: &At) {
         {
             let list = at.child(PREFERRED);
             let at = list.index(index);
-            weight(found, term.weight, &at);
-            node_term(found, &term.preference, false, &at.child("preference"));
+            weight(errors, term.weight, &at);
+            node_term(errors, &term.preference, false, &at.child("preference"));
         }
     }
     if let Some(pods) = &affinity.pod_affinity {
         let at = at.child("podAffinity");
         pod_terms(
-            found,
+            errors,
             pods.required_during_scheduling_ignored_during_execution
                 .as_deref(),
             &at.child(REQUIRED),
         );
         weighted(
-            found,
+            errors,
             pods.preferred_during_scheduling_ignored_during_execution
                 .as_deref(),
             &at.child(PREFERRED),
@@ -55,13 +55,13 @@ pub fn validate_affinity(found: &mut Found, affinity: &Affinity, at: &At) {
     if let Some(pods) = &affinity.pod_anti_affinity {
         let at = at.child("podAntiAffinity");
         pod_terms(
-            found,
+            errors,
             pods.required_during_scheduling_ignored_during_execution
                 .as_deref(),
             &at.child(REQUIRED),
         );
         weighted(
-            found,
+            errors,
             pods.preferred_during_scheduling_ignored_during_execution
                 .as_deref(),
             &at.child(PREFERRED),
@@ -69,26 +69,26 @@ pub fn validate_affinity(found: &mut Found, affinity: &Affinity, at: &At) {
     }
 }
 
-fn weight(found: &mut Found, weight: i32, at: &At) {
+fn weight(errors: &mut ErrorList, weight: i32, at: &At) {
     if !(1..=100).contains(&weight) {
-        found.invalid(&at.child("weight"), weight, "must be in the range 1-100");
+        errors.invalid(&at.child("weight"), weight, "must be in the range 1-100");
     }
 }
 
-pub fn validate_node_selector(found: &mut Found, selector: &NodeSelector, at: &At) {
+pub fn validate_node_selector(errors: &mut ErrorList, selector: &NodeSelector, at: &At) {
     let at = at.child("nodeSelectorTerms");
     if selector.node_selector_terms.is_empty() {
-        found.required(&at, "must have at least one node selector term");
+        errors.required(&at, "must have at least one node selector term");
     }
     for (index, term) in selector.node_selector_terms.iter().enumerate() {
-        node_term(found, term, true, &at.index(index));
+        node_term(errors, term, true, &at.index(index));
     }
 }
 
-fn node_term(found: &mut Found, term: &NodeSelectorTerm, strict: bool, at: &At) {
+fn node_term(errors: &mut ErrorList, term: &NodeSelectorTerm, strict: bool, at: &At) {
     for (index, rule) in term.match_expressions.iter().flatten().enumerate() {
         node_rule(
-            found,
+            errors,
             rule,
             strict,
             &at.child("matchExpressions").index(index),
@@ -99,27 +99,27 @@ fn node_term(found: &mut Found, term: &NodeSelectorTerm, strict: bool, at: &At) 
         let at = list.index(index);
         let values = rule.values.as_deref().unwrap_or_default();
         if !matches!(rule.operator.as_str(), "In" | "NotIn") {
-            found.invalid(
+            errors.invalid(
                 &at.child("operator"),
                 rule.operator.as_str(),
                 "not a valid selector operator",
             );
         } else if values.len() != 1 {
-            found.required(
+            errors.required(
                 &at.child("values"),
                 "must be only one value when `operator` is 'In' or 'NotIn' for node field selector",
             );
         }
         if rule.key == "metadata.name" {
             for (index, value) in values.iter().enumerate() {
-                found.faults(
+                errors.faults(
                     &at.child("values").index(index),
                     value,
                     names::dns_subdomain(value),
                 );
             }
         } else {
-            found.invalid(
+            errors.invalid(
                 &at.child("key"),
                 rule.key.as_str(),
                 "not a valid field selector key",
@@ -128,68 +128,72 @@ fn node_term(found: &mut Found, term: &NodeSelectorTerm, strict: bool, at: &At) 
     }
 }
 
-fn node_rule(found: &mut Found, rule: &NodeSelectorRequirement, strict: bool, at: &At) {
+fn node_rule(errors: &mut ErrorList, rule: &NodeSelectorRequirement, strict: bool, at: &At) {
     let values = rule.values.as_deref().unwrap_or_default();
     let values_at = at.child("values");
     match rule.operator.as_str() {
         "In" | "NotIn" if values.is_empty() => {
-            found.required(
+            errors.required(
                 &values_at,
                 "must be specified when `operator` is 'In' or 'NotIn'",
             );
         }
         "Exists" | "DoesNotExist" if !values.is_empty() => {
-            found.forbidden(
+            errors.forbidden(
                 &values_at,
                 "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
             );
         }
         "Gt" | "Lt" if values.len() != 1 => {
-            found.required(
+            errors.required(
                 &values_at,
                 "must be specified single value when `operator` is 'Lt' or 'Gt'",
             );
         }
         "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
-        other => found.invalid(
+        other => errors.invalid(
             &at.child("operator"),
             other,
             "not a valid selector operator",
         ),
     }
-    labels::validate_key(found, &rule.key, &at.child("key"));
+    labels::validate_key(errors, &rule.key, &at.child("key"));
     if strict {
         for (index, value) in values.iter().enumerate() {
-            found.faults(&values_at.index(index), value, names::label_value(value));
+            errors.faults(&values_at.index(index), value, names::label_value(value));
         }
     }
 }
 
-fn pod_terms(found: &mut Found, terms: Option<&[PodAffinityTerm]>, at: &At) {
+fn pod_terms(errors: &mut ErrorList, terms: Option<&[PodAffinityTerm]>, at: &At) {
     for (index, term) in terms.unwrap_or_default().iter().enumerate() {
-        pod_term(found, term, &at.index(index));
+        pod_term(errors, term, &at.index(index));
     }
 }
 
-fn weighted(found: &mut Found, terms: Option<&[WeightedPodAffinityTerm]>, at: &At) {
+fn weighted(errors: &mut ErrorList, terms: Option<&[WeightedPodAffinityTerm]>, at: &At) {
     for (index, term) in terms.unwrap_or_default().iter().enumerate() {
         let at = at.index(index);
-        weight(found, term.weight, &at);
-        pod_term(found, &term.pod_affinity_term, &at.child("podAffinityTerm"));
+        weight(errors, term.weight, &at);
+        pod_term(
+            errors,
+            &term.pod_affinity_term,
+            &at.child("podAffinityTerm"),
+        );
     }
 }
 
-fn pod_term(found: &mut Found, term: &PodAffinityTerm, at: &At) {
+fn pod_term(errors: &mut ErrorList, term: &PodAffinityTerm, at: &At) {
     for (name, selector) in [
         ("labelSelector", &term.label_selector),
         ("namespaceSelector", &term.namespace_selector),
     ] {
         if let Some(selector) = selector {
-            labels::validate_selector(found, selector, &at.child(name));
+            labels::validate_selector(errors, selector, &at.child(name));
         }
     }
     for namespace in term.namespaces.iter().flatten() {
-        found.faults(
+        errors.faults(
             &at.child("namespace"),
             namespace,
             names::dns_label(namespace),
@@ -200,7 +204,7 @@ fn pod_term(found: &mut Found, term: &PodAffinityTerm, at: &At) {
         ("mismatchLabelKeys", &term.mismatch_label_keys),
     ] {
         label_keys(
-            found,
+            errors,
             keys.as_deref(),
             term.label_selector.as_ref(),
             &at.child(name),
@@ -209,7 +213,7 @@ fn pod_term(found: &mut Found, term: &PodAffinityTerm, at: &At) {
     let mismatched: BTreeSet<&String> = term.mismatch_label_keys.iter().flatten().collect();
     for (index, key) in term.match_label_keys.iter().flatten().enumerate() {
         if mismatched.contains(key) {
-            found.invalid(
+            errors.invalid(
                 &at.child("matchLabelKeys").index(index),
                 key.as_str(),
                 "exists in both matchLabelKeys and mismatchLabelKeys",
@@ -218,13 +222,13 @@ fn pod_term(found: &mut Found, term: &PodAffinityTerm, at: &At) {
     }
     let key_at = at.child("topologyKey");
     if term.topology_key.is_empty() {
-        found.required(&key_at, "can not be empty");
+        errors.required(&key_at, "can not be empty");
     }
-    labels::validate_key(found, &term.topology_key, &key_at);
+    labels::validate_key(errors, &term.topology_key, &key_at);
 }
 
 fn label_keys(
-    found: &mut Found,
+    errors: &mut ErrorList,
     keys: Option<&[String]>,
     selector: Option<&LabelSelector>,
     at: &At,
@@ -234,14 +238,14 @@ fn label_keys(
         return;
     }
     if selector.is_none() {
-        return found.forbidden(at, "must not be specified when labelSelector is not set");
+        return errors.forbidden(at, "must not be specified when labelSelector is not set");
     }
     for (index, key) in keys.iter().enumerate() {
-        labels::validate_key(found, key, &at.index(index));
+        labels::validate_key(errors, key, &at.index(index));
     }
 }
 
-pub fn validate_tolerations(found: &mut Found, tolerations: &[Toleration], at: &At) {
+pub fn validate_tolerations(errors: &mut ErrorList, tolerations: &[Toleration], at: &At) {
     for (index, toleration) in tolerations.iter().enumerate() {
         let at = at.index(index);
         let key = text(&toleration.key);
@@ -249,8 +253,8 @@ pub fn validate_tolerations(found: &mut Found, tolerations: &[Toleration], at: &
         let value = toleration.value.as_deref().unwrap_or_default();
         let operator_at = at.child("operator");
         match key {
-            Some(key) => labels::validate_key(found, key, &at.child("key")),
-            None if operator != "Exists" => found.invalid(
+            Some(key) => labels::validate_key(errors, key, &at.child("key")),
+            None if operator != "Exists" => errors.invalid(
                 &operator_at,
                 operator,
                 "operator must be Exists when `key` is empty, which means \"match all values and all keys\"",
@@ -259,7 +263,7 @@ pub fn validate_tolerations(found: &mut Found, tolerations: &[Toleration], at: &
         }
         let effect = toleration.effect.as_deref().unwrap_or_default();
         if toleration.toleration_seconds.is_some() && effect != "NoExecute" {
-            found.invalid(
+            errors.invalid(
                 &at.child("effect"),
                 effect,
                 "effect must be 'NoExecute' when `tolerationSeconds` is set",
@@ -269,38 +273,38 @@ pub fn validate_tolerations(found: &mut Found, tolerations: &[Toleration], at: &
             "" | "Equal" => {
                 let faults = names::label_value(value);
                 if !faults.is_empty() {
-                    found.invalid(&operator_at, value, faults.join(";"));
+                    errors.invalid(&operator_at, value, faults.join(";"));
                 }
             }
             "Exists" => {
                 if !value.is_empty() {
-                    found.invalid(
+                    errors.invalid(
                         &operator_at,
                         value,
                         "value must be empty when `operator` is 'Exists'",
                     );
                 }
             }
-            other => found.not_supported(&operator_at, other, &["Equal", "Exists"]),
+            other => errors.not_supported(&operator_at, other, &["Equal", "Exists"]),
         }
         if !effect.is_empty() && !EFFECTS.contains(&effect) {
-            found.not_supported(&at.child("effect"), effect, EFFECTS);
+            errors.not_supported(&at.child("effect"), effect, EFFECTS);
         }
     }
 }
 
-pub fn validate_gates(found: &mut Found, gates: &[PodSchedulingGate], at: &At) {
+pub fn validate_gates(errors: &mut ErrorList, gates: &[PodSchedulingGate], at: &At) {
     let mut seen = BTreeSet::new();
     for (index, gate) in gates.iter().enumerate() {
         let at = at.index(index);
-        found.faults(&at, &gate.name, names::qualified_name(&gate.name));
+        errors.faults(&at, &gate.name, names::qualified_name(&gate.name));
         if !seen.insert(gate.name.as_str()) {
-            found.duplicate(&at, gate.name.as_str());
+            errors.duplicate(&at, gate.name.as_str());
         }
     }
 }
 
-pub fn validate_spread(found: &mut Found, constraints: &[TopologySpreadConstraint], at: &At) {
+pub fn validate_spread(errors: &mut ErrorList, constraints: &[TopologySpreadConstraint], at: &At) {
     const ACTIONS: &[&str] = &["DoNotSchedule", "ScheduleAnyway"];
     const POLICIES: &[&str] = &["Honor", "Ignore"];
     let keyed = constraints.iter().enumerate();
@@ -310,21 +314,21 @@ pub fn validate_spread(found: &mut Found, constraints: &[TopologySpreadConstrain
     for (index, constraint) in constraints.iter().enumerate() {
         let at = at.index(index);
         if constraint.max_skew <= 0 {
-            found.invalid(
+            errors.invalid(
                 &at.child("maxSkew"),
                 constraint.max_skew,
                 "must be greater than zero",
             );
         }
         if constraint.topology_key.is_empty() {
-            found.required(&at.child("topologyKey"), "can not be empty");
+            errors.required(&at.child("topologyKey"), "can not be empty");
         }
         let action = constraint.when_unsatisfiable.as_str();
         if !ACTIONS.contains(&action) {
-            found.not_supported(&at.child("whenUnsatisfiable"), action, ACTIONS);
+            errors.not_supported(&at.child("whenUnsatisfiable"), action, ACTIONS);
         }
         if last[&(&constraint.topology_key, &constraint.when_unsatisfiable)] > index {
-            found.duplicate(
+            errors.duplicate(
                 &at.child("{topologyKey, whenUnsatisfiable}"),
                 format!("{{{}, {action}}}", constraint.topology_key),
             );
@@ -332,10 +336,10 @@ pub fn validate_spread(found: &mut Found, constraints: &[TopologySpreadConstrain
         if let Some(domains) = constraint.min_domains {
             let at = at.child("minDomains");
             if domains <= 0 {
-                found.invalid(&at, domains, "must be greater than zero");
+                errors.invalid(&at, domains, "must be greater than zero");
             }
             if action != "DoNotSchedule" {
-                found.invalid(
+                errors.invalid(
                     &at,
                     domains,
                     format!(
@@ -352,17 +356,17 @@ pub fn validate_spread(found: &mut Found, constraints: &[TopologySpreadConstrain
                 .as_deref()
                 .filter(|policy| !POLICIES.contains(policy))
             {
-                found.not_supported(&at.child(name), policy, POLICIES);
+                errors.not_supported(&at.child(name), policy, POLICIES);
             }
         }
         label_keys(
-            found,
+            errors,
             constraint.match_label_keys.as_deref(),
             constraint.label_selector.as_ref(),
             &at.child("matchLabelKeys"),
         );
         if let Some(selector) = &constraint.label_selector {
-            labels::validate_selector(found, selector, &at.child("labelSelector"));
+            labels::validate_selector(errors, selector, &at.child("labelSelector"));
         }
     }
 }

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::names;
 
 /// Which of a container's three probes.
@@ -18,7 +18,7 @@ pub enum Which {
     Startup,
 }
 
-pub fn validate(found: &mut Found, probe: &Probe, which: Which, grace: Option<i64>, at: &At) {
+pub fn validate(errors: &mut ErrorList, probe: &Probe, which: Which, grace: Option<i64>, at: &At) {
     let handler = Handler {
         exec: probe.exec.as_ref(),
         http_get: probe.http_get.as_ref(),
@@ -26,7 +26,7 @@ pub fn validate(found: &mut Found, probe: &Probe, which: Which, grace: Option<i6
         grpc: probe.grpc.as_ref().map(|action| action.port),
         sleep: None,
     };
-    handler.validate(found, grace, at);
+    handler.validate(errors, grace, at);
     for (name, value) in [
         ("initialDelaySeconds", probe.initial_delay_seconds),
         ("timeoutSeconds", probe.timeout_seconds),
@@ -34,24 +34,29 @@ pub fn validate(found: &mut Found, probe: &Probe, which: Which, grace: Option<i6
         ("successThreshold", probe.success_threshold),
         ("failureThreshold", probe.failure_threshold),
     ] {
-        found.not_negative(&at.child(name), i64::from(value.unwrap_or(0)));
+        errors.not_negative(&at.child(name), i64::from(value.unwrap_or(0)));
     }
     let grace_at = at.child("terminationGracePeriodSeconds");
     if let Some(seconds) = probe.termination_grace_period_seconds {
         if seconds <= 0 {
-            found.invalid(&grace_at, seconds, "must be greater than 0");
+            errors.invalid(&grace_at, seconds, "must be greater than 0");
         }
         if which == Which::Readiness {
-            found.invalid(&grace_at, seconds, "must not be set for readinessProbes");
+            errors.invalid(&grace_at, seconds, "must not be set for readinessProbes");
         }
     }
     let successes = probe.success_threshold.unwrap_or(0);
     if which != Which::Readiness && successes != 1 {
-        found.invalid(&at.child("successThreshold"), successes, "must be 1");
+        errors.invalid(&at.child("successThreshold"), successes, "must be 1");
     }
 }
 
-pub fn validate_lifecycle(found: &mut Found, lifecycle: &Lifecycle, grace: Option<i64>, at: &At) {
+pub fn validate_lifecycle(
+    errors: &mut ErrorList,
+    lifecycle: &Lifecycle,
+    grace: Option<i64>,
+    at: &At,
+) {
     for (name, handler) in [
         ("postStart", &lifecycle.post_start),
         ("preStop", &lifecycle.pre_stop),
@@ -64,7 +69,7 @@ pub fn validate_lifecycle(found: &mut Found, lifecycle: &Lifecycle, grace: Optio
                 grpc: None,
                 sleep: handler.sleep.as_ref(),
             };
-            handler.validate(found, grace, &at.child(name));
+            handler.validate(errors, grace, &at.child(name));
         }
     }
 }
@@ -79,7 +84,7 @@ struct Handler<'a> {
 }
 
 impl Handler<'_> {
-    fn validate(&self, found: &mut Found, grace: Option<i64>, at: &At) {
+    fn validate(&self, errors: &mut ErrorList, grace: Option<i64>, at: &At) {
         let mut named = [
             ("exec", self.exec.is_some()),
             ("httpGet", self.http_get.is_some()),
@@ -90,28 +95,28 @@ impl Handler<'_> {
         .into_iter()
         .filter_map(|(name, there)| there.then_some(name));
         match named.next() {
-            None => found.required(at, "must specify a handler type"),
+            None => errors.required(at, "must specify a handler type"),
             Some("exec") => {
                 if self
                     .exec
                     .and_then(|action| action.command.as_ref())
                     .is_none_or(Vec::is_empty)
                 {
-                    found.required(&at.child("exec").child("command"), "");
+                    errors.required(&at.child("exec").child("command"), "");
                 }
             }
             Some("httpGet") => self
                 .http_get
                 .into_iter()
-                .for_each(|action| http_get(found, action, &at.child("httpGet"))),
+                .for_each(|action| http_get(errors, action, &at.child("httpGet"))),
             Some("tcpSocket") => {
                 self.tcp_socket.into_iter().for_each(|action| {
-                    port(found, &action.port, &at.child("tcpSocket").child("port"))
+                    port(errors, &action.port, &at.child("tcpSocket").child("port"))
                 });
             }
             Some("grpc") => {
                 let port = self.grpc.unwrap_or_default();
-                found.number_faults(
+                errors.number_faults(
                     &at.child("grpc").child("port"),
                     i64::from(port),
                     names::port_number(port),
@@ -125,31 +130,31 @@ impl Handler<'_> {
                     let said = format!(
                         "must be non-negative and less than terminationGracePeriodSeconds ({grace})"
                     );
-                    found.invalid(&at.child("sleep"), seconds, said);
+                    errors.invalid(&at.child("sleep"), seconds, said);
                 }
             }
         }
         for extra in named {
-            found.forbidden(&at.child(extra), "may not specify more than 1 handler type");
+            errors.forbidden(&at.child(extra), "may not specify more than 1 handler type");
         }
     }
 }
 
-fn http_get(found: &mut Found, action: &HTTPGetAction, at: &At) {
+fn http_get(errors: &mut ErrorList, action: &HTTPGetAction, at: &At) {
     if text(&action.path).is_none() {
-        found.required(&at.child("path"), "");
+        errors.required(&at.child("path"), "");
     }
-    port(found, &action.port, &at.child("port"));
+    port(errors, &action.port, &at.child("port"));
     match action.scheme.as_deref() {
         Some("HTTP" | "HTTPS") => {}
-        other => found.not_supported(
+        other => errors.not_supported(
             &at.child("scheme"),
             other.unwrap_or_default(),
             &["HTTP", "HTTPS"],
         ),
     }
     for header in action.http_headers.iter().flatten() {
-        found.faults(
+        errors.faults(
             &at.child("httpHeaders"),
             &header.name,
             names::header_name(&header.name),
@@ -158,12 +163,12 @@ fn http_get(found: &mut Found, action: &HTTPGetAction, at: &At) {
 }
 
 /// A port by number or by name.
-pub fn port(found: &mut Found, port: &IntOrString, at: &At) {
+pub fn port(errors: &mut ErrorList, port: &IntOrString, at: &At) {
     match port {
         IntOrString::Int(number) => {
-            found.number_faults(at, i64::from(*number), names::port_number(*number))
+            errors.number_faults(at, i64::from(*number), names::port_number(*number))
         }
-        IntOrString::String(name) => found.faults(at, name, names::port_name(name)),
+        IntOrString::String(name) => errors.faults(at, name, names::port_name(name)),
     }
 }
 
@@ -222,7 +227,7 @@ mod tests {
             ),
         ] {
             let probe: Probe = serde_json::from_value(given.clone()).unwrap();
-            let mut found = Found::new();
+            let mut found = ErrorList::new();
             validate(&mut found, &probe, which, Some(30), &At::Root.child("p"));
             assert_eq!(found.into_errors().message(), want, "{given}");
         }

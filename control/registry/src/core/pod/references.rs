@@ -3,18 +3,18 @@
 use caravel_pod::spec::BIND_MOUNT_OPTIONS;
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 
-pub(super) fn validate(found: &mut Found, spec: &PodSpec, at: &At) {
+pub(super) fn validate(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     let inits = spec.init_containers.as_deref().unwrap_or_default();
     for (list, containers) in [("initContainers", inits), ("containers", &spec.containers)] {
         for (index, container) in containers.iter().enumerate() {
-            of_container(found, spec, container, &at.child(list).index(index));
+            of_container(errors, spec, container, &at.child(list).index(index));
         }
     }
 }
 
-fn of_container(found: &mut Found, spec: &PodSpec, container: &Container, at: &At) {
+fn of_container(errors: &mut ErrorList, spec: &PodSpec, container: &Container, at: &At) {
     for (index, variable) in container.env.iter().flatten().enumerate() {
         let Some(file) = (variable.value_from.as_ref()).and_then(|it| it.file_key_ref.as_ref())
         else {
@@ -24,9 +24,9 @@ fn of_container(found: &mut Found, spec: &PodSpec, container: &Container, at: &A
         let variable = env.index(index);
         let at = variable.child("valueFrom.fileKeyRef.volumeName");
         match spec.volumes.iter().flatten().find(|it| it.name == name) {
-            None => found.not_found(&at, name),
+            None => errors.not_found(&at, name),
             Some(it) if it.empty_dir.is_none() => {
-                found.invalid(&at, name, "referenced volume must be of type emptyDir")
+                errors.invalid(&at, name, "referenced volume must be of type emptyDir")
             }
             Some(_) => {}
         }
@@ -35,7 +35,7 @@ fn of_container(found: &mut Found, spec: &PodSpec, container: &Container, at: &A
         for option in mount.bind_mount_options.iter().flatten() {
             if !BIND_MOUNT_OPTIONS.contains(&option.as_str()) {
                 let why = "must be one of nodev, noexec and nosuid";
-                found.invalid(
+                errors.invalid(
                     &at.child("volumeMounts")
                         .index(index)
                         .child("bindMountOptions"),

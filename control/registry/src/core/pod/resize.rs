@@ -11,7 +11,7 @@ use caravel_pod::spec::{containers, containers_mut, is_sidecar};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 
 use super::{spec_of, whole};
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 
 fn lists(spec: &PodSpec) -> [(&'static str, &[Container]); 2] {
     let init = spec.init_containers.as_deref().unwrap_or_default();
@@ -25,9 +25,9 @@ pub fn prepare(new: &mut Pod, old: &Pod) {
     new.clone_from(old);
     new.metadata.managed_fields = owners;
     let spec = new.spec.get_or_insert_default();
-    let mut found = Found::new();
-    order(&mut found, &wanted, spec);
-    if found.is_empty() {
+    let mut errors = ErrorList::new();
+    order(&mut errors, &wanted, spec);
+    if errors.is_empty() {
         for (container, wanted) in containers_mut(spec).zip(containers(&wanted)) {
             container.resources.clone_from(&wanted.resources);
             container.resize_policy.clone_from(&wanted.resize_policy);
@@ -42,26 +42,26 @@ pub fn prepare(new: &mut Pod, old: &Pod) {
 }
 
 pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
-    let (mut found, at) = (Found::new(), At::Root.child("spec"));
+    let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
     let (after, before) = (spec_of(new), spec_of(old));
     if annotation(&old.metadata, "kubernetes.io/config.mirror").is_some() {
-        found.forbidden(&at, "static pods cannot be resized");
+        errors.forbidden(&at, "static pods cannot be resized");
     } else if before.os.as_ref().is_some_and(|os| os.name == "windows") {
-        found.forbidden(&at, "windows pods cannot be resized");
+        errors.forbidden(&at, "windows pods cannot be resized");
     }
-    order(&mut found, after, before);
-    if !found.is_empty() {
-        return found.into_errors();
+    order(&mut errors, after, before);
+    if !errors.is_empty() {
+        return errors.into_errors();
     }
-    whole(&mut found, new);
+    whole(&mut errors, new);
     if qos::class(after) != qos::class(before) {
         let why = "Pod QOS Class may not change as a result of resizing";
-        found.invalid(&at, qos::class(before), why);
+        errors.invalid(&at, qos::class(before), why);
     }
     let (now, was) = (after.resources.as_ref(), before.resources.as_ref());
-    removals(&mut found, now, was, "pod-level resource", &at);
+    removals(&mut errors, now, was, "pod-level resource", &at);
     if fixed(now) != fixed(was) {
-        found.forbidden(
+        errors.forbidden(
             &at,
             "only cpu and memory resources are mutable at pod-level",
         );
@@ -74,51 +74,51 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
                 old.resources.as_ref(),
                 list.index(index),
             );
-            removals(&mut found, now, was, "resource", &one);
+            removals(&mut errors, now, was, "resource", &one);
             match is_init {
                 _ if fixed(now) == fixed(was) => {}
-                true => found.forbidden(
+                true => errors.forbidden(
                     &one,
                     "only cpu and memory resources for init or sidecar containers are mutable",
                 ),
-                false => found.forbidden(&at, "only cpu and memory resources are mutable"),
+                false => errors.forbidden(&at, "only cpu and memory resources are mutable"),
             }
             let mut policies = new.resize_policy.iter().flatten();
             let restarts = policies.any(|it| it.restart_policy == "RestartContainer");
             if is_init && !is_sidecar(new) && restarts && new != old {
                 let why = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
-                found.forbidden(&one, why);
+                errors.forbidden(&one, why);
             }
         }
     }
-    found.into_errors()
+    errors.into_errors()
 }
 
-fn order(found: &mut Found, new: &PodSpec, old: &PodSpec) {
+fn order(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec) {
     let spec = At::Root.child("spec");
     for ((list, new), (_, old)) in lists(new).into_iter().zip(lists(old)) {
         let at = spec.child(list);
         if new.len() != old.len() {
-            found.forbidden(&at, format!("{list} may not be added or removed on resize"));
+            errors.forbidden(&at, format!("{list} may not be added or removed on resize"));
             continue;
         }
         for index in (0..new.len()).filter(|index| new[*index].name != old[*index].name) {
             let why = format!("{list} may not be renamed or reordered on resize");
-            found.forbidden(&at.index(index).child("name"), why);
+            errors.forbidden(&at.index(index).child("name"), why);
         }
     }
 }
 
 type Resources<'a> = Option<&'a ResourceRequirements>;
 
-fn removals(found: &mut Found, new: Resources<'_>, old: Resources<'_>, what: &str, at: &At) {
+fn removals(errors: &mut ErrorList, new: Resources<'_>, old: Resources<'_>, what: &str, at: &At) {
     for (list, new, old) in [
         ("requests", requested(new), requested(old)),
         ("limits", limited(new), limited(old)),
     ] {
         if old.keys().any(|name| !new.contains_key(name)) {
             let why = format!("{what} {list} cannot be removed");
-            found.forbidden(&at.child("resources").child(list), why);
+            errors.forbidden(&at.child("resources").child(list), why);
         }
     }
 }

@@ -6,12 +6,12 @@ use k8s_openapi::api::core::v1::{AppArmorProfile, PodSpec, SeccompProfile, Secur
 use serde_json::json;
 
 use super::volume;
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 use crate::names;
 
 const PROFILES: &[&str] = &["Localhost", "RuntimeDefault", "Unconfined"];
 
-pub fn validate_pod(found: &mut Found, spec: &PodSpec, at: &At) {
+pub fn validate_pod(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     let Some(context) = &spec.security_context else {
         return;
     };
@@ -22,18 +22,18 @@ pub fn validate_pod(found: &mut Found, spec: &PodSpec, at: &At) {
         ("runAsGroup", context.run_as_group),
     ] {
         if let Some(id) = id {
-            found.number_faults(&context_at.child(name), id, names::unix_id(id));
+            errors.number_faults(&context_at.child(name), id, names::unix_id(id));
         }
     }
     for (index, group) in context.supplemental_groups.iter().flatten().enumerate() {
-        found.number_faults(
+        errors.number_faults(
             &context_at.child("supplementalGroups").index(index),
             *group,
             names::unix_id(*group),
         );
     }
     if spec.share_process_namespace == Some(true) && spec.host_pid == Some(true) {
-        found.invalid(
+        errors.invalid(
             &context_at.child("shareProcessNamespace"),
             true,
             "ShareProcessNamespace and HostPID cannot both be enabled",
@@ -45,19 +45,19 @@ pub fn validate_pod(found: &mut Found, spec: &PodSpec, at: &At) {
         let item = list.index(index);
         let at = item.child("name");
         if sysctl.name.is_empty() {
-            found.required(&at, "");
+            errors.required(&at, "");
         } else if !is_sysctl(&sysctl.name) {
-            found.invalid(
+            errors.invalid(
                 &at,
                 sysctl.name.as_str(),
                 "must have at most 253 characters and match regex ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$",
             );
         } else if !seen.insert(sysctl.name.as_str()) {
-            found.duplicate(&at, sysctl.name.as_str());
+            errors.duplicate(&at, sysctl.name.as_str());
         }
         let name = sysctl.name.replace('/', ".");
         if spec.host_network == Some(true) && name.starts_with("net.") {
-            found.invalid(
+            errors.invalid(
                 &at,
                 sysctl.name.as_str(),
                 "may not be specified when 'hostNetwork' is true",
@@ -68,7 +68,7 @@ pub fn validate_pod(found: &mut Found, spec: &PodSpec, at: &At) {
                 .any(|prefix| name.starts_with(prefix))
                 || name == "kernel.sem")
         {
-            found.invalid(
+            errors.invalid(
                 &at,
                 sysctl.name.as_str(),
                 "may not be specified when 'hostIPC' is true",
@@ -93,19 +93,19 @@ pub fn validate_pod(found: &mut Found, spec: &PodSpec, at: &At) {
         ),
     ] {
         if let Some(value) = value.as_deref().filter(|value| !supported.contains(value)) {
-            found.not_supported(&context_at.child(name), value, supported);
+            errors.not_supported(&context_at.child(name), value, supported);
         }
     }
     if let Some(profile) = &context.seccomp_profile {
-        seccomp(found, profile, &context_at.child("seccompProfile"));
+        seccomp(errors, profile, &context_at.child("seccompProfile"));
     }
     if let Some(profile) = &context.app_armor_profile {
-        app_armor(found, profile, &context_at.child("appArmorProfile"));
+        app_armor(errors, profile, &context_at.child("appArmorProfile"));
     }
 }
 
 /// Host namespaces make no sense for a pod with users of its own.
-pub fn validate_host_users(found: &mut Found, spec: &PodSpec, at: &At) {
+pub fn validate_host_users(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     if spec.host_users != Some(false) {
         return;
     }
@@ -115,16 +115,16 @@ pub fn validate_host_users(found: &mut Found, spec: &PodSpec, at: &At) {
         ("HostIPC", spec.host_ipc),
     ] {
         if value == Some(true) {
-            found.forbidden(&at.child(name), "when `pod.Spec.HostUsers` is false");
+            errors.forbidden(&at.child(name), "when `pod.Spec.HostUsers` is false");
         }
     }
 }
 
 /// Only a pod that declares Linux may not have Windows options. Upstream: `validateLinux`.
-pub fn validate_linux(found: &mut Found, spec: &PodSpec, at: &At) {
+pub fn validate_linux(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     let mut refuse = |at: &At| {
         let context = at.child("securityContext");
-        found.forbidden(
+        errors.forbidden(
             &context.child("windowsOptions"),
             "windows options cannot be set for a linux pod",
         );
@@ -171,29 +171,34 @@ fn is_sysctl(name: &str) -> bool {
         })
 }
 
-pub fn validate_container(found: &mut Found, context: &SecurityContext, host_users: bool, at: &At) {
+pub fn validate_container(
+    errors: &mut ErrorList,
+    context: &SecurityContext,
+    host_users: bool,
+    at: &At,
+) {
     for (name, id) in [
         ("runAsUser", context.run_as_user),
         ("runAsGroup", context.run_as_group),
     ] {
         if let Some(id) = id {
-            found.number_faults(&at.child(name), id, names::unix_id(id));
+            errors.number_faults(&at.child(name), id, names::unix_id(id));
         }
     }
     if let Some(mount) = context.proc_mount.as_deref() {
         let at = at.child("procMount");
         if !matches!(mount, "Default" | "Unmasked") {
-            found.not_supported(&at, mount, &["Default", "Unmasked"]);
+            errors.not_supported(&at, mount, &["Default", "Unmasked"]);
         } else if host_users && mount == "Unmasked" {
-            found.invalid(&at, mount, "`hostUsers` must be false to use `Unmasked`");
+            errors.invalid(&at, mount, "`hostUsers` must be false to use `Unmasked`");
         }
     }
     if let Some(profile) = &context.seccomp_profile {
-        seccomp(found, profile, &at.child("seccompProfile"));
+        seccomp(errors, profile, &at.child("seccompProfile"));
     }
     if context.allow_privilege_escalation == Some(false) {
         if context.privileged == Some(true) {
-            found.invalid(
+            errors.invalid(
                 at,
                 json!(context),
                 "cannot set `allowPrivilegeEscalation` to false and `privileged` to true",
@@ -204,22 +209,22 @@ pub fn validate_container(found: &mut Found, context: &SecurityContext, host_use
             .as_ref()
             .and_then(|capabilities| capabilities.add.as_ref());
         if added.is_some_and(|added| added.iter().any(|name| name == "CAP_SYS_ADMIN")) {
-            found.invalid(at, json!(context), "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN");
+            errors.invalid(at, json!(context), "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN");
         }
     }
     if let Some(profile) = &context.app_armor_profile {
-        app_armor(found, profile, &at.child("appArmorProfile"));
+        app_armor(errors, profile, &at.child("appArmorProfile"));
     }
 }
 
-fn seccomp(found: &mut Found, profile: &SeccompProfile, at: &At) {
+fn seccomp(errors: &mut ErrorList, profile: &SeccompProfile, at: &At) {
     match profile.type_.as_str() {
-        "" => found.required(
+        "" => errors.required(
             &at.child("type"),
             "type is required when seccompProfile is set",
         ),
         other if !PROFILES.contains(&other) => {
-            found.not_supported(&at.child("type"), other, PROFILES)
+            errors.not_supported(&at.child("type"), other, PROFILES)
         }
         _ => {}
     }
@@ -228,9 +233,9 @@ fn seccomp(found: &mut Found, profile: &SeccompProfile, at: &At) {
         profile.type_ == "Localhost",
         profile.localhost_profile.as_deref(),
     ) {
-        (true, None) => found.required(&path_at, "must be set when seccomp type is Localhost"),
-        (true, Some(path)) => volume::local_descending(found, path, &path_at),
-        (false, Some(_)) => found.invalid(
+        (true, None) => errors.required(&path_at, "must be set when seccomp type is Localhost"),
+        (true, Some(path)) => volume::local_descending(errors, path, &path_at),
+        (false, Some(_)) => errors.invalid(
             &path_at,
             json!(profile),
             "can only be set when seccomp type is Localhost",
@@ -239,14 +244,14 @@ fn seccomp(found: &mut Found, profile: &SeccompProfile, at: &At) {
     }
 }
 
-fn app_armor(found: &mut Found, profile: &AppArmorProfile, at: &At) {
+fn app_armor(errors: &mut ErrorList, profile: &AppArmorProfile, at: &At) {
     match profile.type_.as_str() {
-        "" => found.required(
+        "" => errors.required(
             &at.child("type"),
             "type is required when appArmorProfile is set",
         ),
         other if !PROFILES.contains(&other) => {
-            found.not_supported(&at.child("type"), other, PROFILES)
+            errors.not_supported(&at.child("type"), other, PROFILES)
         }
         _ => {}
     }
@@ -256,12 +261,12 @@ fn app_armor(found: &mut Found, profile: &AppArmorProfile, at: &At) {
         profile.localhost_profile.as_deref(),
     ) {
         (true, None | Some("")) => {
-            found.required(&name_at, "must be set when AppArmor type is Localhost")
+            errors.required(&name_at, "must be set when AppArmor type is Localhost")
         }
         (true, Some(name)) if name.trim() != name => {
-            found.invalid(&name_at, name, "must not be padded with whitespace")
+            errors.invalid(&name_at, name, "must not be padded with whitespace")
         }
-        (false, Some(name)) => found.invalid(
+        (false, Some(name)) => errors.invalid(
             &name_at,
             name,
             "can only be set when AppArmor type is Localhost",

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::container::{self, Around};
 use super::{placement, security, volume};
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::labels;
 use crate::meta;
 use crate::names;
@@ -31,27 +31,27 @@ pub enum Holder {
 }
 
 /// What is wrong with a template.
-pub fn validate_template(found: &mut Found, template: &PodTemplateSpec, at: &At) {
+pub fn validate_template(errors: &mut ErrorList, template: &PodTemplateSpec, at: &At) {
     static NO_SPEC: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
     let spec = template.spec.as_ref().unwrap_or(&NO_SPEC);
     if let Some(template_meta) = &template.metadata {
         // Upstream leaves `metadata` out of these paths.
         if let Some(set) = &template_meta.labels {
-            labels::validate(found, set, &at.child("labels"));
+            labels::validate(errors, set, &at.child("labels"));
         }
         if let Some(set) = &template_meta.annotations {
             let at = at.child("annotations");
-            meta::annotations(found, set, &at);
-            validate_annotations(found, set, spec, &at);
+            meta::annotations(errors, set, &at);
+            validate_annotations(errors, set, spec, &at);
         }
     }
-    validate(found, spec, Holder::Template, &at.child("spec"));
+    validate(errors, spec, Holder::Template, &at.child("spec"));
     if spec
         .ephemeral_containers
         .as_ref()
         .is_some_and(|list| !list.is_empty())
     {
-        found.forbidden(
+        errors.forbidden(
             &at.child("spec").child("ephemeralContainers"),
             "ephemeral containers not allowed in pod template",
         );
@@ -60,7 +60,7 @@ pub fn validate_template(found: &mut Found, template: &PodTemplateSpec, at: &At)
 
 /// Annotations that mean something to pods.
 pub fn validate_annotations(
-    found: &mut Found,
+    errors: &mut ErrorList,
     annotations: &BTreeMap<String, String>,
     spec: &PodSpec,
     at: &At,
@@ -68,7 +68,7 @@ pub fn validate_annotations(
     if let Some(mirror) = annotations.get(MIRROR)
         && text(&spec.node_name).is_none()
     {
-        found.invalid(
+        errors.invalid(
             &at.key(MIRROR),
             mirror.as_str(),
             "must set spec.nodeName if mirror pod annotation is set",
@@ -79,7 +79,7 @@ pub fn validate_annotations(
             .parse::<i32>()
             .is_ok_and(|number| number.to_string() == *cost);
         if !plain {
-            found.invalid(
+            errors.invalid(
                 &at.key(DELETION_COST),
                 cost.as_str(),
                 "must be a 32bit integer",
@@ -89,22 +89,22 @@ pub fn validate_annotations(
 }
 
 /// What is wrong with a specification.
-pub fn validate(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
+pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) {
     if spec.termination_grace_period_seconds.is_none() {
-        found.required(&at.child("terminationGracePeriodSeconds"), "");
+        errors.required(&at.child("terminationGracePeriodSeconds"), "");
     }
     let volumes = volume::validate(
-        found,
+        errors,
         spec.volumes.as_deref().unwrap_or_default(),
         &at.child("volumes"),
     );
     let claims = resource_claims(
-        found,
+        errors,
         spec.resource_claims.as_deref().unwrap_or_default(),
         &at.child("resourceClaims"),
     );
     container::validate_all(
-        found,
+        errors,
         &Around {
             spec,
             volumes: &volumes,
@@ -115,46 +115,46 @@ pub fn validate(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
     if let Some(resources) = &spec.resources {
         let at = at.child("resources");
         if resources.claims.is_some() {
-            found.forbidden(
+            errors.forbidden(
                 &at.child("claims"),
                 "claims cannot be set for Resources at pod-level",
             );
         }
         quantities::validate_requirements(
-            found,
+            errors,
             resources.limits.as_ref(),
             resources.requests.as_ref(),
             true,
             &at,
         );
     }
-    host_network(found, spec, place, at);
-    found.one_of(
+    host_network(errors, spec, place, at);
+    errors.one_of(
         &at.child("restartPolicy"),
         spec.restart_policy.as_deref(),
         RESTART_POLICIES,
     );
-    found.one_of(
+    errors.one_of(
         &at.child("dnsPolicy"),
         spec.dns_policy.as_deref(),
         DNS_POLICIES,
     );
     if let Some(selector) = &spec.node_selector {
-        labels::validate(found, selector, &at.child("nodeSelector"));
+        labels::validate(errors, selector, &at.child("nodeSelector"));
     }
-    security::validate_pod(found, spec, at);
+    security::validate_pod(errors, spec, at);
     if let Some(affinity) = &spec.affinity {
-        placement::validate_affinity(found, affinity, &at.child("affinity"));
+        placement::validate_affinity(errors, affinity, &at.child("affinity"));
     }
     dns_config(
-        found,
+        errors,
         spec.dns_config.as_ref(),
         spec.dns_policy.as_deref() == Some("None"),
         &at.child("dnsConfig"),
     );
     for (index, gate) in spec.readiness_gates.iter().flatten().enumerate() {
         let kind = gate.condition_type.as_str();
-        found.faults(
+        errors.faults(
             &at.child("readinessGates")
                 .index(index)
                 .child("conditionType"),
@@ -163,20 +163,20 @@ pub fn validate(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
         );
     }
     placement::validate_gates(
-        found,
+        errors,
         spec.scheduling_gates.as_deref().unwrap_or_default(),
         &at.child("schedulingGates"),
     );
     placement::validate_spread(
-        found,
+        errors,
         spec.topology_spread_constraints
             .as_deref()
             .unwrap_or_default(),
         &at.child("topologySpreadConstraints"),
     );
-    security::validate_host_users(found, spec, at);
+    security::validate_host_users(errors, spec, at);
     if spec.os.as_ref().is_some_and(|os| os.name == "linux") {
-        security::validate_linux(found, spec, at);
+        security::validate_linux(errors, spec, at);
     }
     for (name, value) in [
         ("serviceAccountName", &spec.service_account_name),
@@ -185,50 +185,50 @@ pub fn validate(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
         ("runtimeClassName", &spec.runtime_class_name),
     ] {
         if let Some(value) = text(value) {
-            found.faults(&at.child(name), value, names::dns_subdomain(value));
+            errors.faults(&at.child(name), value, names::dns_subdomain(value));
         }
     }
     for (name, value) in [("hostname", &spec.hostname), ("subdomain", &spec.subdomain)] {
         if let Some(value) = text(value) {
-            found.faults(&at.child(name), value, names::dns_label(value));
+            errors.faults(&at.child(name), value, names::dns_label(value));
         }
     }
     if let Some(name) = text(&spec.hostname_override) {
         let at = at.child("hostnameOverride");
-        found.faults(&at, name, names::dns_subdomain(name));
+        errors.faults(&at, name, names::dns_subdomain(name));
         if name.len() > 64 {
-            found.too_long(&at, 64);
+            errors.too_long(&at, 64);
         }
     }
     if let Some(seconds) = spec
         .active_deadline_seconds
         .filter(|seconds| !(1..=i64::from(i32::MAX)).contains(seconds))
     {
-        found.invalid(
+        errors.invalid(
             &at.child("activeDeadlineSeconds"),
             seconds,
             names::inclusive_range(1, i64::from(i32::MAX)),
         );
     }
     placement::validate_tolerations(
-        found,
+        errors,
         spec.tolerations.as_deref().unwrap_or_default(),
         &at.child("tolerations"),
     );
     host_aliases(
-        found,
+        errors,
         spec.host_aliases.as_deref().unwrap_or_default(),
         &at.child("hostAliases"),
     );
     if let Some(policy) = spec.preemption_policy.as_deref() {
-        found.one_of(
+        errors.one_of(
             &at.child("preemptionPolicy"),
             Some(policy),
             &["Never", "PreemptLowerPriority"],
         );
     }
     quantities::validate_requirements(
-        found,
+        errors,
         spec.overhead.as_ref(),
         None,
         false,
@@ -237,15 +237,15 @@ pub fn validate(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
     if let Some(os) = &spec.os {
         let at = at.child("os");
         if os.name.is_empty() {
-            found.required(&at.child("name"), "cannot be empty");
+            errors.required(&at.child("name"), "cannot be empty");
         } else if !matches!(os.name.as_str(), "linux" | "windows") {
-            found.not_supported(&at, os.name.as_str(), &["linux", "windows"]);
+            errors.not_supported(&at, os.name.as_str(), &["linux", "windows"]);
         }
     }
 }
 
 fn resource_claims<'a>(
-    found: &mut Found,
+    errors: &mut ErrorList,
     claims: &'a [PodResourceClaim],
     at: &At,
 ) -> BTreeSet<&'a str> {
@@ -254,11 +254,11 @@ fn resource_claims<'a>(
         let at = at.index(index);
         let name_at = at.child("name");
         if claim.name.is_empty() {
-            found.required(&name_at, "");
+            errors.required(&name_at, "");
         } else if seen.contains(&claim.name.as_str()) {
-            found.duplicate(&name_at, claim.name.as_str());
+            errors.duplicate(&name_at, claim.name.as_str());
         } else {
-            found.faults(&name_at, &claim.name, names::dns_label(&claim.name));
+            errors.faults(&name_at, &claim.name, names::dns_label(&claim.name));
             seen.insert(claim.name.as_str());
         }
         match (
@@ -266,9 +266,9 @@ fn resource_claims<'a>(
             &claim.resource_claim_template_name,
         ) {
             (Some(_), Some(_)) => {
-                found.invalid(&at, json!(claim), "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified");
+                errors.invalid(&at, json!(claim), "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified");
             }
-            (None, None) => found.invalid(
+            (None, None) => errors.invalid(
                 &at,
                 json!(claim),
                 "must specify one of: `resourceClaimName`, `resourceClaimTemplateName`",
@@ -280,7 +280,7 @@ fn resource_claims<'a>(
 }
 
 /// On the node's network a container's port is the node's.
-fn host_network(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
+fn host_network(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) {
     if spec.host_network != Some(true) {
         return;
     }
@@ -288,7 +288,7 @@ fn host_network(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
         for (port_index, port) in container.ports.iter().flatten().enumerate() {
             let host = port.host_port.unwrap_or(0);
             if (place == Holder::Pod || host != 0) && host != port.container_port {
-                found.invalid(
+                errors.invalid(
                     &at.child("containers")
                         .index(index)
                         .child("ports")
@@ -302,42 +302,42 @@ fn host_network(found: &mut Found, spec: &PodSpec, place: Holder, at: &At) {
     }
 }
 
-fn dns_config(found: &mut Found, config: Option<&PodDNSConfig>, alone: bool, at: &At) {
+fn dns_config(errors: &mut ErrorList, config: Option<&PodDNSConfig>, alone: bool, at: &At) {
     let Some(config) = config else {
         if alone {
-            found.required(at, "must provide `dnsConfig` when `dnsPolicy` is None");
+            errors.required(at, "must provide `dnsConfig` when `dnsPolicy` is None");
         }
         return;
     };
     let servers = config.nameservers.as_deref().unwrap_or_default();
     let servers_at = at.child("nameservers");
     if alone && servers.is_empty() {
-        return found.required(
+        return errors.required(
             &servers_at,
             "must provide at least one DNS nameserver when `dnsPolicy` is None",
         );
     }
     if servers.len() > 3 {
-        found.invalid(
+        errors.invalid(
             &servers_at,
             json!(servers),
             "must not have more than 3 nameservers",
         );
     }
     for (index, server) in servers.iter().enumerate() {
-        found.faults(&servers_at.index(index), server, names::ip(server));
+        errors.faults(&servers_at.index(index), server, names::ip(server));
     }
     let searches = config.searches.as_deref().unwrap_or_default();
     let searches_at = at.child("searches");
     if searches.len() > 32 {
-        found.invalid(
+        errors.invalid(
             &searches_at,
             json!(searches),
             "must not have more than 32 search paths",
         );
     }
     if searches.iter().map(String::len).sum::<usize>() + searches.len().saturating_sub(1) > 2048 {
-        found.invalid(
+        errors.invalid(
             &searches_at,
             json!(searches),
             "must not have more than 2048 characters (including spaces) in the search list",
@@ -349,7 +349,7 @@ fn dns_config(found: &mut Found, config: Option<&PodDNSConfig>, alone: bool, at:
         .filter(|(_, search)| *search != ".")
     {
         let search = search.strip_suffix('.').unwrap_or(search);
-        found.faults(
+        errors.faults(
             &searches_at.index(index),
             search,
             names::dns_subdomain_with_underscore(search),
@@ -357,17 +357,17 @@ fn dns_config(found: &mut Found, config: Option<&PodDNSConfig>, alone: bool, at:
     }
     for (index, option) in config.options.iter().flatten().enumerate() {
         if text(&option.name).is_none() {
-            found.required(&at.child("options").index(index), "must not be empty");
+            errors.required(&at.child("options").index(index), "must not be empty");
         }
     }
 }
 
-fn host_aliases(found: &mut Found, aliases: &[HostAlias], at: &At) {
+fn host_aliases(errors: &mut ErrorList, aliases: &[HostAlias], at: &At) {
     for (index, alias) in aliases.iter().enumerate() {
         let at = at.index(index);
-        found.faults(&at.child("ip"), &alias.ip, names::ip(&alias.ip));
+        errors.faults(&at.child("ip"), &alias.ip, names::ip(&alias.ip));
         for (index, name) in alias.hostnames.iter().flatten().enumerate() {
-            found.faults(
+            errors.faults(
                 &at.child("hostnames").index(index),
                 name,
                 names::dns_subdomain(name),

@@ -10,10 +10,10 @@ use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 use serde_json::json;
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::names;
 
-pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
+pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     let at = At::Root.child("status");
     let Some(status) = &new.status else { return };
     let before = old.status.clone().unwrap_or_default();
@@ -30,7 +30,7 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
                 .index(index)
                 .child("Type");
             for fault in names::qualified_name(&condition.type_) {
-                found.push(caravel_api::FieldError::invalid(
+                errors.push(caravel_api::FieldError::invalid(
                     &path,
                     condition.type_.as_str(),
                     fault,
@@ -41,13 +41,13 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
     if let Some(node) = text(&status.nominated_node_name)
         && status.nominated_node_name != before.nominated_node_name
     {
-        found.faults(
+        errors.faults(
             &at.child("nominatedNodeName"),
             node,
             names::dns_subdomain(node),
         );
     }
-    found.immutable(&at.child("qosClass"), &status.qos_class, &before.qos_class);
+    errors.immutable(&at.child("qosClass"), &status.qos_class, &before.qos_class);
     for (name, statuses, earlier) in [
         (
             "containerStatuses",
@@ -67,7 +67,7 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
     ] {
         let statuses = statuses.as_deref().unwrap_or_default();
         transitions(
-            found,
+            errors,
             statuses,
             earlier.as_deref().unwrap_or_default(),
             old,
@@ -80,7 +80,7 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
         .flatten()
         .map(|ip| ip.ip.as_str())
         .collect();
-    addresses(found, &ips, &at.child("podIPs"));
+    addresses(errors, &ips, &at.child("podIPs"));
     let hosts: Vec<&str> = status
         .host_ips
         .iter()
@@ -90,18 +90,18 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
     if let Some(first) = hosts.first()
         && status.host_ip.as_deref() != Some(*first)
     {
-        found.invalid(
+        errors.invalid(
             &at.child("hostIPs").index(0).child("ip"),
             *first,
             "must be equal to `hostIP`",
         );
     }
-    addresses(found, &hosts, &at.child("hostIPs"));
+    addresses(errors, &hosts, &at.child("hostIPs"));
 }
 
 /// What has ended for good does not run again.
 fn transitions(
-    found: &mut Found,
+    errors: &mut ErrorList,
     new: &[ContainerStatus],
     old: &[ContainerStatus],
     pod: &Pod,
@@ -142,7 +142,7 @@ fn transitions(
             continue;
         }
         if running.contains(&before.name) {
-            found.forbidden(
+            errors.forbidden(
                 &at.index(index).child("state"),
                 "may not be transitioned to non-terminated state",
             );
@@ -150,18 +150,18 @@ fn transitions(
     }
 }
 
-fn addresses(found: &mut Found, ips: &[&str], at: &At) {
+fn addresses(errors: &mut ErrorList, ips: &[&str], at: &At) {
     let mut seen = BTreeSet::new();
     for (index, ip) in ips.iter().enumerate() {
-        found.faults(&at.index(index), ip, names::ip(ip));
+        errors.faults(&at.index(index), ip, names::ip(ip));
         if !seen.insert(*ip) {
-            found.duplicate(&at.index(index), json!({"ip": ip}));
+            errors.duplicate(&at.index(index), json!({"ip": ip}));
         }
     }
     let six = ips.iter().filter(|ip| ip.contains(':')).count();
     if six > 1 || ips.len() - six > 1 {
         let values: Vec<_> = ips.iter().map(|ip| json!({"ip": ip})).collect();
-        found.invalid(
+        errors.invalid(
             at,
             json!(values),
             "may specify no more than one IP for each IP family",
@@ -191,7 +191,10 @@ mod tests {
                 let status = json!({"containerStatuses": [{"name": "c", "state": state}]});
                 serde_json::from_value(json!({"spec": spec, "status": status})).unwrap()
             };
-            let (mut found, old) = (Found::new(), pod(json!({"terminated": {"exitCode": code}})));
+            let (mut found, old) = (
+                ErrorList::new(),
+                pod(json!({"terminated": {"exitCode": code}})),
+            );
             validate(&mut found, &pod(json!({"running": {}})), &old);
             assert_eq!(found.is_empty(), allowed, "{own:?} {code}");
         }

@@ -9,30 +9,30 @@ use serde_json::{Value, json};
 
 use super::placement;
 use crate::difference::difference;
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::names;
 
 const CHANGEABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 const MIRROR: &str = "kubernetes.io/config.mirror";
 
-pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
-    annotations(found, new, old);
+pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
+    annotations(errors, new, old);
     let (Some(new), Some(old)) = (&new.spec, &old.spec) else {
         return;
     };
     let at = At::Root.child("spec");
     if !containers(
-        found,
+        errors,
         &new.containers,
         &old.containers,
         &at.child("containers"),
     ) || !containers(
-        found,
+        errors,
         new.init_containers.as_deref().unwrap_or_default(),
         old.init_containers.as_deref().unwrap_or_default(),
         &at.child("initContainers"),
     ) || !deadline(
-        found,
+        errors,
         new.active_deadline_seconds,
         old.active_deadline_seconds,
         &at.child("activeDeadlineSeconds"),
@@ -40,12 +40,12 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
         return;
     }
     tolerations(
-        found,
+        errors,
         new.tolerations.as_deref().unwrap_or_default(),
         old.tolerations.as_deref().unwrap_or_default(),
         &at.child("tolerations"),
     );
-    gates(found, new, old, &at.child("schedulingGates"));
+    gates(errors, new, old, &at.child("schedulingGates"));
     if new == old {
         return;
     }
@@ -76,10 +76,10 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
         .as_ref()
         .is_some_and(|gates| !gates.is_empty())
     {
-        gated(found, &mut munged, old, &at);
+        gated(errors, &mut munged, old, &at);
     }
     if munged != *old {
-        found.forbidden(
+        errors.forbidden(
             &at,
             format!(
                 "pod updates may not change fields other than {CHANGEABLE}\n{}",
@@ -90,21 +90,21 @@ pub fn validate(found: &mut Found, new: &Pod, old: &Pod) {
 }
 
 /// An update may change annotations, but not those that say what the pod is or how it is confined.
-pub(super) fn annotations(found: &mut Found, new: &Pod, old: &Pod) {
-    mirror(found, new, old);
+pub(super) fn annotations(errors: &mut ErrorList, new: &Pod, old: &Pod) {
+    mirror(errors, new, old);
     fn profiles(pod: &Pod) -> impl Iterator<Item = (&String, &String)> {
         let all = pod.metadata.annotations.iter().flatten();
         all.filter(|(key, _)| key.starts_with(caravel_pod::apparmor::ANNOTATION))
     }
     if !profiles(new).eq(profiles(old)) {
-        found.forbidden(
+        errors.forbidden(
             &At::Root.child("metadata").child("annotations"),
             "may not add, remove or update AppArmor annotations",
         );
     }
 }
 
-fn mirror(found: &mut Found, new: &Pod, old: &Pod) {
+fn mirror(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     let value = |pod: &Pod| {
         pod.metadata
             .annotations
@@ -117,38 +117,38 @@ fn mirror(found: &mut Found, new: &Pod, old: &Pod) {
         (_, None) => "may not add mirror pod annotation",
         _ => "may not remove or update mirror pod annotation",
     };
-    found.forbidden(
+    errors.forbidden(
         &At::Root.child("metadata").child("annotations").key(MIRROR),
         said,
     );
 }
 
 /// False: they cannot even be compared one by one.
-fn containers(found: &mut Found, new: &[Container], old: &[Container], at: &At) -> bool {
+fn containers(errors: &mut ErrorList, new: &[Container], old: &[Container], at: &At) -> bool {
     if new.len() != old.len() {
-        found.forbidden(at, "pod updates may not add or remove containers");
+        errors.forbidden(at, "pod updates may not add or remove containers");
         return false;
     }
     for (index, container) in new.iter().enumerate() {
         if text(&container.image).is_none() {
-            found.required(&at.index(index).child("image"), "");
+            errors.required(&at.index(index).child("image"), "");
         }
     }
     true
 }
 
-fn deadline(found: &mut Found, new: Option<i64>, old: Option<i64>, at: &At) -> bool {
+fn deadline(errors: &mut ErrorList, new: Option<i64>, old: Option<i64>, at: &At) -> bool {
     match (new, old) {
         (Some(new), _) if !(0..=i64::from(i32::MAX)).contains(&new) => {
-            found.invalid(at, new, names::inclusive_range(0, i64::from(i32::MAX)));
+            errors.invalid(at, new, names::inclusive_range(0, i64::from(i32::MAX)));
             false
         }
         (Some(new), Some(old)) if old < new => {
-            found.invalid(at, new, "must be less than or equal to previous value");
+            errors.invalid(at, new, "must be less than or equal to previous value");
             false
         }
         (None, Some(_)) => {
-            found.invalid(
+            errors.invalid(
                 at,
                 Value::Null,
                 "must not update from a positive integer to nil value",
@@ -159,22 +159,22 @@ fn deadline(found: &mut Found, new: Option<i64>, old: Option<i64>, at: &At) -> b
     }
 }
 
-fn tolerations(found: &mut Found, new: &[Toleration], old: &[Toleration], at: &At) {
+fn tolerations(errors: &mut ErrorList, new: &[Toleration], old: &[Toleration], at: &At) {
     let untimed = |list: &[Toleration]| {
         let list = list.iter().cloned();
         list.map(|it| (it.key, it.operator, it.value, it.effect))
             .collect::<BTreeSet<_>>()
     };
     if !untimed(old).is_subset(&untimed(new)) {
-        return found.forbidden(
+        return errors.forbidden(
             at,
             "existing toleration can not be modified except its tolerationSeconds",
         );
     }
-    placement::validate_tolerations(found, new, at);
+    placement::validate_tolerations(errors, new, at);
 }
 
-fn gates(found: &mut Found, new: &PodSpec, old: &PodSpec, at: &At) {
+fn gates(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec, at: &At) {
     let before: BTreeSet<&String> = old
         .scheduling_gates
         .iter()
@@ -187,19 +187,19 @@ fn gates(found: &mut Found, new: &PodSpec, old: &PodSpec, at: &At) {
                 "only deletion is allowed, but found new scheduling gate '{}'",
                 gate.name
             );
-            found.forbidden(&at.index(index).child("name"), said);
+            errors.forbidden(&at.index(index).child("name"), said);
         }
     }
 }
 
 /// What is not scheduled yet may still be narrowed.
-fn gated(found: &mut Found, munged: &mut PodSpec, old: &PodSpec, at: &At) {
+fn gated(errors: &mut ErrorList, munged: &mut PodSpec, old: &PodSpec, at: &At) {
     if munged.node_selector != old.node_selector {
         let kept = |(key, value): (&String, &String)| {
             munged.node_selector.as_ref().and_then(|new| new.get(key)) == Some(value)
         };
         if !old.node_selector.iter().flatten().all(kept) {
-            found.invalid(
+            errors.invalid(
                 &at.child("nodeSelector"),
                 json!(munged.node_selector),
                 "only additions to spec.nodeSelector are allowed (no mutations or deletions)",
@@ -233,7 +233,7 @@ fn gated(found: &mut Found, munged: &mut PodSpec, old: &PodSpec, at: &At) {
             .unwrap_or_default();
         if terms.len() != before.node_selector_terms.len() {
             let said = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
-            found.push(caravel_api::FieldError::invalid(&at, json!(terms), said));
+            errors.push(caravel_api::FieldError::invalid(&at, json!(terms), said));
         } else {
             for (index, (new, old)) in terms.iter().zip(&before.node_selector_terms).enumerate() {
                 let rules = |list: &Option<Vec<NodeSelectorRequirement>>| {
@@ -245,7 +245,7 @@ fn gated(found: &mut Found, munged: &mut PodSpec, old: &PodSpec, at: &At) {
                     && rules(&old.match_fields).is_subset(&rules(&new.match_fields));
                 if !kept {
                     let said = "only additions are allowed (no mutations or deletions)";
-                    found.push(caravel_api::FieldError::invalid(
+                    errors.push(caravel_api::FieldError::invalid(
                         &at.index(index),
                         json!(new),
                         said,

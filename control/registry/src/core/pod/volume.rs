@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
 use super::env;
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::names;
 use crate::quantities;
 use crate::storage::claim;
@@ -79,38 +79,38 @@ pub fn sources(volume: &Volume) -> impl Iterator<Item = &'static str> {
 
 /// Checks all volumes; the valid ones, by name, are what mounts may name.
 pub fn validate<'a>(
-    found: &mut Found,
+    errors: &mut ErrorList,
     volumes: &'a [Volume],
     at: &At,
 ) -> BTreeMap<&'a str, &'a Volume> {
     let mut valid = BTreeMap::new();
     for (index, volume) in volumes.iter().enumerate() {
         let at = at.index(index);
-        let before = found.len();
-        validate_source(found, volume, &at);
+        let before = errors.len();
+        validate_source(errors, volume, &at);
         let name_at = at.child("name");
         if volume.name.is_empty() {
-            found.required(&name_at, "");
+            errors.required(&name_at, "");
         } else {
-            found.faults(&name_at, &volume.name, names::dns_label(&volume.name));
+            errors.faults(&name_at, &volume.name, names::dns_label(&volume.name));
         }
         if valid.contains_key(volume.name.as_str()) {
-            found.duplicate(&name_at, volume.name.as_str());
+            errors.duplicate(&name_at, volume.name.as_str());
         }
-        if found.len() == before {
+        if errors.len() == before {
             valid.insert(volume.name.as_str(), volume);
         }
     }
     valid
 }
 
-fn validate_source(found: &mut Found, volume: &Volume, at: &At) {
+fn validate_source(errors: &mut ErrorList, volume: &Volume, at: &At) {
     let mut named = sources(volume);
     if named.next().is_none() {
-        found.required(at, "must specify a volume type");
+        errors.required(at, "must specify a volume type");
     }
     for extra in named {
-        found.forbidden(&at.child(extra), "may not specify more than 1 volume type");
+        errors.forbidden(&at.child(extra), "may not specify more than 1 volume type");
     }
     if let Some(limit) = volume
         .empty_dir
@@ -118,56 +118,56 @@ fn validate_source(found: &mut Found, volume: &Volume, at: &At) {
         .and_then(|source| source.size_limit.as_ref())
         && quantities::parsed(limit).is_negative()
     {
-        found.forbidden(
+        errors.forbidden(
             &at.child("emptyDir").child("sizeLimit"),
             "SizeLimit field must be a valid resource quantity",
         );
     }
     if let Some(source) = &volume.host_path {
-        host_path(found, source, &at.child("hostPath"));
+        host_path(errors, source, &at.child("hostPath"));
     }
     if let Some(source) = &volume.secret {
         let at = at.child("secret");
         if text(&source.secret_name).is_none() {
-            found.required(&at.child("secretName"), "");
+            errors.required(&at.child("secretName"), "");
         }
-        mode(found, source.default_mode, &at.child("defaultMode"));
-        items(found, source.items.as_deref(), &at.child("items"));
+        mode(errors, source.default_mode, &at.child("defaultMode"));
+        items(errors, source.items.as_deref(), &at.child("items"));
     }
     if let Some(source) = &volume.config_map {
         let at = at.child("configMap");
         if source.name.is_empty() {
-            found.required(&at.child("name"), "");
+            errors.required(&at.child("name"), "");
         }
-        mode(found, source.default_mode, &at.child("defaultMode"));
-        items(found, source.items.as_deref(), &at.child("items"));
+        mode(errors, source.default_mode, &at.child("defaultMode"));
+        items(errors, source.items.as_deref(), &at.child("items"));
     }
     if let Some(source) = &volume.downward_api {
         let at = at.child("downwardAPI");
-        mode(found, source.default_mode, &at.child("defaultMode"));
+        mode(errors, source.default_mode, &at.child("defaultMode"));
         for file in source.items.iter().flatten() {
-            downward_file(found, file, &at);
+            downward_file(errors, file, &at);
         }
     }
     if let Some(source) = &volume.projected {
         let at = at.child("projected");
-        mode(found, source.default_mode, &at.child("defaultMode"));
-        projected(found, source, &at);
+        mode(errors, source.default_mode, &at.child("defaultMode"));
+        projected(errors, source, &at);
     }
     if let Some(source) = &volume.persistent_volume_claim
         && source.claim_name.is_empty()
     {
-        found.required(&at.child("persistentVolumeClaim").child("claimName"), "");
+        errors.required(&at.child("persistentVolumeClaim").child("claimName"), "");
     }
     if let Some(source) = &volume.nfs {
-        nfs(found, source, &at.child("nfs"));
+        nfs(errors, source, &at.child("nfs"));
     }
     if let Some(source) = &volume.csi {
         let at = at.child("csi");
         if source.driver.is_empty() {
-            found.required(&at.child("driver"), "");
+            errors.required(&at.child("driver"), "");
         } else {
-            found.faults(
+            errors.faults(
                 &at.child("driver"),
                 &source.driver,
                 names::dns_subdomain(&source.driver.to_lowercase()),
@@ -178,16 +178,16 @@ fn validate_source(found: &mut Found, volume: &Volume, at: &At) {
         let at = at.child("ephemeral");
         let at = at.child("volumeClaimTemplate");
         match &source.volume_claim_template {
-            Some(template) => claim_template(found, template, &at),
-            None => found.required(&at, ""),
+            Some(template) => claim_template(errors, template, &at),
+            None => errors.required(&at, ""),
         }
     }
     if let Some(source) = &volume.image {
         let at = at.child("image");
         if text(&source.reference).is_none() {
-            found.required(&at.child("reference"), "");
+            errors.required(&at.child("reference"), "");
         }
-        found.one_of(
+        errors.one_of(
             &at.child("pullPolicy"),
             source.pull_policy.as_deref(),
             super::container::PULL_POLICIES,
@@ -196,14 +196,14 @@ fn validate_source(found: &mut Found, volume: &Volume, at: &At) {
 }
 
 /// A claim that comes and goes with its pod: named by the cluster, described by its writer.
-fn claim_template(found: &mut Found, template: &PersistentVolumeClaimTemplate, at: &At) {
+fn claim_template(errors: &mut ErrorList, template: &PersistentVolumeClaimTemplate, at: &At) {
     let meta_at = at.child("metadata");
     let meta = template.metadata.clone().unwrap_or_default();
     if let Some(set) = &meta.annotations {
-        crate::meta::annotations(found, set, &meta_at.child("annotations"));
+        crate::meta::annotations(errors, set, &meta_at.child("annotations"));
     }
     if let Some(set) = &meta.labels {
-        crate::labels::validate(found, set, &meta_at.child("labels"));
+        crate::labels::validate(errors, set, &meta_at.child("labels"));
     }
     let rest = ObjectMeta {
         annotations: None,
@@ -211,36 +211,36 @@ fn claim_template(found: &mut Found, template: &PersistentVolumeClaimTemplate, a
         ..meta
     };
     for member in json!(rest).as_object().into_iter().flatten() {
-        found.forbidden(
+        errors.forbidden(
             &meta_at.child(member.0),
             "cannot be set for an ephemeral volume",
         );
     }
-    claim::validate_spec(found, &template.spec, &at.child("spec"));
+    claim::validate_spec(errors, &template.spec, &at.child("spec"));
 }
 
-pub fn host_path(found: &mut Found, source: &HostPathVolumeSource, at: &At) {
+pub fn host_path(errors: &mut ErrorList, source: &HostPathVolumeSource, at: &At) {
     if source.path.is_empty() {
-        return found.required(&at.child("path"), "");
+        return errors.required(&at.child("path"), "");
     }
-    no_backsteps(found, &source.path, &at.child("path"));
+    no_backsteps(errors, &source.path, &at.child("path"));
     if let Some(kind) = source
         .type_
         .as_deref()
         .filter(|kind| !HOST_PATH_TYPES.contains(kind))
     {
-        found.not_supported(&at.child("type"), kind, HOST_PATH_TYPES);
+        errors.not_supported(&at.child("type"), kind, HOST_PATH_TYPES);
     }
 }
 
-pub fn nfs(found: &mut Found, source: &NFSVolumeSource, at: &At) {
+pub fn nfs(errors: &mut ErrorList, source: &NFSVolumeSource, at: &At) {
     for (name, value) in [("server", &source.server), ("path", &source.path)] {
         if value.is_empty() {
-            found.required(&at.child(name), "");
+            errors.required(&at.child(name), "");
         }
     }
     if !source.path.is_empty() && !source.path.starts_with('/') {
-        found.invalid(
+        errors.invalid(
             &at.child("path"),
             source.path.as_str(),
             "must be an absolute path",
@@ -248,39 +248,39 @@ pub fn nfs(found: &mut Found, source: &NFSVolumeSource, at: &At) {
     }
 }
 
-fn mode(found: &mut Found, mode: Option<i32>, at: &At) {
+fn mode(errors: &mut ErrorList, mode: Option<i32>, at: &At) {
     if let Some(mode) = mode.filter(|mode| !(0..=0o777).contains(mode)) {
-        found.invalid(at, mode, MODE);
+        errors.invalid(at, mode, MODE);
     }
 }
 
-fn items(found: &mut Found, items: Option<&[KeyToPath]>, at: &At) {
+fn items(errors: &mut ErrorList, items: Option<&[KeyToPath]>, at: &At) {
     for (index, item) in items.unwrap_or_default().iter().enumerate() {
-        key_to_path(found, item, &at.index(index));
+        key_to_path(errors, item, &at.index(index));
     }
 }
 
-fn key_to_path(found: &mut Found, item: &KeyToPath, at: &At) {
+fn key_to_path(errors: &mut ErrorList, item: &KeyToPath, at: &At) {
     if item.key.is_empty() {
-        found.required(&at.child("key"), "");
+        errors.required(&at.child("key"), "");
     }
     if item.path.is_empty() {
-        found.required(&at.child("path"), "");
+        errors.required(&at.child("path"), "");
     }
-    local_not_reserved(found, &item.path, &at.child("path"));
-    mode(found, item.mode, &at.child("mode"));
+    local_not_reserved(errors, &item.path, &at.child("path"));
+    mode(errors, item.mode, &at.child("mode"));
 }
 
-fn downward_file(found: &mut Found, file: &DownwardAPIVolumeFile, at: &At) {
+fn downward_file(errors: &mut ErrorList, file: &DownwardAPIVolumeFile, at: &At) {
     if file.path.is_empty() {
-        found.required(&at.child("path"), "");
+        errors.required(&at.child("path"), "");
     }
-    local_not_reserved(found, &file.path, &at.child("path"));
+    local_not_reserved(errors, &file.path, &at.child("path"));
     match (&file.field_ref, &file.resource_field_ref) {
         (Some(field), other) => {
-            env::field_ref(found, field, env::VOLUME_FIELDS, &at.child("fieldRef"));
+            env::field_ref(errors, field, env::VOLUME_FIELDS, &at.child("fieldRef"));
             if other.is_some() {
-                found.invalid(
+                errors.invalid(
                     at,
                     "resource",
                     "fieldRef and resourceFieldRef can not be specified simultaneously",
@@ -288,31 +288,31 @@ fn downward_file(found: &mut Found, file: &DownwardAPIVolumeFile, at: &At) {
             }
         }
         (None, Some(resource)) => {
-            env::resource_ref(found, resource, true, &at.child("resourceFieldRef"))
+            env::resource_ref(errors, resource, true, &at.child("resourceFieldRef"))
         }
-        (None, None) => found.required(at, "one of fieldRef and resourceFieldRef is required"),
+        (None, None) => errors.required(at, "one of fieldRef and resourceFieldRef is required"),
     }
-    mode(found, file.mode, &at.child("mode"));
+    mode(errors, file.mode, &at.child("mode"));
 }
 
-fn projected(found: &mut Found, source: &ProjectedVolumeSource, at: &At) {
+fn projected(errors: &mut ErrorList, source: &ProjectedVolumeSource, at: &At) {
     let mut paths = BTreeSet::new();
     for (index, source) in source.sources.iter().flatten().enumerate() {
         let list = at.child("sources");
-        projection(found, source, &mut paths, at, &list.index(index));
+        projection(errors, source, &mut paths, at, &list.index(index));
     }
 }
 
 fn projection<'a>(
-    found: &mut Found,
+    errors: &mut ErrorList,
     source: &'a VolumeProjection,
     paths: &mut BTreeSet<&'a str>,
     whole: &At,
     at: &At,
 ) {
-    let mut take = |found: &mut Found, path: &'a str, what: &str| {
+    let mut take = |errors: &mut ErrorList, path: &'a str, what: &str| {
         if !path.is_empty() && !paths.insert(path) {
-            found.invalid(whole, what, "conflicting duplicate paths");
+            errors.invalid(whole, what, "conflicting duplicate paths");
         }
     };
     let mut count = 0;
@@ -334,18 +334,18 @@ fn projection<'a>(
         count += 1;
         let at = at.child(name);
         if object.is_empty() {
-            found.required(&at.child("name"), "");
+            errors.required(&at.child("name"), "");
         }
         for (index, item) in list.iter().flatten().enumerate() {
-            key_to_path(found, item, &at.child("items").index(index));
-            take(found, &item.path, object);
+            key_to_path(errors, item, &at.child("items").index(index));
+            take(errors, &item.path, object);
         }
     }
     if let Some(files) = &source.downward_api {
         count += 1;
         for file in files.items.iter().flatten() {
-            downward_file(found, file, &at.child("downwardAPI"));
-            take(found, &file.path, &file.path);
+            downward_file(errors, file, &at.child("downwardAPI"));
+            take(errors, &file.path, &file.path);
         }
     }
     if let Some(token) = &source.service_account_token {
@@ -354,66 +354,66 @@ fn projection<'a>(
         let at = at.child("serviceAccountToken");
         let seconds_at = at.child("expirationSeconds");
         if seconds < 600 {
-            found.invalid(
+            errors.invalid(
                 &seconds_at,
                 seconds,
                 "may not specify a duration less than 10 minutes",
             );
         } else if seconds > 1 << 32 {
-            found.invalid(
+            errors.invalid(
                 &seconds_at,
                 seconds,
                 "may not specify a duration larger than 2^32 seconds",
             );
         }
         if token.path.is_empty() {
-            found.required(&whole.child("path"), "");
+            errors.required(&whole.child("path"), "");
         } else {
-            local_not_reserved(found, &token.path, &whole.child("path"));
+            local_not_reserved(errors, &token.path, &whole.child("path"));
         }
     }
     if let Some(bundle) = &source.cluster_trust_bundle {
         count += 1;
         let at = at.child("clusterTrustBundle");
         match (&bundle.name, &bundle.signer_name) {
-            (Some(_), Some(_)) => found.invalid(
+            (Some(_), Some(_)) => errors.invalid(
                 &at,
                 json!(bundle),
                 "only one of name and signerName may be used",
             ),
-            (None, None) => found.required(&at, "either name or signerName must be specified"),
+            (None, None) => errors.required(&at, "either name or signerName must be specified"),
             _ => {}
         }
         if bundle.path.is_empty() {
-            found.required(&at.child("path"), "");
+            errors.required(&at.child("path"), "");
         }
-        local_not_reserved(found, &bundle.path, &at.child("path"));
-        take(found, &bundle.path, &bundle.path);
+        local_not_reserved(errors, &bundle.path, &at.child("path"));
+        take(errors, &bundle.path, &bundle.path);
     }
     if count > 1 {
-        found.forbidden(at, "may not specify more than 1 volume type per source");
+        errors.forbidden(at, "may not specify more than 1 volume type per source");
     }
 }
 
 /// A path that stays below where it is put.
-pub fn local_descending(found: &mut Found, path: &str, at: &At) {
+pub fn local_descending(errors: &mut ErrorList, path: &str, at: &At) {
     if path.starts_with('/') {
-        found.invalid(at, path, "must be a relative path");
+        errors.invalid(at, path, "must be a relative path");
     }
-    no_backsteps(found, path, at);
+    no_backsteps(errors, path, at);
 }
 
 /// As [`local_descending`], and not one of the names that the node keeps for itself.
-fn local_not_reserved(found: &mut Found, path: &str, at: &At) {
-    local_descending(found, path, at);
+fn local_not_reserved(errors: &mut ErrorList, path: &str, at: &At) {
+    local_descending(errors, path, at);
     if path.starts_with("..") && !path.starts_with("../") {
-        found.invalid(at, path, "must not start with '..'");
+        errors.invalid(at, path, "must not start with '..'");
     }
 }
 
-pub fn no_backsteps(found: &mut Found, path: &str, at: &At) {
+pub fn no_backsteps(errors: &mut ErrorList, path: &str, at: &At) {
     if path.split('/').any(|part| part == "..") {
-        found.invalid(at, path, "must not contain '..'");
+        errors.invalid(at, path, "must not contain '..'");
     }
 }
 
@@ -472,7 +472,7 @@ mod tests {
             ),
         ] {
             let volumes: Vec<Volume> = serde_json::from_value(given.clone()).unwrap();
-            let mut found = Found::new();
+            let mut found = ErrorList::new();
             validate(&mut found, &volumes, &At::Root.child("v"));
             let message = found.into_errors().message();
             assert!(message.contains(want), "{given}: {message}");

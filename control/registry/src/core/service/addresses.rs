@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::ServiceSpec;
 use serde_json::json;
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::names;
 
 pub fn is_headless(spec: &ServiceSpec) -> bool {
@@ -82,18 +82,18 @@ pub fn carry(new: &mut ServiceSpec, old: &ServiceSpec) {
     }
 }
 
-pub fn validate(found: &mut Found, spec: &ServiceSpec, at: &At) {
+pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     if spec.type_.as_deref() == Some("ExternalName") {
         return;
     }
     let ips = list(spec);
     let ips_at = at.child("clusterIPs");
     match (text(&spec.cluster_ip), ips.first()) {
-        (Some(_), None) => found.required(&ips_at, ""),
+        (Some(_), None) => errors.required(&ips_at, ""),
         (Some(ip), Some(first)) if ip != first => {
-            found.invalid(&ips_at, json!(ips), "first value must match `clusterIP`")
+            errors.invalid(&ips_at, json!(ips), "first value must match `clusterIP`")
         }
-        (None, Some(_)) => found.invalid(
+        (None, Some(_)) => errors.invalid(
             &ips_at,
             json!(ips),
             "must be empty when `clusterIP` is not specified",
@@ -106,23 +106,23 @@ pub fn validate(found: &mut Found, spec: &ServiceSpec, at: &At) {
         let at = at.child("ipFamilies");
         let at = at.index(index);
         if !matches!(family.as_str(), "IPv4" | "IPv6") {
-            found.not_supported(&at, family.as_str(), &["IPv4", "IPv6"]);
+            errors.not_supported(&at, family.as_str(), &["IPv4", "IPv6"]);
         }
         if !seen.insert(family) {
-            found.duplicate(&at, family.as_str());
+            errors.duplicate(&at, family.as_str());
         }
     }
     if let Some(policy) = spec.ip_family_policy.as_deref() {
         const POLICIES: &[&str] = &["PreferDualStack", "RequireDualStack", "SingleStack"];
         if !POLICIES.contains(&policy) {
-            found.not_supported(&at.child("ipFamilyPolicy"), policy, POLICIES);
+            errors.not_supported(&at.child("ipFamilyPolicy"), policy, POLICIES);
         }
     }
-    let before = found.len();
+    let before = errors.len();
     for (index, ip) in ips.iter().enumerate() {
         if index == 0 && ip == "None" {
             if ips.len() > 1 {
-                found.invalid(
+                errors.invalid(
                     &ips_at,
                     json!(ips),
                     "'None' must be the first and only value",
@@ -130,12 +130,12 @@ pub fn validate(found: &mut Found, spec: &ServiceSpec, at: &At) {
             }
             continue;
         }
-        found.faults(&ips_at.index(index), ip, names::ip(ip));
+        errors.faults(&ips_at.index(index), ip, names::ip(ip));
     }
     if ips.len() > 2 {
-        found.invalid(&ips_at, json!(ips), "may only hold up to 2 values");
+        errors.invalid(&ips_at, json!(ips), "may only hold up to 2 values");
     }
-    if found.len() > before {
+    if errors.len() > before {
         return;
     }
     let six: Vec<bool> = ips
@@ -143,7 +143,7 @@ pub fn validate(found: &mut Found, spec: &ServiceSpec, at: &At) {
         .map(|ip| ip.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6()))
         .collect();
     if six.len() > 1 && six[0] == six[1] {
-        found.invalid(
+        errors.invalid(
             &ips_at,
             json!(ips),
             "may specify no more than one IP for each IP family",
@@ -152,7 +152,7 @@ pub fn validate(found: &mut Found, spec: &ServiceSpec, at: &At) {
     if !is_headless(spec) {
         for (index, (ip, family)) in ips.iter().zip(families).enumerate() {
             if (family == "IPv6") != six[index] {
-                found.invalid(
+                errors.invalid(
                     &ips_at.index(index),
                     ip.as_str(),
                     format!("expected an {family} value as indicated by `ipFamilies[{index}]`"),
@@ -163,7 +163,7 @@ pub fn validate(found: &mut Found, spec: &ServiceSpec, at: &At) {
 }
 
 /// The first address and family stay; a second may come and go.
-pub fn validate_change(found: &mut Found, new: &ServiceSpec, old: &ServiceSpec, at: &At) {
+pub fn validate_change(errors: &mut ErrorList, new: &ServiceSpec, old: &ServiceSpec, at: &At) {
     let external = |spec: &ServiceSpec| spec.type_.as_deref() == Some("ExternalName");
     if external(new) || external(old) {
         return;
@@ -176,15 +176,23 @@ pub fn validate_change(found: &mut Found, new: &ServiceSpec, old: &ServiceSpec, 
     if !is_headless(new) && !is_headless(old) {
         let families = |spec: &'_ ServiceSpec| spec.ip_families.clone().unwrap_or_default();
         let (after, before) = (families(new), families(old));
-        compare(found, "ipFamilies", "ipFamily", &after, &before, single, at);
+        compare(
+            errors,
+            "ipFamilies",
+            "ipFamily",
+            &after,
+            &before,
+            single,
+            at,
+        );
     }
     for (name, singular, after, before) in members {
-        compare(found, name, singular, after, before, single, at);
+        compare(errors, name, singular, after, before, single, at);
     }
 }
 
 fn compare(
-    found: &mut Found,
+    errors: &mut ErrorList,
     name: &str,
     singular: &str,
     new: &[String],
@@ -194,7 +202,7 @@ fn compare(
 ) {
     let list_at = at.child(name);
     if new.is_empty() && !old.is_empty() {
-        found.invalid(
+        errors.invalid(
             &list_at.index(0),
             json!(new),
             format!("primary {singular} can not be unset"),
@@ -202,11 +210,11 @@ fn compare(
     }
     for (index, (after, before)) in new.iter().zip(old).enumerate() {
         if after != before {
-            found.invalid(&list_at.index(index), json!(new), "may not change once set");
+            errors.invalid(&list_at.index(index), json!(new), "may not change once set");
         }
     }
     if new.len() == 1 && old.len() > 1 && !single {
-        found.invalid(
+        errors.invalid(
             &at.child("ipFamilyPolicy"),
             serde_json::Value::Null,
             format!("must be set to 'SingleStack' when releasing the secondary {singular}"),

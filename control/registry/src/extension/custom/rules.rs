@@ -19,8 +19,8 @@ use super::embedded;
 use super::read::Identity;
 use super::{Custom, Replicas};
 use crate::decode::DecodeError;
+use crate::error_list::ErrorList;
 use crate::extension::blocking::blocking;
-use crate::found::Found;
 use crate::meta::{self, NameRule};
 use crate::object::Object;
 use crate::resource::Resource;
@@ -145,7 +145,7 @@ impl Rules {
             )]);
         }
         let (value, before) = (new.value(), old.map(Custom::value));
-        let mut found = Found::new();
+        let mut found = ErrorList::new();
         if new.text("kind") != self.identity.kind {
             let said = format!("must be {}", self.identity.kind);
             found.push(FieldError::invalid(

@@ -5,7 +5,7 @@
 use caravel_api::definition::Scale;
 use serde_json::{Map, Value};
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 
 /// The paths of the scale subresource, read once.
 #[derive(Clone, Debug)]
@@ -104,11 +104,11 @@ impl Replicas {
         *value = replicas.into();
     }
 
-    pub(super) fn validate_spec(&self, found: &mut Found, object: &Value) {
+    pub(super) fn validate_spec(&self, found: &mut ErrorList, object: &Value) {
         number(found, &self.spec, object);
     }
 
-    pub(super) fn validate_status(&self, found: &mut Found, object: &Value) {
+    pub(super) fn validate_status(&self, found: &mut ErrorList, object: &Value) {
         number(found, &self.status, object);
         if let Some(place) = &self.selector {
             let is_text = |value: Option<&Value>| value.is_none_or(Value::is_string);
@@ -122,7 +122,7 @@ impl Replicas {
     }
 }
 
-fn number(found: &mut Found, place: &FieldPath, object: &Value) {
+fn number(found: &mut ErrorList, place: &FieldPath, object: &Value) {
     let at = At::Root.child(&place.text);
     match place.number(object) {
         Err(why) => found.invalid(&at, 0, why),

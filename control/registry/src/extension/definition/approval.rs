@@ -3,10 +3,10 @@
 use caravel_api::approval::{ANNOTATION, Approval, is_protected};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 
 pub(super) fn validate(
-    found: &mut Found,
+    errors: &mut ErrorList,
     new: &CustomResourceDefinition,
     old: Option<&CustomResourceDefinition>,
 ) {
@@ -22,8 +22,8 @@ pub(super) fn validate(
     let given = annotation(new);
     match now {
         Approval::Approved | Approval::Bypassed => {}
-        Approval::Missing => found.required(&at, now.reason(given)),
-        Approval::Invalid => found.invalid(&at, given, now.reason(given)),
+        Approval::Missing => errors.required(&at, now.reason(given)),
+        Approval::Invalid => errors.invalid(&at, given, now.reason(given)),
     }
 }
 

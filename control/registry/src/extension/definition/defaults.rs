@@ -6,7 +6,7 @@ use caravel_cel::Budget;
 use caravel_schema::Structural;
 use caravel_schema::structural::{MAX_DEFAULTED, META_FIELDS};
 
-use crate::found::{At, Found};
+use crate::error_list::{At, ErrorList};
 
 /// What all defaults of a schema share. Each is gone after its first error.
 struct Allowance {
@@ -15,7 +15,7 @@ struct Allowance {
 }
 
 /// `compiled`: the schema's rules can be run.
-pub(super) fn validate(found: &mut Found, schema: &Structural, compiled: bool, at: &At) {
+pub(super) fn validate(found: &mut ErrorList, schema: &Structural, compiled: bool, at: &At) {
     let left = &mut Allowance {
         room: Some(MAX_DEFAULTED),
         budget: compiled.then(Budget::default),
@@ -25,7 +25,7 @@ pub(super) fn validate(found: &mut Found, schema: &Structural, compiled: bool, a
 
 /// `object`: this is a whole object, which has metadata; `in_meta`: what stands here belongs to it.
 fn walk(
-    found: &mut Found,
+    found: &mut ErrorList,
     left: &mut Allowance,
     schema: &Structural,
     object: bool,

@@ -3,11 +3,11 @@
 use caravel_api::names::Problems;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionNames;
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 use crate::names;
 
 /// Names that are there must be good; which must be there is said elsewhere.
-pub(super) fn validate(found: &mut Found, given: &CustomResourceDefinitionNames, at: &At) {
+pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionNames, at: &At) {
     let joined = |problems: Problems| problems.join(",");
     let mut label = |at: &At, name: &str, mixed: bool| {
         let problems = if mixed {
@@ -22,7 +22,7 @@ pub(super) fn validate(found: &mut Found, given: &CustomResourceDefinitionNames,
         if mixed {
             said = format!("may have mixed case, but should otherwise match: {said}");
         }
-        found.invalid(at, name, said);
+        errors.invalid(at, name, said);
     };
     let list_kind = text(&given.list_kind).unwrap_or_default();
     label(&at.child("plural"), &given.plural, false);
@@ -38,12 +38,12 @@ pub(super) fn validate(found: &mut Found, given: &CustomResourceDefinitionNames,
             let at = at.child(name);
             let problems = names::dns_1035_label(one);
             if !problems.is_empty() {
-                found.invalid(&at.index(index), one.as_str(), joined(problems));
+                errors.invalid(&at.index(index), one.as_str(), joined(problems));
             }
         }
     }
     if !given.kind.is_empty() && given.kind == list_kind {
         let said = "kind and listKind may not be the same";
-        found.invalid(&at.child("listKind"), list_kind, said);
+        errors.invalid(&at.child("listKind"), list_kind, said);
     }
 }

@@ -11,7 +11,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use serde_json::json;
 
 use super::{defaults, structure, validations};
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 
 type Schema = JSONSchemaProps;
 
@@ -26,7 +26,7 @@ const REASONS: &[&str] = &[
 const AT_THE_ROOT: &str = "[Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example XPreserveUnknownFields XValidations]";
 
 pub(super) fn validate(
-    found: &mut Found,
+    errors: &mut ErrorList,
     schema: &Schema,
     status: bool,
     patterns: &mut Patterns,
@@ -40,44 +40,44 @@ pub(super) fn validate(
         }
     });
     if let Err(why) = patterns.fit() {
-        return found.forbidden(&at, why);
+        return errors.forbidden(&at, why);
     }
     if status {
-        root(found, schema, &at);
+        root(errors, schema, &at);
     }
     if schema.nullable == Some(true) {
-        found.forbidden(&at.child("nullable"), "nullable cannot be true at the root");
+        errors.forbidden(&at.child("nullable"), "nullable cannot be true at the root");
     }
-    let before = found.len();
+    let before = errors.len();
     let tree = Structural::read(schema);
     if tree.is_ok() {
-        structure::validate(found, schema, &at);
+        structure::validate(errors, schema, &at);
     }
-    if found.len() == before
+    if errors.len() == before
         && let Ok(tree) = &tree
     {
-        validations::validate(found, tree, patterns, &at);
-        let compiled = found.len() == before;
-        defaults::validate(found, tree, compiled, &at);
+        validations::validate(errors, tree, patterns, &at);
+        let compiled = errors.len() == before;
+        defaults::validate(errors, tree, compiled, &at);
     }
     let place = Surroundings {
         defaults: Ok(()),
         in_meta: false,
         root: true,
     };
-    walk(found, schema, &place, &at);
+    walk(errors, schema, &place, &at);
     // What makes a schema unreadable was most likely named already.
     if let Err(why) = tree
-        && found.len() == before
+        && errors.len() == before
     {
-        found.invalid(&at, "", why.to_string());
+        errors.invalid(&at, "", why.to_string());
     }
 }
 
-fn root(found: &mut Found, schema: &Schema, at: &At) {
+fn root(errors: &mut ErrorList, schema: &Schema, at: &At) {
     if schema.type_.as_deref().is_some_and(|kind| kind != "object") {
         let said = r#"only "object" is allowed as the type at the root of the schema if the status subresource is enabled"#;
-        return found.invalid(&at.child("type"), schema.type_.clone(), said);
+        return errors.invalid(&at.child("type"), schema.type_.clone(), said);
     }
     let allowed = Schema {
         description: schema.description.clone(),
@@ -110,7 +110,7 @@ fn root(found: &mut Found, schema: &Schema, at: &At) {
         let said = format!(
             "only {AT_THE_ROOT} fields are allowed at the root of the schema if the status subresource is enabled"
         );
-        found.invalid(at, "", said);
+        errors.invalid(at, "", said);
     }
 }
 
@@ -123,8 +123,8 @@ struct Surroundings {
     root: bool,
 }
 
-fn walk(found: &mut Found, schema: &Schema, above: &Surroundings, at: &At) {
-    unsupported(found, schema, above, at);
+fn walk(errors: &mut ErrorList, schema: &Schema, above: &Surroundings, at: &At) {
+    unsupported(errors, schema, above, at);
     let below = |defaults: Result<(), String>, in_meta| Surroundings {
         defaults,
         in_meta,
@@ -135,7 +135,7 @@ fn walk(found: &mut Found, schema: &Schema, above: &Surroundings, at: &At) {
         let at = at.child("additionalProperties");
         let properties = schema.properties.iter().flatten().next().is_some();
         if properties && *additional != JSONSchemaPropsOrBool::Bool(true) {
-            found.forbidden(
+            errors.forbidden(
                 &at,
                 "additionalProperties and properties are mutual exclusive",
             );
@@ -146,7 +146,7 @@ fn walk(found: &mut Found, schema: &Schema, above: &Surroundings, at: &At) {
                 place.defaults =
                     Err("inside additionalProperties applying to object metadata".to_owned());
             }
-            walk(found, values, &place, &at);
+            walk(errors, values, &place, &at);
         }
     }
     for (name, property) in schema.properties.iter().flatten() {
@@ -159,10 +159,10 @@ fn walk(found: &mut Found, schema: &Schema, above: &Surroundings, at: &At) {
             place.defaults = Err(format!("in top-level {name}"));
         }
         let list = at.child("properties");
-        walk(found, property, &place, &list.key(name));
+        walk(errors, property, &place, &list.key(name));
     }
     if let Some(not) = &schema.not {
-        walk(found, not, &same(), &at.child("not"));
+        walk(errors, not, &same(), &at.child("not"));
     }
     for (name, schemas) in [
         ("allOf", &schema.all_of),
@@ -170,38 +170,38 @@ fn walk(found: &mut Found, schema: &Schema, above: &Surroundings, at: &At) {
         ("anyOf", &schema.any_of),
     ] {
         for (index, one) in schemas.iter().flatten().enumerate() {
-            walk(found, one, &same(), &at.child(name).index(index));
+            walk(errors, one, &same(), &at.child(name).index(index));
         }
     }
     match &schema.items {
         Some(JSONSchemaPropsOrArray::Schema(item)) => {
-            walk(found, item, &same(), &at.child("items"));
+            walk(errors, item, &same(), &at.child("items"));
         }
         Some(JSONSchemaPropsOrArray::Schemas(items)) => {
             for (index, item) in items.iter().enumerate() {
-                walk(found, item, &same(), &at.child("items").index(index));
+                walk(errors, item, &same(), &at.child("items").index(index));
             }
         }
         None => {}
     }
-    topology(found, schema, at);
+    topology(errors, schema, at);
     for (index, rule) in schema.x_kubernetes_validations.iter().flatten().enumerate() {
         let list = at.child("x-kubernetes-validations");
-        self::rule(found, rule, &list.index(index));
+        self::rule(errors, rule, &list.index(index));
     }
 }
 
-fn unsupported(found: &mut Found, schema: &Schema, place: &Surroundings, at: &At) {
+fn unsupported(errors: &mut ErrorList, schema: &Schema, place: &Surroundings, at: &At) {
     if let Some(kind) = text(&schema.type_) {
         if kind == "null" {
             let said = "type cannot be set to null, use nullable as an alternative";
-            found.forbidden(&at.child("type"), said);
+            errors.forbidden(&at.child("type"), said);
         } else if !TYPES.contains(&kind) {
-            found.not_supported(&at.child("type"), kind, TYPES);
+            errors.not_supported(&at.child("type"), kind, TYPES);
         }
     }
     if let (Some(_), Err(why)) = (&schema.default, &place.defaults) {
-        found.forbidden(&at.child("default"), format!("must not be set {why}"));
+        errors.forbidden(&at.child("default"), format!("must not be set {why}"));
     }
     let any = |map: &Option<std::collections::BTreeMap<String, Schema>>| {
         map.iter().flatten().next().is_some()
@@ -215,25 +215,25 @@ fn unsupported(found: &mut Found, schema: &Schema, place: &Surroundings, at: &At
         (schema.ref_path.is_some(), "$ref"),
     ] {
         if used {
-            found.forbidden(&at.child(name), format!("{name} is not supported"));
+            errors.forbidden(&at.child(name), format!("{name} is not supported"));
         }
     }
     if matches!(&schema.items, Some(JSONSchemaPropsOrArray::Schemas(_))) {
         let said = "items must be a schema object and not an array";
-        found.forbidden(&at.child("items"), said);
+        errors.forbidden(&at.child("items"), said);
     }
     if place.in_meta && schema.x_kubernetes_embedded_resource == Some(true) {
         let said = "must not be used inside of resource meta";
-        found.forbidden(&at.child("x-kubernetes-embedded-resource"), said);
+        errors.forbidden(&at.child("x-kubernetes-embedded-resource"), said);
     }
     if schema.unique_items == Some(true) {
         let said =
             "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
-        found.forbidden(&at.child("uniqueItems"), said);
+        errors.forbidden(&at.child("uniqueItems"), said);
     }
     if schema.x_kubernetes_preserve_unknown_fields == Some(false) {
         let at = at.child("x-kubernetes-preserve-unknown-fields");
-        found.invalid(&at, false, "must be true or undefined");
+        errors.invalid(&at, false, "must be true or undefined");
     }
 }
 
@@ -245,22 +245,22 @@ pub(super) fn items(schema: &Schema) -> Option<&Schema> {
 }
 
 /// List and map types.
-fn topology(found: &mut Found, schema: &Schema, at: &At) {
+fn topology(errors: &mut ErrorList, schema: &Schema, at: &At) {
     let kind = text(&schema.type_);
     let type_at = at.child("type");
-    let must_be = |wanted: &str, because: &str, found: &mut Found| {
+    let must_be = |wanted: &str, because: &str, errors: &mut ErrorList| {
         let said = format!("must be {wanted} if {because} is specified");
         match kind {
             Some(kind) if kind == wanted => {}
-            Some(kind) => found.invalid(&type_at, kind, said),
-            None => found.required(&type_at, said),
+            Some(kind) => errors.invalid(&type_at, kind, said),
+            None => errors.required(&type_at, said),
         }
     };
     if let Some(map) = schema.x_kubernetes_map_type.as_deref() {
-        must_be("object", "x-kubernetes-map-type", found);
+        must_be("object", "x-kubernetes-map-type", errors);
         if !matches!(map, "atomic" | "granular") {
             let at = at.child("x-kubernetes-map-type");
-            found.not_supported(&at, map, &["atomic", "granular"]);
+            errors.not_supported(&at, map, &["atomic", "granular"]);
         }
     }
     let list = schema.x_kubernetes_list_type.as_deref();
@@ -268,9 +268,9 @@ fn topology(found: &mut Found, schema: &Schema, at: &At) {
     let items_at = at.child("items");
     let item = items(schema);
     if let Some(list) = list {
-        must_be("array", "x-kubernetes-list-type", found);
+        must_be("array", "x-kubernetes-list-type", errors);
         if !matches!(list, "atomic" | "set" | "map") {
-            found.not_supported(&list_at, list, &["atomic", "set", "map"]);
+            errors.not_supported(&list_at, list, &["atomic", "set", "map"]);
         }
     }
     if let (Some("set"), Some(item)) = (list, item) {
@@ -281,10 +281,10 @@ fn topology(found: &mut Found, schema: &Schema, at: &At) {
         );
         match item.type_.as_deref() {
             Some("array") if lists.is_some_and(|list| list != "atomic") => {
-                found.invalid(&items_at.child("x-kubernetes-list-type"), lists, said);
+                errors.invalid(&items_at.child("x-kubernetes-list-type"), lists, said);
             }
             Some("object") if maps != Some("atomic") => {
-                found.invalid(&items_at.child("x-kubernetes-map-type"), maps, said);
+                errors.invalid(&items_at.child("x-kubernetes-map-type"), maps, said);
             }
             _ => {}
         }
@@ -294,102 +294,102 @@ fn topology(found: &mut Found, schema: &Schema, at: &At) {
     if !keys.is_empty() {
         let said = "must be map if x-kubernetes-list-map-keys is non-empty";
         match list {
-            None => found.required(&list_at, said),
+            None => errors.required(&list_at, said),
             Some("map") => {}
-            Some(other) => found.invalid(&list_at, other, said),
+            Some(other) => errors.invalid(&list_at, other, said),
         }
     }
     if list == Some("map") {
         let keys_at = at.child("x-kubernetes-list-map-keys");
         if keys.is_empty() {
             let said = "must not be empty if x-kubernetes-list-type is map";
-            found.required(&keys_at, said);
+            errors.required(&keys_at, said);
         }
         match item {
             None if schema.items.is_none() => {
                 let said = "must have a schema if x-kubernetes-list-type is map";
-                found.required(&items_at, said);
+                errors.required(&items_at, said);
             }
             None => {
                 let said = "must only have a single schema if x-kubernetes-list-type is map";
-                found.invalid(&items_at, "", said);
+                errors.invalid(&items_at, "", said);
             }
             Some(item) if item.type_.as_deref() != Some("object") => {
                 let said = "must be object if parent array's x-kubernetes-list-type is map";
-                found.invalid(&items_at.child("type"), item.type_.clone(), said);
+                errors.invalid(&items_at.child("type"), item.type_.clone(), said);
             }
-            Some(item) => map_keys(found, keys, item, &items_at, &keys_at),
+            Some(item) => map_keys(errors, keys, item, &items_at, &keys_at),
         }
     }
     if let (Some(list @ ("set" | "map")), Some(item)) = (list, item)
         && item.nullable == Some(true)
     {
         let said = format!("cannot be nullable when x-kubernetes-list-type is {list}");
-        found.forbidden(&items_at.child("nullable"), said);
+        errors.forbidden(&items_at.child("nullable"), said);
     }
 }
 
-fn map_keys(found: &mut Found, keys: &[String], item: &Schema, items_at: &At, keys_at: &At) {
+fn map_keys(errors: &mut ErrorList, keys: &[String], item: &Schema, items_at: &At, keys_at: &At) {
     let list = items_at.child("properties");
     for (index, key) in keys.iter().enumerate() {
         if keys[..index].contains(key) {
-            found.invalid(keys_at, json!(keys), "must not contain duplicate entries");
+            errors.invalid(keys_at, json!(keys), "must not contain duplicate entries");
         }
         let properties = item.properties.as_ref();
         let Some(property) = properties.and_then(|properties| properties.get(key)) else {
             let said = "entries must all be names of item properties";
-            found.invalid(keys_at, json!(keys), said);
+            errors.invalid(keys_at, json!(keys), said);
             continue;
         };
         let at = list.key(key);
         if matches!(property.type_.as_deref(), Some("array" | "object")) {
             let said = "must be a scalar type if parent array's x-kubernetes-list-type is map";
-            found.invalid(&at.child("type"), item.type_.clone(), said);
+            errors.invalid(&at.child("type"), item.type_.clone(), said);
         }
         if !item.required.iter().flatten().any(|name| name == key) && property.default.is_none() {
             let said = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
-            found.required(&at.child("default"), said);
+            errors.required(&at.child("default"), said);
         }
         if property.nullable == Some(true) {
             let said = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
-            found.forbidden(&at.child("nullable"), said);
+            errors.forbidden(&at.child("nullable"), said);
         }
     }
 }
 
 /// The words around a rule; the rule itself is compiled elsewhere.
-fn rule(found: &mut Found, rule: &ValidationRule, at: &At) {
+fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &At) {
     let broken = |text: &str| text.contains(['\n', '\r']);
     let message = rule.message.as_deref().unwrap_or_default();
     let message_at = at.child("message");
     if rule.rule.trim().is_empty() {
-        found.required(&at.child("rule"), "rule is not specified");
+        errors.required(&at.child("rule"), "rule is not specified");
     } else if !message.is_empty() && message.trim().is_empty() {
-        found.invalid(&message_at, message, "must be non-empty if specified");
+        errors.invalid(&message_at, message, "must be non-empty if specified");
     } else if broken(message.trim()) {
-        found.invalid(&message_at, message, "must not contain line breaks");
+        errors.invalid(&message_at, message, "must not contain line breaks");
     } else if broken(rule.rule.trim()) && message.is_empty() {
         let said = "message must be specified if rule contains line breaks";
-        found.required(&message_at, said);
+        errors.required(&message_at, said);
     }
     if text(&rule.message_expression).is_some_and(|text| text.trim().is_empty()) {
         let said = "messageExpression must be non-empty if specified";
-        found.required(&at.child("messageExpression"), said);
+        errors.required(&at.child("messageExpression"), said);
     }
     if let Some(reason) = rule
         .reason
         .as_deref()
         .filter(|reason| !REASONS.contains(reason))
     {
-        found.not_supported(&at.child("reason"), reason, REASONS);
+        errors.not_supported(&at.child("reason"), reason, REASONS);
     }
     if let Some(path) = text(&rule.field_path) {
         let at = at.child("fieldPath");
         if path.trim().is_empty() {
-            found.invalid(&at, path, "must be non-empty if specified");
+            errors.invalid(&at, path, "must be non-empty if specified");
         }
         if broken(path) {
-            found.invalid(&at, path, "must not contain line breaks");
+            errors.invalid(&at, path, "must not contain line breaks");
         }
     }
 }

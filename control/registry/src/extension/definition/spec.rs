@@ -15,8 +15,8 @@ use serde_json::json;
 
 use super::{names, schema};
 use crate::admissionregistration::client_config;
+use crate::error_list::{At, ErrorList, text};
 use crate::extension::blocking::blocking;
-use crate::found::{At, Found, text};
 use crate::names as rules;
 
 const COLUMN_TYPES: &str = "boolean,date,integer,number,string";
@@ -36,10 +36,10 @@ const MAX_SELECTABLE: usize = 8;
 type Spec = CustomResourceDefinitionSpec;
 type Version = CustomResourceDefinitionVersion;
 
-pub(super) fn validate(found: &mut Found, spec: &Spec, old: Option<&Spec>) {
+pub(super) fn validate(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>) {
     let at = At::Root.child("spec");
-    group(found, &spec.group, &at.child("group"));
-    found.one_of(
+    group(errors, &spec.group, &at.child("group"));
+    errors.one_of(
         &at.child("scope"),
         Some(&spec.scope),
         &["Cluster", "Namespaced"],
@@ -48,9 +48,9 @@ pub(super) fn validate(found: &mut Found, spec: &Spec, old: Option<&Spec>) {
         && old.is_none_or(|old| old.preserve_unknown_fields != Some(true))
     {
         let said = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
-        found.invalid(&at.child("preserveUnknownFields"), true, said);
+        errors.invalid(&at.child("preserveUnknownFields"), true, said);
     }
-    blocking(|| versions(found, spec, old, &at));
+    blocking(|| versions(errors, spec, old, &at));
     let names_at = at.child("names");
     for (name, value) in [
         ("plural", Some(spec.names.plural.as_str())),
@@ -59,23 +59,23 @@ pub(super) fn validate(found: &mut Found, spec: &Spec, old: Option<&Spec>) {
         ("listKind", text(&spec.names.list_kind)),
     ] {
         if value.is_none_or(str::is_empty) {
-            found.required(&names_at.child(name), "");
+            errors.required(&names_at.child(name), "");
         }
     }
-    names::validate(found, &spec.names, &names_at);
+    names::validate(errors, &spec.names, &names_at);
     if let Some(wanted) = &spec.conversion {
-        conversion(found, wanted, &at.child("conversion"));
+        conversion(errors, wanted, &at.child("conversion"));
     }
 }
 
-fn group(found: &mut Found, group: &str, at: &At) {
+fn group(errors: &mut ErrorList, group: &str, at: &At) {
     let problems = rules::dns_subdomain(group);
     if group.is_empty() {
-        found.required(at, "");
+        errors.required(at, "");
     } else if !problems.is_empty() {
-        found.invalid(at, group, problems.join(","));
+        errors.invalid(at, group, problems.join(","));
     } else if !group.contains('.') {
-        found.invalid(at, group, "should be a domain with at least one dot");
+        errors.invalid(at, group, "should be a domain with at least one dot");
     }
 }
 
@@ -86,7 +86,7 @@ fn shared<T: PartialEq>(versions: &[Version], part: impl Fn(&Version) -> &T) -> 
         .is_some_and(|(first, others)| others.iter().all(|other| part(other) == part(first)))
 }
 
-fn versions(found: &mut Found, spec: &Spec, old: Option<&Spec>, at: &At) {
+fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &At) {
     let (all, list) = (&spec.versions, at.child("versions"));
     let mut patterns = Patterns::default();
     let one_schema = shared(all, |version| &version.schema);
@@ -98,20 +98,20 @@ fn versions(found: &mut Found, spec: &Spec, old: Option<&Spec>, at: &At) {
         let first = index == 0;
         let problems = rules::dns_1035_label(&version.name);
         if !problems.is_empty() {
-            found.invalid(
+            errors.invalid(
                 &here.child("name"),
                 version.name.as_str(),
                 problems.join(","),
             );
         }
-        deprecation(found, version, &here.child("deprecationWarning"));
+        deprecation(errors, version, &here.child("deprecationWarning"));
         let given = version.schema.as_ref();
         let given = given.and_then(|given| given.open_api_v3_schema.as_ref());
         let before = old.and_then(|old| old.versions.iter().find(|one| one.name == version.name));
         let (own, top) = (here.child("schema"), at.child("validation"));
         let schema_at = if one_schema { &top } else { &own };
         let Some(given) = given else {
-            found.required(&own.child("openAPIV3Schema"), "");
+            errors.required(&own.child("openAPIV3Schema"), "");
             continue;
         };
         // What was good before stays good, whatever is checked since.
@@ -119,12 +119,12 @@ fn versions(found: &mut Found, spec: &Spec, old: Option<&Spec>, at: &At) {
         if !same && (first || !one_schema) {
             let status = version.subresources.as_ref();
             let status = status.is_some_and(|parts| parts.status.is_some());
-            schema::validate(found, given, status, &mut patterns, schema_at);
+            schema::validate(errors, given, status, &mut patterns, schema_at);
         }
         let (own, top) = (here.child("subresources"), at.child("subresources"));
         if first || !one_set_of_parts {
             let parts_at = if one_set_of_parts { &top } else { &own };
-            subresources(found, version.subresources.as_ref(), parts_at);
+            subresources(errors, version.subresources.as_ref(), parts_at);
         }
         let name = "additionalPrinterColumns";
         let (own, top) = (here.child(name), at.child(name));
@@ -132,7 +132,7 @@ fn versions(found: &mut Found, spec: &Spec, old: Option<&Spec>, at: &At) {
             let columns_at = if one_table { &top } else { &own };
             let columns = version.additional_printer_columns.iter().flatten();
             for (index, one) in columns.enumerate() {
-                column(found, one, &columns_at.index(index));
+                column(errors, one, &columns_at.index(index));
             }
         }
         let (own, top) = (here.child("selectableFields"), at.child("selectableFields"));
@@ -141,7 +141,7 @@ fn versions(found: &mut Found, spec: &Spec, old: Option<&Spec>, at: &At) {
             && let Ok(tree) = Structural::read(given)
         {
             let fields_at = if one_choice { &top } else { &own };
-            selectable(found, fields, &tree, fields_at);
+            selectable(errors, fields, &tree, fields_at);
         }
     }
     let shown = || json!(all.iter().map(|version| &version.name).collect::<Vec<_>>());
@@ -152,45 +152,45 @@ fn versions(found: &mut Found, spec: &Spec, old: Option<&Spec>, at: &At) {
             > 1
     };
     if all.iter().any(twice) {
-        found.invalid(&list, shown(), "must contain unique version names");
+        errors.invalid(&list, shown(), "must contain unique version names");
     }
     if all.iter().filter(|version| version.storage).count() != 1 {
         let said = "must have exactly one version marked as storage version";
-        found.invalid(&list, shown(), said);
+        errors.invalid(&list, shown(), said);
     }
 }
 
-fn deprecation(found: &mut Found, version: &Version, at: &At) {
+fn deprecation(errors: &mut ErrorList, version: &Version, at: &At) {
     let Some(warning) = version.deprecation_warning.as_deref() else {
         return;
     };
     if version.deprecated != Some(true) {
-        return found.invalid(at, warning, "can only be set for deprecated versions");
+        return errors.invalid(at, warning, "can only be set for deprecated versions");
     }
     if warning.len() > 256 {
-        found.invalid(at, warning, "must be <= 256 characters long");
+        errors.invalid(at, warning, "must be <= 256 characters long");
     }
     if warning.is_empty() {
-        found.invalid(at, warning, "must not be an empty string");
+        errors.invalid(at, warning, "must not be an empty string");
     }
     if let Some((place, _)) = warning.char_indices().find(|(_, one)| one.is_control()) {
         let said = format!(
             "must only contain printable UTF-8 characters; non-printable character found at index {place}"
         );
-        found.invalid(at, warning, said);
+        errors.invalid(at, warning, said);
     }
 }
 
 /// A path in dots, as deep as is looked at here.
-fn simple_path(found: &mut Found, path: &str, at: &At) -> bool {
+fn simple_path(errors: &mut ErrorList, path: &str, at: &At) -> bool {
     let good = path.starts_with('.');
     if !good {
-        found.invalid(at, path, "must be a simple json path starting with .");
+        errors.invalid(at, path, "must be a simple json path starting with .");
     }
     good
 }
 
-fn subresources(found: &mut Found, parts: Option<&CustomResourceSubresources>, at: &At) {
+fn subresources(errors: &mut ErrorList, parts: Option<&CustomResourceSubresources>, at: &At) {
     let Some(scale) = parts.and_then(|parts| parts.scale.as_ref()) else {
         return;
     };
@@ -208,18 +208,18 @@ fn subresources(found: &mut Found, parts: Option<&CustomResourceSubresources>, a
     ] {
         let at = at.child(name);
         if path.is_empty() {
-            found.required(&at, "");
-        } else if simple_path(found, path, &at) && !path.starts_with(below) {
+            errors.required(&at, "");
+        } else if simple_path(errors, path, &at) && !path.starts_with(below) {
             let below = below.trim_end_matches('.');
             let said = format!("should be a json path under {below}");
-            found.invalid(&at, path.as_str(), said);
+            errors.invalid(&at, path.as_str(), said);
         }
     }
     if let Some(path) = text(&scale.label_selector_path) {
         let at = at.child("scale.labelSelectorPath");
         let below = |part| path.starts_with(part);
-        if simple_path(found, path, &at) && !below(".spec.") && !below(".status.") {
-            found.invalid(
+        if simple_path(errors, path, &at) && !below(".spec.") && !below(".status.") {
+            errors.invalid(
                 &at,
                 path,
                 "should be a json path under either .spec or .status",
@@ -228,85 +228,85 @@ fn subresources(found: &mut Found, parts: Option<&CustomResourceSubresources>, a
     }
 }
 
-fn column(found: &mut Found, column: &CustomResourceColumnDefinition, at: &At) {
+fn column(errors: &mut ErrorList, column: &CustomResourceColumnDefinition, at: &At) {
     if column.name.is_empty() {
-        found.required(&at.child("name"), "");
+        errors.required(&at.child("name"), "");
     }
     let kind_at = at.child("type");
     let said = format!("must be one of {COLUMN_TYPES}");
     if column.type_.is_empty() {
-        found.required(&kind_at, said);
+        errors.required(&kind_at, said);
     } else if !COLUMN_TYPES.split(',').any(|kind| kind == column.type_) {
-        found.invalid(&kind_at, column.type_.as_str(), said);
+        errors.invalid(&kind_at, column.type_.as_str(), said);
     }
     if let Some(format) = text(&column.format).filter(|format| !COLUMN_FORMATS.contains(format)) {
         let said = format!("must be one of {}", COLUMN_FORMATS.join(","));
-        found.invalid(&at.child("format"), format, said);
+        errors.invalid(&at.child("format"), format, said);
     }
     let path_at = at.child("JSONPath");
     if column.json_path.is_empty() {
-        found.required(&path_at, "");
+        errors.required(&path_at, "");
     } else {
-        simple_path(found, &column.json_path, &path_at);
+        simple_path(errors, &column.json_path, &path_at);
     }
 }
 
-fn selectable(found: &mut Found, fields: &[SelectableField], schema: &Structural, at: &At) {
+fn selectable(errors: &mut ErrorList, fields: &[SelectableField], schema: &Structural, at: &At) {
     let mut seen: Vec<&str> = Vec::new();
     for (index, field) in fields.iter().enumerate() {
         let here = at.index(index);
         let here = here.child("jsonPath");
         let path = field.json_path.as_str();
         if path.is_empty() {
-            found.required(&here, "");
+            errors.required(&here, "");
             continue;
         }
         let node = match schema.field(path, false, &Path::root()) {
             Ok((node, _)) => node,
             Err(why) => {
-                found.invalid(&here, path, format!("is an invalid path: {why}"));
+                errors.invalid(&here, path, format!("is an invalid path: {why}"));
                 continue;
             }
         };
         if path == ".metadata" || path.starts_with(".metadata.") {
-            found.invalid(&here, path, "must not point to fields in metadata");
+            errors.invalid(&here, path, "must not point to fields in metadata");
         }
         if !matches!(node.kind, Type::String | Type::Boolean | Type::Integer) {
             let said = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.";
-            found.invalid(&here, path, said);
+            errors.invalid(&here, path, said);
         }
         if seen.contains(&path) {
-            found.duplicate(&here, path);
+            errors.duplicate(&here, path);
         } else {
             seen.push(path);
         }
     }
     if seen.len() > MAX_SELECTABLE {
-        found.too_many(at, seen.len(), MAX_SELECTABLE);
+        errors.too_many(at, seen.len(), MAX_SELECTABLE);
     }
 }
 
-fn conversion(found: &mut Found, wanted: &CustomResourceConversion, at: &At) {
+fn conversion(errors: &mut ErrorList, wanted: &CustomResourceConversion, at: &At) {
     let strategy_at = at.child("strategy");
     match wanted.strategy.as_str() {
         "Webhook" => {
             let webhook = wanted.webhook.clone().unwrap_or_default();
             let config_at = at.child("webhookClientConfig");
             match &webhook.client_config {
-                None => found.required(&config_at, "required when strategy is set to Webhook"),
+                None => errors.required(&config_at, "required when strategy is set to Webhook"),
                 Some(config) => client_config::validate(
-                    found,
+                    errors,
                     &client_config::of_conversion(config),
                     &config_at,
                 ),
             }
             let versions = &webhook.conversion_review_versions;
-            client_config::review_versions(found, versions, &at.child("conversionReviewVersions"));
+            client_config::review_versions(errors, versions, &at.child("conversionReviewVersions"));
         }
-        other => found.one_of(&strategy_at, Some(other), &["None", "Webhook"]),
+        other => errors.one_of(&strategy_at, Some(other), &["None", "Webhook"]),
     }
     if wanted.webhook.is_some() && wanted.strategy == "None" {
         let said = "should not be set when strategy is not set to Webhook";
-        found.forbidden(&at.child("webhookClientConfig"), said);
+        errors.forbidden(&at.child("webhookClientConfig"), said);
     }
 }

@@ -9,7 +9,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 
 use super::schema::items;
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 
 type Schema = JSONSchemaProps;
 
@@ -21,8 +21,8 @@ enum Level {
 }
 
 /// What keeps a schema from being structural, in the order of the messages.
-pub(super) fn validate(found: &mut Found, schema: &Schema, at: &At) {
-    let mut own = Found::new();
+pub(super) fn validate(found: &mut ErrorList, schema: &Schema, at: &At) {
+    let mut own = ErrorList::new();
     invariants(&mut own, schema, Level::Root, at);
     complete(&mut own, schema, Some(schema), at, at);
     let FieldErrors(mut errors) = own.into_errors();
@@ -30,7 +30,7 @@ pub(super) fn validate(found: &mut Found, schema: &Schema, at: &At) {
     errors.into_iter().for_each(|error| found.push(error));
 }
 
-fn invariants(found: &mut Found, schema: &Schema, level: Level, at: &At) {
+fn invariants(found: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
     let kind = text(&schema.type_);
     let embedded = schema.x_kubernetes_embedded_resource == Some(true);
     let preserve = schema.x_kubernetes_preserve_unknown_fields == Some(true);
@@ -158,7 +158,7 @@ struct Skip {
     first_all_of: bool,
 }
 
-fn values(found: &mut Found, schema: &Schema, skip: Skip, level: Level, at: &At) {
+fn values(found: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &At) {
     if !skip.any_of {
         for (index, one) in schema.any_of.iter().flatten().enumerate() {
             nested(
@@ -198,7 +198,7 @@ fn values(found: &mut Found, schema: &Schema, skip: Skip, level: Level, at: &At)
 }
 
 /// A schema inside of another's conditions: it judges values and says nothing of what they are.
-fn nested(found: &mut Found, schema: &Schema, skip: Skip, level: Level, at: &At) {
+fn nested(found: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &At) {
     values(found, schema, skip, level, at);
     if let Some(item) = items(schema) {
         nested(found, item, Skip::default(), level, &at.child("items"));
@@ -308,7 +308,7 @@ fn nested(found: &mut Found, schema: &Schema, skip: Skip, level: Level, at: &At)
 
 /// What conditions speak of must be there outside of them too.
 fn complete(
-    found: &mut Found,
+    found: &mut ErrorList,
     conditions: &Schema,
     schema: Option<&Schema>,
     at: &At,
@@ -333,7 +333,7 @@ fn complete(
 }
 
 fn complete_nested(
-    found: &mut Found,
+    found: &mut ErrorList,
     conditions: &Schema,
     schema: Option<&Schema>,
     at: &At,
@@ -355,7 +355,7 @@ fn complete_nested(
     }
 }
 
-fn missing(found: &mut Found, at: &At, defined: &At) {
+fn missing(found: &mut ErrorList, at: &At, defined: &At) {
     let said = format!("because it is defined in {}", defined.path());
     found.required(at, said);
 }

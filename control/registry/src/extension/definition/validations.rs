@@ -7,12 +7,17 @@ use caravel_cel::{Patterns, Program, Type};
 use caravel_schema::Structural;
 use caravel_schema::structural::{Additional, List, Rule};
 
-use crate::found::{At, Found, text};
+use crate::error_list::{At, ErrorList, text};
 
 const MAX_RULE_COST: u64 = 10_000_000;
 const MAX_SCHEMA_COST: u64 = 100_000_000;
 
-pub(super) fn validate(found: &mut Found, schema: &Structural, patterns: &mut Patterns, at: &At) {
+pub(super) fn validate(
+    found: &mut ErrorList,
+    schema: &Structural,
+    patterns: &mut Patterns,
+    at: &At,
+) {
     let mut compiler = Compiler {
         found,
         patterns,
@@ -41,7 +46,7 @@ struct Position<'a> {
 }
 
 struct Compiler<'a> {
-    found: &'a mut Found,
+    found: &'a mut ErrorList,
     patterns: &'a mut Patterns,
     total: u64,
 }

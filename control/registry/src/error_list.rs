@@ -1,4 +1,4 @@
-//! Collects what validation finds, with paths that cost nothing until something is wrong.
+//! Collects validation errors. A field path is built only when an error needs it.
 
 mod items;
 
@@ -39,9 +39,9 @@ impl<'a> At<'a> {
 
 /// What was found wrong so far.
 #[derive(Debug, Default)]
-pub struct Found(FieldErrors);
+pub struct ErrorList(FieldErrors);
 
-impl Found {
+impl ErrorList {
     pub fn new() -> Self {
         Self::default()
     }
@@ -145,9 +145,9 @@ impl Found {
 
 pub const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 
-impl From<Found> for FieldErrors {
-    fn from(found: Found) -> FieldErrors {
-        found.0
+impl From<ErrorList> for FieldErrors {
+    fn from(errors: ErrorList) -> FieldErrors {
+        errors.0
     }
 }
 

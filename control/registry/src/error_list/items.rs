@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use super::{At, Found};
+use super::{At, ErrorList};
 use crate::names::{self, Problems};
 
-impl Found {
+impl ErrorList {
     /// Checks each item of a list. A list of more than `max` is refused unread.
     pub fn bounded<T>(
         &mut self,
         at: &At,
         list: &Option<Vec<T>>,
         max: usize,
-        mut check: impl FnMut(&mut Found, &T, &At),
+        mut check: impl FnMut(&mut ErrorList, &T, &At),
     ) {
         let list = list.as_deref().unwrap_or_default();
         if list.len() > max {
