@@ -4,8 +4,8 @@
 
 use crate::call::{forwarded, late, malformed, refuses, rpc, streaming};
 use crate::commits::together;
+use crate::connections::{CONNECT, Connection, Connections, Lane, PING};
 use crate::heard::Heard;
-use crate::ways::{CONNECT, Lane, PING, Way, Ways};
 use crate::{Caller, PeerTls};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -62,7 +62,7 @@ struct Me {
 #[derive(Default)]
 pub struct GrpcTransport {
     me: Mutex<Option<Arc<Me>>>,
-    ways: Ways,
+    connections: Connections,
     heard: Arc<Heard>,
     /// Runs the connections to and from peers. Without one, each runs where it is first used.
     runtime: Option<Handle>,
@@ -98,7 +98,7 @@ impl GrpcTransport {
         };
         let mut me = self.me.lock();
         *me = Some(Arc::new(Me { caller, tls }));
-        self.ways.clear();
+        self.connections.clear();
     }
 
     /// What this server presents to its peers, and the CAs that it trusts.
@@ -124,7 +124,7 @@ impl GrpcTransport {
         &self,
         to: &Target,
         lane: Lane,
-    ) -> Result<(PeerClient<Channel>, Caller, Way), Status> {
+    ) -> Result<(PeerClient<Channel>, Caller, Connection), Status> {
         // Held until the connection is stored, so that none is kept with a certificate that was just replaced.
         let me = self.me.lock();
         let me = me
@@ -135,15 +135,15 @@ impl GrpcTransport {
             ..me.caller
         };
         let _runtime = self.enter();
-        let way = self.ways.to(to, lane, &me.tls)?;
+        let way = self.connections.to(to, lane, &me.tls)?;
         let client = PeerClient::new(way.channel.clone())
             .max_decoding_message_size(MESSAGE)
             .max_encoding_message_size(MESSAGE);
         Ok((client, caller, way))
     }
 
-    fn late(&self, way: &Way) -> Status {
-        self.ways.unanswered(way);
+    fn late(&self, way: &Connection) -> Status {
+        self.connections.unanswered(way);
         late()
     }
 

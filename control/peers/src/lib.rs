@@ -8,15 +8,15 @@ mod call;
 mod caller;
 mod client;
 mod commits;
+mod connections;
 mod heard;
 mod incoming;
-mod line;
+mod leader_stream;
 pub mod membership;
 pub mod roster;
 mod service;
 mod tasks;
 mod tls;
-mod ways;
 
 pub use call::refuses;
 pub use caller::Caller;

@@ -5,7 +5,7 @@ use crate::call::{malformed, stopped};
 use crate::client::{MESSAGE, parts};
 use crate::heard::REMOVED;
 use crate::incoming::{Incoming, PartError, Transfer};
-use crate::line::Lines;
+use crate::leader_stream::LeaderStreams;
 use crate::membership::{Membership, MembershipError};
 use crate::roster::Member;
 use caravel_rpc::peer::v1::change_request::Change;
@@ -33,7 +33,7 @@ pub(crate) struct PeerService {
     pub membership: Membership,
     pub peer: Peer,
     pub incoming: Arc<Incoming>,
-    pub lines: Lines,
+    pub lines: LeaderStreams,
 }
 
 impl PeerService {

@@ -2,12 +2,12 @@
 
 use crate::acceptor::{self, Acceptor};
 use crate::client::GrpcTransport;
+use crate::connections::{PING, PONG, WINDOW};
 use crate::incoming::{Incoming, KEEP};
-use crate::line::Lines;
+use crate::leader_stream::LeaderStreams;
 use crate::membership::Membership;
 use crate::service::PeerService;
 use crate::tls::PeerTls;
-use crate::ways::{PING, PONG, WINDOW};
 use caravel_auth::tls::TlsError;
 use caravel_store::Store;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use tonic::transport::Server;
 /// The running port. Ends when dropped.
 pub struct Served {
     tasks: JoinSet<()>,
-    looks: Looks,
+    looks: LeaderProbes,
     stop: CancellationToken,
     certificate: PortCertificate,
 }
@@ -42,12 +42,12 @@ impl PortCertificate {
 
 /// Tasks that calls leave behind. They end with the port.
 #[derive(Clone)]
-pub(crate) struct Looks {
+pub(crate) struct LeaderProbes {
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
-impl Looks {
+impl LeaderProbes {
     pub fn new(stop: CancellationToken) -> Self {
         Self {
             tasks: TaskTracker::new(),
@@ -109,12 +109,12 @@ pub fn serve(
     let (certificate, acceptor) = watch::channel(Acceptor::new(tls)?);
     let incoming = Arc::new(Incoming::default());
     let stop = CancellationToken::new();
-    let looks = Looks::new(stop.clone());
+    let looks = LeaderProbes::new(stop.clone());
     let service = PeerService {
         membership: Membership::new(store.clone(), transport.clone()),
         peer: store.peer(),
         incoming: incoming.clone(),
-        lines: Lines::new(store.peer(), looks.clone()),
+        lines: LeaderStreams::new(store.peer(), looks.clone()),
     };
     let router = Server::builder()
         .http2_keepalive_interval(Some(PING))

@@ -13,7 +13,7 @@ use std::io;
 
 use caravel_api::Key;
 
-use crate::room::Room;
+use crate::disk_space::DiskSpace;
 
 /// One object's record, or none to remove it.
 pub(crate) type StateOp = (Key, Option<Vec<u8>>);
@@ -86,7 +86,7 @@ pub(crate) trait Backend: Send + 'static {
     }
 
     /// What the disk can still take; keeps some of it in reserve. Cheap enough to be asked before every write.
-    fn room(&mut self) -> Room {
-        Room::Enough
+    fn room(&mut self) -> DiskSpace {
+        DiskSpace::Enough
     }
 }

@@ -17,13 +17,13 @@ use openraft::storage::IOFlushed;
 use tokio::time::Instant;
 
 use crate::backend::{Backend, StateOp};
+use crate::disk_space::{Alarm, DiskSpace};
 use crate::entry::Entry;
 use crate::guard::Guard;
 use crate::keys::KeyError;
 use crate::latency::Durations;
 use crate::raft::{LogEntry, TypeConfig, Vote};
 use crate::record::{self, Applied, names};
-use crate::room::{Alarm, Room};
 use crate::sabotage::{self, Sabotage};
 use crate::seal::Sealer;
 use crate::state::State;
@@ -210,7 +210,7 @@ impl Writer {
         if let Some(alarm) = &self.alarm {
             alarm.set(room);
         }
-        room != Room::None || jobs.iter().any(|job| matches!(job, Job::Shutdown { .. }))
+        room != DiskSpace::None || jobs.iter().any(|job| matches!(job, Job::Shutdown { .. }))
     }
 
     pub fn wait(&self) -> Wait {

@@ -21,11 +21,11 @@ use crate::io::reseal::OldSeals;
 use crate::io::{Behind, Redone, Resume, Writer, open_log_entry};
 use crate::keys::KeyRing;
 use crate::level;
-use crate::mend::{self, Lost, Received};
 use crate::needs;
 use crate::raft::log::Tail;
 use crate::raft::{LogId, Membership, Vote};
 use crate::record::{self, Identity, MetaRecords, RecordError, names};
+use crate::repair::{self, Lost, Received};
 use crate::seal::{SealError, Sealer};
 use crate::state::State;
 use objects::{load_applied, load_state};
@@ -67,7 +67,7 @@ pub enum OpenError {
 }
 
 /// A store as found on its disk.
-pub(crate) struct Found {
+pub(crate) struct Recovered {
     pub writer: Writer,
     pub tail: Tail,
     pub state: State,
@@ -79,7 +79,7 @@ pub(crate) struct Found {
 }
 
 /// Opens what `config` names. Blocks for as long as reading everything takes.
-pub(crate) fn open(config: &StoreConfig) -> Result<Found, OpenError> {
+pub(crate) fn open(config: &StoreConfig) -> Result<Recovered, OpenError> {
     match config.backend {
         BackendKind::Memory => open_backend(
             config,
@@ -97,7 +97,7 @@ pub(crate) fn open_memory(
     config: &StoreConfig,
     disk: MemoryDisk,
     keys: KeyRing,
-) -> Result<Found, OpenError> {
+) -> Result<Recovered, OpenError> {
     open_disk(config, Box::new(disk), keys)
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn open_disk(
     config: &StoreConfig,
     disk: Box<dyn Backend>,
     keys: KeyRing,
-) -> Result<Found, OpenError> {
+) -> Result<Recovered, OpenError> {
     open_backend(config, disk, keys, Witness::None)
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn open_disk(
 pub(crate) fn open_with_received(
     config: &StoreConfig,
     received: Received,
-) -> Result<Found, OpenError> {
+) -> Result<Recovered, OpenError> {
     let found = open(config)?;
     match found.lost {
         Some(lost) if !received.serves(&lost) => Err(OpenError::Lost(Box::new(lost))),
@@ -130,7 +130,7 @@ pub(crate) fn open_with_received(
 
 fn anew(config: &StoreConfig, writer: Writer, received: Option<Received>) -> Result<(), OpenError> {
     let database = config.dir.join(DATABASE);
-    mend::write_anew(&database, writer, config.limits.cache_bytes, received)
+    repair::write_anew(&database, writer, config.limits.cache_bytes, received)
         .map_err(|cause| from_disk(&database, cause))
 }
 
@@ -161,7 +161,7 @@ enum Witness {
     ToMake(PathBuf),
 }
 
-fn open_found(config: &StoreConfig) -> Result<Found, OpenError> {
+fn open_found(config: &StoreConfig) -> Result<Recovered, OpenError> {
     let (database, witness) = (config.dir.join(DATABASE), config.dir.join(GUARD));
     let fail = |file: &Path, cause| OpenError::Io {
         file: file.to_owned(),
@@ -198,7 +198,7 @@ fn open_found(config: &StoreConfig) -> Result<Found, OpenError> {
     open_backend(config, Box::new(backend), keys, guard)
 }
 
-fn open_directory(config: &StoreConfig) -> Result<Found, OpenError> {
+fn open_directory(config: &StoreConfig) -> Result<Recovered, OpenError> {
     let refused = |lost: &Lost| damaged(&lost.file, lost.what.clone());
     let found = open_found(config)?;
     match &found.lost {
@@ -244,7 +244,7 @@ fn open_backend(
     mut backend: Box<dyn Backend>,
     keys: KeyRing,
     witness: Witness,
-) -> Result<Found, OpenError> {
+) -> Result<Recovered, OpenError> {
     let file = config.dir.join(DATABASE);
     let wrong = |what: String| damaged(&file, what);
     let sealer = Arc::new(Sealer::new(keys));
@@ -390,7 +390,7 @@ fn open_backend(
         }
         (Err(cause), applied) if cause.kind() == io::ErrorKind::InvalidData => {
             let known = applied.as_ref().map(|applied| {
-                mend::others(applied.membership.membership().nodes(), identity.node)
+                repair::others(applied.membership.membership().nodes(), identity.node)
             });
             lost = Some(Lost {
                 file: file.clone(),
@@ -423,7 +423,7 @@ fn open_backend(
         behind: Behind::new(config.limits.behind, written, redone),
     };
     let writer = Writer::new(backend, sealer, guard, resume);
-    Ok(Found {
+    Ok(Recovered {
         writer,
         tail,
         state,

@@ -21,11 +21,11 @@ use openraft::{AnyError, ReadPolicy};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::disk_space::Alarm;
 use crate::level::Halt;
 use crate::raft::machine::Raft;
 use crate::raft::transport::{ForwardError, Target, Transport};
 use crate::raft::{Batch, Command, LogId, Outcomes, TypeConfig};
-use crate::room::Alarm;
 use crate::state::Image;
 use crate::wire::SnapshotHead;
 
@@ -230,10 +230,10 @@ impl Peer {
 
 /// Replicas of one process and the ways between them.
 #[derive(Clone, Default)]
-pub struct Links(Arc<Mutex<Ways>>);
+pub struct Links(Arc<Mutex<Connections>>);
 
 #[derive(Default)]
-struct Ways {
+struct Connections {
     peers: BTreeMap<u64, Peer>,
     /// From, to.
     cut: BTreeSet<(u64, u64)>,
@@ -242,7 +242,7 @@ struct Ways {
 impl Links {
     /// What replica `from` sends with.
     pub fn transport(&self, from: u64) -> Arc<dyn Transport> {
-        Arc::new(Way {
+        Arc::new(Connection {
             from,
             links: self.clone(),
         })
@@ -260,15 +260,15 @@ impl Links {
 
     /// Nothing passes between `id` and anybody, in either direction.
     pub fn isolate(&self, id: u64) {
-        let mut ways = self.0.lock();
-        let others: Vec<u64> = ways
+        let mut connections = self.0.lock();
+        let others: Vec<u64> = connections
             .peers
             .keys()
             .copied()
             .filter(|other| *other != id)
             .collect();
         for other in others {
-            ways.cut.extend([(id, other), (other, id)]);
+            connections.cut.extend([(id, other), (other, id)]);
         }
     }
 
@@ -278,11 +278,11 @@ impl Links {
     }
 
     fn reach(&self, from: u64, to: &Target) -> Result<Peer, Unreachable<TypeConfig>> {
-        let ways = self.0.lock();
-        let peer = ways
+        let connections = self.0.lock();
+        let peer = connections
             .peers
             .get(&to.id)
-            .filter(|_| !ways.cut.contains(&(from, to.id)));
+            .filter(|_| !connections.cut.contains(&(from, to.id)));
         peer.cloned().ok_or_else(|| {
             Unreachable::new(&AnyError::error(format!(
                 "replica {} cannot be reached from {from}",
@@ -292,12 +292,12 @@ impl Links {
     }
 }
 
-struct Way {
+struct Connection {
     from: u64,
     links: Links,
 }
 
-impl Way {
+impl Connection {
     async fn call<T, F>(
         &self,
         to: &Target,
@@ -319,7 +319,7 @@ impl Way {
 }
 
 #[async_trait]
-impl Transport for Way {
+impl Transport for Connection {
     async fn append(
         &self,
         to: &Target,

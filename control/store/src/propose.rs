@@ -38,7 +38,7 @@ pub(crate) struct Waiting {
 
 /// Where transactions go: into this replica's log if it leads, else to the leader.
 #[derive(Clone)]
-pub(crate) struct Way {
+pub(crate) struct Route {
     pub raft: Raft,
     pub transport: Arc<dyn Transport>,
     pub served: Arc<Served>,
@@ -47,7 +47,7 @@ pub(crate) struct Way {
 }
 
 /// Takes transactions until nobody can send any.
-pub(crate) async fn run(way: Way, entry_bytes: usize, mut queue: mpsc::Receiver<Waiting>) {
+pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Receiver<Waiting>) {
     let mut under_way = FuturesUnordered::new();
     let mut taken = Vec::new();
     loop {
@@ -59,7 +59,7 @@ pub(crate) async fn run(way: Way, entry_bytes: usize, mut queue: mpsc::Receiver<
                     break;
                 }
                 for entry in split(&mut taken, entry_bytes) {
-                    under_way.push(one_entry(way.clone(), entry));
+                    under_way.push(one_entry(route.clone(), entry));
                 }
             }
         }
@@ -90,8 +90,8 @@ fn split(taken: &mut Vec<Waiting>, limit: usize) -> Vec<Vec<Waiting>> {
     entries
 }
 
-async fn one_entry(way: Way, entry: Vec<Waiting>) {
-    let deadline = Instant::now() + way.leader_within;
+async fn one_entry(route: Route, entry: Vec<Waiting>) {
+    let deadline = Instant::now() + route.leader_within;
     let mut left = entry;
     loop {
         let proposals = left
@@ -99,7 +99,7 @@ async fn one_entry(way: Way, entry: Vec<Waiting>) {
             .map(|waiting| waiting.proposal.clone())
             .collect();
         let batch = Batch(Arc::new(proposals));
-        let result = match way.raft.client_write(Command::Batch(batch)).await {
+        let result = match route.raft.client_write(Command::Batch(batch)).await {
             Ok(response) => Ok(response.data),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader))) => {
                 if sabotage::on(Sabotage::ForwardLoop) {
@@ -110,7 +110,7 @@ async fn one_entry(way: Way, entry: Vec<Waiting>) {
                 if left.is_empty() {
                     return;
                 }
-                forward(&way, &leader, &left).await
+                forward(&route, &leader, &left).await
             }
             // Dropped from this log, yet it may be in another's.
             Err(RaftError::APIError(_) | RaftError::Fatal(_)) => Err(CommitError::Unknown),
@@ -157,16 +157,16 @@ fn users_only(entry: Vec<Waiting>) -> Vec<Waiting> {
 /// Users' writes go to whoever leads. Once another leads, nobody waits for one that fell silent: later writes wait behind these.
 /// What that one did is then found in the log.
 async fn forward(
-    way: &Way,
+    route: &Route,
     leader: &ForwardToLeader<TypeConfig>,
     entry: &[Waiting],
 ) -> Result<Outcomes, CommitError> {
-    let Way {
+    let Route {
         raft,
         transport,
         served,
         ..
-    } = way;
+    } = route;
     let to = target(leader).and_then(|target| Some((reign_of(raft, target.id)?, target)));
     let Some((reign, target)) = to else {
         return Err(CommitError::NoQuorum);
@@ -185,7 +185,7 @@ async fn forward(
         Err(ForwardError::Full(why)) => return Err(CommitError::Full(why)),
         Err(ForwardError::Unknown) => {
             let applied_under = served.applied_under.subscribe();
-            sent.settle(applied_under, way.leader_within).await?
+            sent.settle(applied_under, route.leader_within).await?
         }
     };
     match outcomes.0.first() {

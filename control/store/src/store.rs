@@ -18,21 +18,21 @@ use tokio::time::{Instant, timeout};
 
 use crate::backup::{self, BackupHead};
 use crate::config::{BackendKind, StoreConfig};
+use crate::disk_space::Alarm;
 use crate::io::simulated::Latency;
 use crate::io::{IoHandle, Job};
 use crate::latency::Durations;
 use crate::level::Halt;
 use crate::members::{Members, founders};
-use crate::mend::Received;
-use crate::open::{Found, OpenError, open};
+use crate::open::{OpenError, Recovered, open};
 use crate::peer::LastHeard;
-use crate::propose::{Waiting, Way};
+use crate::propose::{Route, Waiting};
 use crate::raft::Proposal;
 use crate::raft::log::LogStore;
 use crate::raft::machine::{Machine, Raft, Served};
 use crate::raft::transport::{Addresses, Alone, Factory, Transport};
 use crate::record::Identity;
-use crate::room::Alarm;
+use crate::repair::Received;
 use crate::seal::Sealer;
 use crate::snapshot::Snapshot;
 use crate::state::Image;
@@ -147,11 +147,11 @@ impl Store {
 
     pub(crate) async fn start(
         config: StoreConfig,
-        found: Found,
+        found: Recovered,
         transport: Arc<dyn Transport>,
         owner: Owner,
     ) -> Result<Store, OpenError> {
-        let Found {
+        let Recovered {
             mut writer,
             tail,
             state,
@@ -224,13 +224,13 @@ impl Store {
             alarm.hear(transport.clone());
             tasks::start_hand_over(&tasks, raft.clone(), alarm.clone());
         }
-        let way = Way {
+        let route = Route {
             raft: raft.clone(),
             transport: transport.clone(),
             served: served.clone(),
             leader_within: config.timing.leader_within,
         };
-        let proposer = tasks::start_proposer(&tasks, way, &config);
+        let proposer = tasks::start_proposer(&tasks, route, &config);
         let count = Arc::new(Semaphore::new(config.limits.proposals));
         let bytes = Arc::new(Semaphore::new(config.limits.proposal_bytes));
         let disk_ended = Mutex::new(disk_ended);

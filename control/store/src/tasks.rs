@@ -15,16 +15,16 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::config::Limits;
 use crate::config::StoreConfig;
+use crate::disk_space::Alarm;
 use crate::io::simulated::{self, Latency};
 use crate::io::{self as disk, IoHandle, Writer};
 use crate::members::Members;
-use crate::mend::Received;
-use crate::open::{Found, OpenError, open, open_with_received};
+use crate::open::{OpenError, Recovered, open, open_with_received};
 use crate::peer::LastHeard;
-use crate::propose::{self, Waiting, Way};
+use crate::propose::{self, Route, Waiting};
 use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, Served};
-use crate::room::Alarm;
+use crate::repair::Received;
 use crate::seal::Sealer;
 use crate::snapshot::Snapshot;
 use crate::txn::Epoch;
@@ -66,7 +66,7 @@ impl Drop for Owned {
 }
 
 /// Reads a data directory without holding up an async worker.
-pub(crate) async fn open_blocking(config: StoreConfig) -> Result<Found, OpenError> {
+pub(crate) async fn open_blocking(config: StoreConfig) -> Result<Recovered, OpenError> {
     blocking(config, open).await
 }
 
@@ -74,14 +74,14 @@ pub(crate) async fn open_blocking(config: StoreConfig) -> Result<Found, OpenErro
 pub(crate) async fn mend_blocking(
     config: StoreConfig,
     received: Received,
-) -> Result<Found, OpenError> {
+) -> Result<Recovered, OpenError> {
     blocking(config, move |config| open_with_received(config, received)).await
 }
 
 async fn blocking(
     config: StoreConfig,
-    open: impl FnOnce(&StoreConfig) -> Result<Found, OpenError> + Send + 'static,
-) -> Result<Found, OpenError> {
+    open: impl FnOnce(&StoreConfig) -> Result<Recovered, OpenError> + Send + 'static,
+) -> Result<Recovered, OpenError> {
     let dir = config.dir.clone();
     let opened = tokio::task::spawn_blocking(move || open(&config)).await;
     opened.unwrap_or_else(|panic| {
@@ -116,11 +116,11 @@ pub(crate) fn start_simulated_disk(owned: &Owned, writer: Writer, latency: Laten
 
 pub(crate) fn start_proposer(
     owned: &Owned,
-    way: Way,
+    route: Route,
     config: &StoreConfig,
 ) -> mpsc::Sender<Waiting> {
     let (sender, queue) = mpsc::channel(config.limits.proposals);
-    owned.spawn(propose::run(way, config.limits.entry_bytes, queue));
+    owned.spawn(propose::run(route, config.limits.entry_bytes, queue));
     sender
 }
 

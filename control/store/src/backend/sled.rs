@@ -19,8 +19,8 @@ use rustix::io::Errno;
 use sled::{Batch, Config, Db, Tree};
 
 use super::{Backend, StateOp};
+use crate::disk_space::{self, DiskSpace, RUNWAY};
 use crate::durable::make_dir;
-use crate::room::{self, RUNWAY, Room};
 use disk::Disk;
 use log::Log;
 use pieces::{Joiner, damaged, first, pieces};
@@ -50,7 +50,7 @@ pub(crate) struct SledBackend {
     log: Log,
     meta: Tree,
     states: BTreeMap<u64, State>,
-    room: Room,
+    room: DiskSpace,
     looked: Option<Instant>,
 }
 
@@ -108,7 +108,7 @@ impl SledBackend {
             meta,
             states,
             db,
-            room: Room::Enough,
+            room: DiskSpace::Enough,
             looked: None,
         };
         // The names of all these files.
@@ -197,21 +197,21 @@ fn remove_some(tree: &Tree, rows: sled::Iter, limit: usize) -> io::Result<usize>
 }
 
 /// Extends the runway of `file` where that is due. A file system that cannot is taken to have room.
-fn runway(file: &File) -> io::Result<Room> {
+fn runway(file: &File) -> io::Result<DiskSpace> {
     let known = file.metadata()?;
     let left = (known.blocks() * 512).saturating_sub(known.len());
-    if !room::is_short(left) {
+    if !disk_space::is_short(left) {
         let whole = fstatvfs(file)?;
         // Zeros where the file system does not tell.
-        let full = whole.f_blocks > 0 && whole.f_bavail * whole.f_frsize < room::SPARE;
-        return Ok(room::room(left, !full));
+        let full = whole.f_blocks > 0 && whole.f_bavail * whole.f_frsize < disk_space::SPARE;
+        return Ok(disk_space::room(left, !full));
     }
     match fallocate(file, FallocateFlags::KEEP_SIZE, known.len(), RUNWAY) {
-        Ok(()) => Ok(room::room(RUNWAY, true)),
+        Ok(()) => Ok(disk_space::room(RUNWAY, true)),
         // What was got before the space ran out counts.
         Err(Errno::NOSPC | Errno::DQUOT) => {
             let left = (file.metadata()?.blocks() * 512).saturating_sub(known.len());
-            Ok(room::room(left, false))
+            Ok(disk_space::room(left, false))
         }
         Err(error) => Err(error.into()),
     }
@@ -449,17 +449,17 @@ impl Backend for SledBackend {
         Ok(())
     }
 
-    fn room(&mut self) -> Room {
+    fn room(&mut self) -> DiskSpace {
         if self.looked.is_none_or(|at| at.elapsed() >= LOOK) {
             self.looked = Some(Instant::now());
             let files = [&self.disk.file].into_iter().chain(self.log.growing());
             let rooms = files.map(|file| {
                 runway(file).unwrap_or_else(|error| {
                     tracing::debug!(%error, "the room on the disk is not known");
-                    Room::Enough
+                    DiskSpace::Enough
                 })
             });
-            self.room = rooms.max().unwrap_or(Room::Enough);
+            self.room = rooms.max().unwrap_or(DiskSpace::Enough);
         }
         self.room
     }

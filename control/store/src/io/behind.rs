@@ -17,10 +17,10 @@ use tokio::time::Instant;
 use super::Writer;
 use crate::backend::StateOp;
 use crate::config::WriteBehind;
+use crate::disk_space::DiskSpace;
 use crate::entry::Entry;
 use crate::raft::LogId;
 use crate::record::{self, Applied, Redo, names};
-use crate::room::Room;
 use crate::state::redo::Skipped;
 
 /// So many steps at most to write what waits: they grow with it, lest it grows without end.
@@ -189,7 +189,7 @@ impl Writer {
 
     /// All of it, now, if the disk has room: the log has it, too.
     pub(super) fn write_behind(&mut self) -> io::Result<()> {
-        if self.backend.room() != Room::Enough {
+        if self.backend.room() != DiskSpace::Enough {
             return Ok(());
         }
         while self.behind.writing.is_some() {

@@ -12,15 +12,15 @@ use super::machine::{Machine, Served};
 use crate::backend::memory::MemoryDisk;
 use crate::config::StoreConfig;
 use crate::io::IoHandle;
-use crate::open::{Found, open, open_memory};
+use crate::open::{Recovered, open, open_memory};
 use crate::seal::KeyRing;
 use crate::tasks;
 use crate::watch::Hub;
 
 type Parts = (LogStore, Machine);
 
-fn parts(found: Found, disk: impl FnOnce(crate::io::Writer) -> IoHandle) -> Parts {
-    let Found {
+fn parts(found: Recovered, disk: impl FnOnce(crate::io::Writer) -> IoHandle) -> Parts {
+    let Recovered {
         writer,
         tail,
         state,

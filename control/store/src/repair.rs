@@ -1,9 +1,8 @@
-//! A replica whose objects cannot be read, while its log, its vote and its identity can.
+//! Repairs a replica whose objects are unreadable while its log, vote and identity are intact.
 //!
-//! What it promised to others lies in log and vote, so it may go on under its number: with the objects as its whole log makes
-//! them, or as another replica has them. Damaged objects are dropped only when whole ones are there: if all replicas found
-//! theirs damaged at once (a release that cannot read what a newer one wrote), nothing must be lost. A database with pages that
-//! cannot be read is written anew, because sled fails at them for ever.
+//! Its promises to other servers are in the log and the vote, so it keeps its ID, and rebuilds its objects from its whole log or from
+//! another replica. Damaged objects are dropped only once intact ones are available: if all replicas found theirs damaged at once, as
+//! after a downgrade, nothing must be lost. A database with unreadable pages is rewritten, because sled fails on them for ever.
 
 use std::fs::{self, File};
 use std::io;

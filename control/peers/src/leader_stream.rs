@@ -1,11 +1,9 @@
-//! A leader's line to a follower: its appends, or a snapshot. When it breaks off, the follower looks whether the leader's
-//! process has ended.
+//! A leader's stream to a follower, of appends or a snapshot. When it breaks, the follower checks whether the leader's process has exited.
 //!
-//! A machine that is switched off, or cut off, only falls silent, and that takes an election's time-out to be believed. But
-//! a process that was killed leaves a kernel behind that refuses connections to its port: that is known at once, and
-//! nothing else is.
+//! A machine that is switched off or partitioned only goes silent, which takes an election time-out to detect. A killed process leaves a
+//! kernel that refuses connections to its port, which is known at once.
 
-use crate::tasks::Looks;
+use crate::tasks::LeaderProbes;
 use caravel_store::Peer;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -24,24 +22,24 @@ const WITHIN: Duration = Duration::from_millis(250);
 
 /// What this server hears by.
 #[derive(Clone)]
-pub(crate) struct Lines {
+pub(crate) struct LeaderStreams {
     peer: Peer,
     /// At whom. Several lines break off at once: one look is enough.
     looking: Arc<Mutex<BTreeSet<u64>>>,
-    looks: Looks,
+    looks: LeaderProbes,
 }
 
 /// Kept as long as the line lasts.
-pub(crate) struct Line {
-    lines: Lines,
+pub(crate) struct LeaderStream {
+    lines: LeaderStreams,
     /// Who speaks on it.
     from: u64,
     /// It said all that it had to say, or was told no.
     ended: AtomicBool,
 }
 
-impl Lines {
-    pub fn new(peer: Peer, looks: Looks) -> Self {
+impl LeaderStreams {
+    pub fn new(peer: Peer, looks: LeaderProbes) -> Self {
         Self {
             peer,
             looking: Arc::default(),
@@ -49,8 +47,8 @@ impl Lines {
         }
     }
 
-    pub fn from(&self, from: u64) -> Line {
-        Line {
+    pub fn from(&self, from: u64) -> LeaderStream {
+        LeaderStream {
             lines: self.clone(),
             from,
             ended: AtomicBool::new(false),
@@ -58,13 +56,13 @@ impl Lines {
     }
 }
 
-impl Line {
+impl LeaderStream {
     pub fn end(&self) {
         self.ended.store(true, Ordering::Release);
     }
 }
 
-impl Drop for Line {
+impl Drop for LeaderStream {
     fn drop(&mut self) {
         if self.ended.load(Ordering::Acquire) {
             return;
@@ -72,7 +70,7 @@ impl Drop for Line {
         if !self.lines.looking.lock().insert(self.from) {
             return;
         }
-        let look = Look {
+        let look = LeaderProbe {
             looking: self.lines.looking.clone(),
             at: self.from,
         };
@@ -82,18 +80,18 @@ impl Drop for Line {
 }
 
 /// A look that is under way, or will never be.
-struct Look {
+struct LeaderProbe {
     looking: Arc<Mutex<BTreeSet<u64>>>,
     at: u64,
 }
 
-impl Drop for Look {
+impl Drop for LeaderProbe {
     fn drop(&mut self) {
         self.looking.lock().remove(&self.at);
     }
 }
 
-async fn broken(peer: Peer, look: Look) {
+async fn broken(peer: Peer, look: LeaderProbe) {
     let from = look.at;
     for _ in 0..LOOKS {
         let Some(leader) = peer.leader().filter(|leader| leader.id == from) else {
@@ -127,9 +125,9 @@ mod tests {
 
     #[tokio::test]
     async fn one_look_at_a_leader_is_enough() {
-        let looks = Looks::new(CancellationToken::new());
+        let looks = LeaderProbes::new(CancellationToken::new());
         let store = Store::memory().await.unwrap();
-        let lines = Lines::new(store.peer(), looks.clone());
+        let lines = LeaderStreams::new(store.peer(), looks.clone());
         for (broken_off, under_way) in [(9, 1), (9, 1), (8, 2), (9, 2)] {
             drop(lines.from(broken_off));
             assert_eq!(looks.count(), under_way);

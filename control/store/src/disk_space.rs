@@ -1,12 +1,11 @@
-//! Whether there is room for what will be written, known before anything fails for want of it.
+//! Detects a disk that is filling up before a write fails.
 //!
-//! sled cannot go on after a write that found no space, so the disk thread keeps a runway: blocks that the file system has
-//! given to the database's files already, beyond their ends (see `Backend::room`). While the runway cannot be kept, a leader
-//! refuses new writes and says why; what is under way has the runway left. Close to its end nothing is written at all, and
-//! whoever waits for the disk waits. Reads need no disk. Space that comes back is noticed, and all goes on.
+//! sled cannot continue after ENOSPC, so the disk thread keeps a reserve of preallocated blocks beyond the ends of the database's files
+//! (see `Backend::room`). While the reserve cannot be refilled, a leader refuses new writes and says why, and writes in flight use what is
+//! left. Near its end nothing is written, and writers wait. Reads need no disk. Writes resume when space is freed.
 //!
-//! A follower says so with its answers. Where those with room are no majority, a leader with room refuses, too: it could
-//! store what nobody would acknowledge.
+//! A follower reports a full disk in its responses. If the servers with space are not a quorum, the leader refuses writes too: nobody
+//! would acknowledge them.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -31,7 +30,7 @@ const LEAST: u64 = 8 << 20;
 
 /// What a disk can still take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Room {
+pub(crate) enum DiskSpace {
     Enough,
     /// What is under way fits; more should not begin.
     Little,
@@ -39,11 +38,11 @@ pub(crate) enum Room {
 }
 
 /// With `left` bytes of the runway, and whether there is more where that came from.
-pub(crate) fn room(left: u64, more: bool) -> Room {
+pub(crate) fn room(left: u64, more: bool) -> DiskSpace {
     match more {
-        _ if left < LEAST => Room::None,
-        true => Room::Enough,
-        false => Room::Little,
+        _ if left < LEAST => DiskSpace::None,
+        true => DiskSpace::Enough,
+        false => DiskSpace::Little,
     }
 }
 
@@ -124,8 +123,8 @@ impl Alarm {
         })
     }
 
-    pub fn set(&self, room: Room) {
-        let short = room != Room::Enough;
+    pub fn set(&self, room: DiskSpace) {
+        let short = room != DiskSpace::Enough;
         if self.0.short.swap(short, Ordering::Relaxed) == short {
             return;
         }
@@ -145,12 +144,12 @@ mod tests {
     #[test]
     fn what_is_left_decides() {
         for (left, extended, expected) in [
-            (RUNWAY, true, Room::Enough),
-            (EXTEND, true, Room::Enough),
-            (EXTEND - 1, false, Room::Little),
-            (LEAST, false, Room::Little),
-            (LEAST - 1, false, Room::None),
-            (0, false, Room::None),
+            (RUNWAY, true, DiskSpace::Enough),
+            (EXTEND, true, DiskSpace::Enough),
+            (EXTEND - 1, false, DiskSpace::Little),
+            (LEAST, false, DiskSpace::Little),
+            (LEAST - 1, false, DiskSpace::None),
+            (0, false, DiskSpace::None),
         ] {
             assert_eq!(room(left, extended), expected, "{left} {extended}");
         }
@@ -185,9 +184,9 @@ mod tests {
     fn the_alarm_names_the_directory() {
         let alarm = Alarm::new("/data".into());
         assert_eq!(alarm.text(), None);
-        alarm.set(Room::Little);
+        alarm.set(DiskSpace::Little);
         assert!(alarm.text().is_some_and(|text| text.contains("/data")));
-        alarm.set(Room::Enough);
+        alarm.set(DiskSpace::Enough);
         assert_eq!(alarm.text(), None);
     }
 }

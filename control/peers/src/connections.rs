@@ -1,9 +1,9 @@
-//! The ways to other servers: a connection for each lane, made when it is first needed, kept, and found dead by HTTP/2 pings (a
-//! stopped process keeps its sockets open).
+//! Connections to other servers: one for each lane, opened on first use, and checked by HTTP/2 pings, since a stopped process keeps
+//! its sockets open.
 //!
-//! Pings begin when a connection is made. One whose packets were lost before that waits for as long as TCP does between two
-//! tries, over a minute, and tonic limits only the part before TLS. So a way on which nothing was heard for a while is left when
-//! a call on it has no answer in time, and the next call makes a new one.
+//! Pings begin once a connection is established. One that lost packets before that waits for TCP's retransmission, over a minute, and
+//! tonic limits only the part before TLS. So when a call times out on a connection that has been silent for a while, the connection is
+//! dropped, and the next call opens a new one.
 
 use crate::PeerTls;
 use caravel_store::Target;
@@ -32,7 +32,7 @@ pub(crate) enum Lane {
 }
 
 #[derive(Clone)]
-pub(crate) struct Way {
+pub(crate) struct Connection {
     to: (u64, Lane),
     address: String,
     pub channel: Channel,
@@ -40,47 +40,47 @@ pub(crate) struct Way {
     heard: Arc<Mutex<Instant>>,
 }
 
-impl Way {
+impl Connection {
     pub fn answered(&self) {
         *self.heard.lock() = Instant::now();
     }
 }
 
 #[derive(Default)]
-pub(crate) struct Ways(Mutex<BTreeMap<(u64, Lane), Way>>);
+pub(crate) struct Connections(Mutex<BTreeMap<(u64, Lane), Connection>>);
 
-impl Ways {
+impl Connections {
     pub fn clear(&self) {
         self.0.lock().clear();
     }
 
-    pub fn to(&self, to: &Target, lane: Lane, tls: &PeerTls) -> Result<Way, Status> {
-        let mut ways = self.0.lock();
-        let known = ways.get(&(to.id, lane));
+    pub fn to(&self, to: &Target, lane: Lane, tls: &PeerTls) -> Result<Connection, Status> {
+        let mut connections = self.0.lock();
+        let known = connections.get(&(to.id, lane));
         if let Some(way) = known.filter(|way| way.address == to.address) {
             return Ok(way.clone());
         }
-        let way = Way {
+        let way = Connection {
             to: (to.id, lane),
             address: to.address.clone(),
             channel: connect(to, tls)?,
             heard: Arc::new(Mutex::new(Instant::now())),
         };
-        ways.insert(way.to, way.clone());
+        connections.insert(way.to, way.clone());
         Ok(way)
     }
 
     /// A call on `way` had no answer in time. Who is slow and speaks is kept; so is who was just begun.
-    pub fn unanswered(&self, way: &Way) {
+    pub fn unanswered(&self, way: &Connection) {
         if way.heard.lock().elapsed() < CONNECT {
             return;
         }
-        let mut ways = self.0.lock();
-        if ways
+        let mut connections = self.0.lock();
+        if connections
             .get(&way.to)
             .is_some_and(|known| Arc::ptr_eq(&known.heard, &way.heard))
         {
-            ways.remove(&way.to);
+            connections.remove(&way.to);
         }
     }
 }
