@@ -196,7 +196,7 @@ impl GrpcTransport {
         wire::decode(&answer.body).map_err(|error| malformed(&error))
     }
 
-    /// The keys everything durable is sealed with, and which of them is used (0: the highest).
+    /// The keys everything durable is encrypted with, and which of them is used (0: the highest).
     ///
     /// # Errors
     /// As the peer's status.

@@ -1,4 +1,4 @@
-//! The cluster's authority: made once, kept as one record in the (sealed) state, and the certificates this server needs from it.
+//! The cluster's authority: made once, kept as one record in the (encrypted) state, and the certificates this server needs from it.
 
 mod live;
 pub(crate) mod rotation;

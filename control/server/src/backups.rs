@@ -207,7 +207,7 @@ impl Read for Told<'_> {
 /// Reads a backup whole, by the key ring in the directory `keys`.
 ///
 /// # Errors
-/// A backup that is damaged, or sealed with other keys.
+/// A backup that is damaged, or encrypted with other keys.
 pub fn read(file: &Path, keys: &Path, told: &mut dyn FnMut(Stage)) -> Result<Backup> {
     let open = || {
         let open = fs::File::open(file)?;
@@ -273,7 +273,7 @@ fn put_aside(config: &ServerConfig, db: &Path) -> Result<PathBuf> {
 #[derive(Clone, Copy, Debug)]
 pub struct Restore<'a> {
     pub file: &'a Path,
-    /// A directory with the keys that the backup is sealed with, where this machine has none.
+    /// A directory with the keys that the backup is encrypted with, where this machine has none.
     pub keys: Option<&'a Path>,
     /// A store that is there is moved aside.
     pub replace: bool,
@@ -283,7 +283,7 @@ pub struct Restore<'a> {
 /// moved aside.
 ///
 /// # Errors
-/// A backup that is damaged or sealed with other keys; a store in the way, or one that a server has open.
+/// A backup that is damaged or encrypted with other keys; a store in the way, or one that a server has open.
 pub fn restore(
     config: &ServerConfig,
     asked: Restore<'_>,

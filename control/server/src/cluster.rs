@@ -470,7 +470,7 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
-    /// By which keys one member seals.
+    /// By which keys one member encrypts.
     async fn sealing_of(&self, id: u64, address: String, name: String) -> MemberSealing {
         if id == self.store().identity().node {
             let sealing = self.store().sealing();

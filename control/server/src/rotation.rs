@@ -1,9 +1,9 @@
-//! Replacing the key that everything durable is sealed with, by all servers together.
+//! Replacing the key that everything durable is encrypted with, by all servers together.
 //!
 //! What is agreed on is a record in the state: the key in use and, during a rotation, the next one, by number and
 //! fingerprint; never a key itself. Whoever leads hands the next key to every member over the peers' port, and only when
 //! all of them hold it on their disks does it become the one in use. Each server then follows by itself: it uses the
-//! key, seals again what the old one sealed, and puts the old one aside. Each step can be repeated; a leader that dies
+//! key, encrypts again what the old one encrypted, and puts the old one aside. Each step can be repeated; a leader that dies
 //! leaves the rotation to the next one.
 
 use anyhow::{Context as _, Result};
@@ -11,7 +11,7 @@ use caravel_api::{Encoded, Key, KeyRange, Revision};
 use caravel_peers::membership::Membership;
 use caravel_store::keys::{fingerprint, random};
 use caravel_store::{
-    Change, CommitError, Epoch, Expect, KeyError, Sealing, Snapshot, Store, Target, Txn,
+    Change, CommitError, EncryptionStatus, Epoch, Expect, KeyError, Snapshot, Store, Target, Txn,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -161,7 +161,7 @@ enum Mine {
 
 fn decide(
     agreed: Option<&Agreed>,
-    sealing: &Sealing,
+    sealing: &EncryptionStatus,
     mine: impl Fn(&Named) -> Mine,
     leads: bool,
 ) -> KeyAction {
@@ -369,7 +369,7 @@ mod tests {
             current: named(current),
             next: next.map(named),
         };
-        let sealing = |key, holds: &[u32], old_state| Sealing {
+        let sealing = |key, holds: &[u32], old_state| EncryptionStatus {
             key,
             holds: holds.to_vec(),
             old_log_below: 0,
@@ -527,7 +527,7 @@ mod tests {
         let (_, pieces) = store.backup(7).await.unwrap();
         let file = dir.path().join("one.snapshot");
         std::fs::write(&file, pieces.flatten().collect::<Vec<u8>>()).unwrap();
-        // It goes on, and the key that sealed the backup is put aside.
+        // It goes on, and the key that encrypted the backup is put aside.
         settled(&store, 2).await;
         store.shutdown().await;
         let asked = crate::backups::Restore {

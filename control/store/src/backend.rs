@@ -1,4 +1,4 @@
-//! The disk, as the store needs it: three trees of opaque (sealed) records and a flush.
+//! The disk, as the store needs it: three trees of opaque (encrypted) records and a flush.
 //!
 //! Owned by one thread, synchronous, and knows nothing of what the records mean. `SledBackend` is the disk;
 //! `MemoryDisk` is its fake, which can forget what was not flushed. One suite runs on both.

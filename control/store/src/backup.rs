@@ -1,6 +1,6 @@
-//! Backups: the whole state in one sealed file, and a new store begun from it.
+//! Backups: the whole state in one encrypted file, and a new store begun from it.
 //!
-//! A file is a readable head, sealed pieces in order, and a checksum of everything before it, so that damage is found
+//! A file is a readable head, encrypted pieces in order, and a checksum of everything before it, so that damage is found
 //! without a key and nothing can be read or forged without one. A restored store is a new cluster of one server: it has
 //! a number of its own, so that no server of the old one is heard, and its revisions continue far above the backup's, so
 //! that every client lists again.
@@ -16,19 +16,19 @@ use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 
 use crate::config::StoreConfig;
+use crate::encryption::{EncryptionError, Encryptor};
 use crate::io::Job;
 use crate::keys::{KeyError, KeyRing};
 use crate::level::{self, LevelError};
 use crate::open::{OpenError, is_begun, open};
 use crate::raft::{LogId, Membership, Vote};
 use crate::record::Applied;
-use crate::seal::{SealError, Sealer};
 use crate::state::Image;
 use crate::transfer::{Assembly, TransferError};
 
 const MAGIC: &[u8; 8] = b"CRVBACK\x01";
 const TREE: &str = "backup";
-/// No piece is longer: a frame of a transfer and its seal.
+/// No piece is longer: a frame of a transfer and its encrypt.
 const LONGEST: u32 = 5 << 20;
 /// How far a restored store's revisions lie above the backup's, at the least.
 pub const REVISIONS_APART: u64 = 1_000_000_000;
@@ -76,7 +76,7 @@ pub(crate) fn pieces(
     head: &BackupHead,
     keys: &Path,
 ) -> Result<impl Iterator<Item = Bytes> + Send + use<>, KeyError> {
-    let sealer = Sealer::new(KeyRing::open(keys, false)?);
+    let encryptor = Encryptor::new(KeyRing::open(keys, false)?);
     let text = serde_json::to_vec(head).expect("a head is numbers and text");
     let mut first = BytesMut::new();
     first.put_slice(MAGIC);
@@ -90,11 +90,11 @@ pub(crate) fn pieces(
         let piece = if let Some(first) = first.take() {
             first
         } else if let Some(frame) = frames.next() {
-            let sealed = sealer.seal(TREE, &number.to_be_bytes(), &frame);
+            let encrypted = encryptor.encrypt(TREE, &number.to_be_bytes(), &frame);
             number += 1;
-            let mut piece = BytesMut::with_capacity(4 + sealed.len());
-            piece.put_u32(sealed.len() as u32);
-            piece.put_slice(&sealed);
+            let mut piece = BytesMut::with_capacity(4 + encrypted.len());
+            piece.put_u32(encrypted.len() as u32);
+            piece.put_slice(&encrypted);
             piece.freeze()
         } else if !ended {
             ended = true;
@@ -155,13 +155,13 @@ pub struct Backup {
     image: Image,
 }
 
-/// Reads a backup and believes nothing that does not fit: every seal, the count of objects, the checksum at the end.
+/// Reads a backup and believes nothing that does not fit: every encrypt, the count of objects, the checksum at the end.
 /// `keys` is the directory of the key ring.
 ///
 /// # Errors
 /// See [`BackupError`].
 pub fn read(mut from: impl Read, keys: &Path) -> Result<Backup, BackupError> {
-    let sealer = Sealer::new(KeyRing::open_with_retired(keys)?);
+    let encryptor = Encryptor::new(KeyRing::open_with_retired(keys)?);
     let mut sum = Sha256::new();
     let head = read_head(&mut from, &mut sum)?;
     let mut assembly = Assembly::new();
@@ -170,18 +170,17 @@ pub fn read(mut from: impl Read, keys: &Path) -> Result<Backup, BackupError> {
         if length == 0 {
             break;
         }
-        let mut sealed = vec![0; length as usize];
-        exact(&mut from, &mut sealed, &mut sum)?;
-        let frame =
-            sealer
-                .open(TREE, &number.to_be_bytes(), sealed)
-                .map_err(|error| match error {
-                    SealError::NoKey(id) => BackupError::Key(id),
-                    SealError::Version(_) => BackupError::Foreign,
-                    SealError::Broken => BackupError::Damaged(
-                        "a piece does not match its seal, or the key is another",
-                    ),
-                })?;
+        let mut encrypted = vec![0; length as usize];
+        exact(&mut from, &mut encrypted, &mut sum)?;
+        let frame = encryptor
+            .open(TREE, &number.to_be_bytes(), encrypted)
+            .map_err(|error| match error {
+                EncryptionError::NoKey(id) => BackupError::Key(id),
+                EncryptionError::Version(_) => BackupError::Foreign,
+                EncryptionError::Broken => {
+                    BackupError::Damaged("a piece does not match its seal, or the key is another")
+                }
+            })?;
         assembly.push(&frame)?;
     }
     let expected = sum.finalize();

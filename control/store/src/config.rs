@@ -21,7 +21,7 @@ pub enum BackendKind {
 pub struct StoreConfig {
     /// Directory of the database and its guard file; created at the first start.
     pub dir: PathBuf,
-    /// Directory of the keys that everything durable is sealed with; created (0600) at the first start. Must not
+    /// Directory of the keys that everything durable is encrypted with; created (0600) at the first start. Must not
     /// lie in `dir`: whoever copies the data must not get the keys with it.
     pub keys_dir: PathBuf,
     pub backend: BackendKind,

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::backend::{Backend, StateOp};
 use crate::disk_space::{Alarm, DiskSpace};
+use crate::encryption::Encryptor;
 use crate::entry::Entry;
 use crate::guard::Guard;
 use crate::keys::KeyError;
@@ -25,19 +26,18 @@ use crate::latency::Durations;
 use crate::raft::{LogEntry, TypeConfig, Vote};
 use crate::record::{self, Applied, names};
 use crate::sabotage::{self, Sabotage};
-use crate::seal::Sealer;
 use crate::state::State;
 
 mod behind;
 mod handle;
 mod queue;
-pub(crate) mod reseal;
+pub(crate) mod reencrypt;
 pub(crate) mod simulated;
 
 pub(crate) use behind::{Behind, COMMITTED_AFTER, Redone};
 pub(crate) use handle::{IoHandle, Job, Reply, run};
 pub(crate) use queue::queue;
-use reseal::OldSeals;
+use reencrypt::OldRecords;
 
 /// Records removed or installed between two turns.
 const STEP: usize = 512;
@@ -98,13 +98,13 @@ pub(crate) struct Resume {
     /// Generations left by an interrupted installation.
     pub stale: Vec<u64>,
     /// Records of a key that was replaced.
-    pub old: OldSeals,
+    pub old: OldRecords,
     pub behind: Behind,
 }
 
 pub(crate) struct Writer {
     backend: Box<dyn Backend>,
-    sealer: Arc<Sealer>,
+    encryptor: Arc<Encryptor>,
     guard: Option<Guard>,
     generation: u64,
     log_end: u64,
@@ -118,7 +118,7 @@ pub(crate) struct Writer {
     purge_unflushed: bool,
     /// One past the last index that was purged, or is being purged.
     purged_below: u64,
-    old: OldSeals,
+    old: OldRecords,
     install: Option<Install>,
     stale: Vec<u64>,
     failed: Option<String>,
@@ -131,13 +131,13 @@ pub(crate) struct Writer {
 impl Writer {
     pub fn new(
         backend: Box<dyn Backend>,
-        sealer: Arc<Sealer>,
+        encryptor: Arc<Encryptor>,
         guard: Option<Guard>,
         resume: Resume,
     ) -> Self {
         let writer = Writer {
             backend,
-            sealer,
+            encryptor,
             guard,
             generation: resume.generation,
             log_end: resume.log_end,
@@ -161,9 +161,9 @@ impl Writer {
         writer
     }
 
-    /// What records are sealed with.
-    pub fn sealer(&self) -> Arc<Sealer> {
-        self.sealer.clone()
+    /// What records are encrypted with.
+    pub fn encryptor(&self) -> Arc<Encryptor> {
+        self.encryptor.clone()
     }
 
     /// How long turns with new entries took, until those were on the disk.
@@ -172,8 +172,8 @@ impl Writer {
     }
 
     /// Lets go of the disk, of which nothing is changed.
-    pub fn into_parts(self) -> (Box<dyn Backend>, Arc<Sealer>) {
-        (self.backend, self.sealer)
+    pub fn into_parts(self) -> (Box<dyn Backend>, Arc<Encryptor>) {
+        (self.backend, self.encryptor)
     }
 
     /// How long flushes took.
@@ -306,10 +306,12 @@ impl Writer {
                 *flush = (*flush).max(Some(Flush::Log));
                 for entry in entries {
                     let index = entry.log_id.index;
-                    let sealed =
-                        self.sealer
-                            .seal("log", &index.to_be_bytes(), &record::log_entry(&entry));
-                    self.records.push((index, sealed));
+                    let encrypted = self.encryptor.encrypt(
+                        "log",
+                        &index.to_be_bytes(),
+                        &record::log_entry(&entry),
+                    );
+                    self.records.push((index, encrypted));
                     self.log_end = index + 1;
                 }
             }
@@ -401,7 +403,7 @@ impl Writer {
         let records = self.backend.read_log(range.start, range.end)?;
         records
             .into_iter()
-            .map(|(index, sealed)| open_log_entry(&self.sealer, index, sealed))
+            .map(|(index, encrypted)| open_log_entry(&self.encryptor, index, encrypted))
             .collect()
     }
 
@@ -434,7 +436,7 @@ impl Writer {
         if self.install.is_some() {
             self.step_install()?;
         }
-        self.step_reseal()?;
+        self.step_reencrypt()?;
         if let Some(generation) = self.stale.last().copied()
             && self.backend.drop_state(generation, STEP)?
         {
@@ -469,7 +471,7 @@ impl Writer {
                 break;
             }
             bytes += entry.json.len();
-            ops.push((entry.key.clone(), Some(self.seal_object(entry))));
+            ops.push((entry.key.clone(), Some(self.encrypt_object(entry))));
             last = Some(entry.key.clone());
         }
         if last.is_some() {
@@ -482,8 +484,8 @@ impl Writer {
         }
         // All of it is there: one pointer switches to it.
         let applied = self
-            .sealer
-            .seal("applied", b"", &record::applied(&install.applied));
+            .encryptor
+            .encrypt("applied", b"", &record::applied(&install.applied));
         self.backend
             .state(install.generation, Vec::new(), Some(&applied))?;
         self.flush()?;
@@ -492,7 +494,7 @@ impl Writer {
         self.stale
             .push(std::mem::replace(&mut self.generation, install.generation));
         self.replace_behind(install.applied.log_id)?;
-        self.reseal_from_start();
+        self.reencrypt_from_start();
         Done::Reply(install.reply).tell(Ok(()));
         Ok(())
     }
@@ -505,14 +507,16 @@ impl Writer {
         }
     }
 
-    fn seal_object(&self, entry: &Entry) -> Vec<u8> {
-        self.sealer
-            .seal("state", entry.key.as_bytes(), &record::object(entry))
+    fn encrypt_object(&self, entry: &Entry) -> Vec<u8> {
+        self.encryptor
+            .encrypt("state", entry.key.as_bytes(), &record::object(entry))
     }
 
     fn put_meta(&mut self, name: &str, record: &[u8]) -> io::Result<()> {
-        self.backend
-            .put_meta(name, &self.sealer.seal("meta", name.as_bytes(), record))
+        self.backend.put_meta(
+            name,
+            &self.encryptor.encrypt("meta", name.as_bytes(), record),
+        )
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -565,16 +569,20 @@ impl Writer {
     }
 }
 
-/// The entry in a sealed log record, which must be the one its place says.
-pub(crate) fn open_log_entry(sealer: &Sealer, index: u64, sealed: Vec<u8>) -> io::Result<LogEntry> {
+/// The entry in a encrypted log record, which must be the one its place says.
+pub(crate) fn open_log_entry(
+    encryptor: &Encryptor,
+    index: u64,
+    encrypted: Vec<u8>,
+) -> io::Result<LogEntry> {
     let bad = |what: String| {
         io::Error::new(
             io::ErrorKind::InvalidData,
             format!("log entry {index}: {what}"),
         )
     };
-    let record = sealer
-        .open("log", &index.to_be_bytes(), sealed)
+    let record = encryptor
+        .open("log", &index.to_be_bytes(), encrypted)
         .map_err(|error| bad(error.to_string()))?;
     let entry = record::read_log_entry(&record)
         .map_err(|error| io::Error::new(error.kind(), format!("log entry {index}: {error}")))?;

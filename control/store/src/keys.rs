@@ -1,4 +1,4 @@
-//! The key ring: what everything durable is sealed with, in a directory of its own, never in the data directory or a backup.
+//! The key ring: what everything durable is encrypted with, in a directory of its own, never in the data directory or a backup.
 //!
 //! One file per key, readable by the owner only, and one that names the key for new records. A key is written whole or
 //! not at all, is never overwritten, and is never thrown away: one that no record of this server needs is put aside
@@ -53,7 +53,7 @@ impl Held {
     }
 }
 
-/// The keys records are sealed with; new ones with the current one.
+/// The keys records are encrypted with; new ones with the current one.
 pub struct KeyRing {
     keys: BTreeMap<u32, Held>,
     current: u32,
@@ -123,7 +123,7 @@ impl KeyRing {
         keys.map(|(id, held)| (*id, held.bytes)).collect()
     }
 
-    /// Takes a key in, on the disk when this returns. New records are sealed as before.
+    /// Takes a key in, on the disk when this returns. New records are encrypted as before.
     pub fn hold(&mut self, id: u32, key: [u8; KEY]) -> Result<(), KeyError> {
         if let Some(held) = self.keys.get(&id) {
             return match held.bytes == key {
@@ -140,7 +140,7 @@ impl KeyRing {
         Ok(())
     }
 
-    /// Seals new records with key `id`, also after a restart.
+    /// Encrypts new records with key `id`, also after a restart.
     pub fn choose(&mut self, id: u32) -> Result<(), KeyError> {
         if !self.keys.contains_key(&id) {
             return Err(KeyError::Unknown(id));

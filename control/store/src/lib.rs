@@ -1,6 +1,6 @@
 //! The revision log: every replica's copy of the cluster's state, agreed on by Raft and kept in sled.
 //!
-//! [`Store`] is the whole interface. Everything that is durable is sealed, flushed before it is acknowledged, and
+//! [`Store`] is the whole interface. Everything that is durable is encrypted, flushed before it is acknowledged, and
 //! refused at open when damaged. Nothing here knows what a kind means; see `docs/adr` for why it is laid out so.
 
 mod backend;
@@ -10,6 +10,7 @@ mod config;
 mod digests;
 mod disk_space;
 mod durable;
+mod encryption;
 mod entry;
 mod event;
 mod field;
@@ -29,7 +30,6 @@ mod raft;
 mod record;
 mod repair;
 mod sabotage;
-mod seal;
 pub mod simulation;
 mod snapshot;
 mod splice;
@@ -44,6 +44,7 @@ mod watch;
 pub mod wire;
 
 pub use config::{BackendKind, Limits, StoreConfig, Timing, WriteBehind};
+pub use encryption::EncryptionStatus;
 pub use entry::{Entry, Undecodable};
 pub use event::{Event, EventKind, frame};
 pub use field::{Field, digest};
@@ -57,7 +58,6 @@ pub use raft::transport::{Alone, Appended, ForwardError, Target, Transport};
 pub use raft::{Batch, Command, LogId, Outcomes, Proposal, Refusal, TypeConfig, Vote};
 pub use record::{Identity, RecordError};
 pub use repair::{Lost, Received};
-pub use seal::Sealing;
 pub use snapshot::Snapshot;
 pub use splice::Splice;
 pub use state::{Image, State};

@@ -16,8 +16,9 @@ use crate::backend::memory::MemoryDisk;
 use crate::backend::sled::SledBackend;
 use crate::config::{BackendKind, StoreConfig};
 use crate::durable::make_dir;
+use crate::encryption::{EncryptionError, Encryptor};
 use crate::guard::Guard;
-use crate::io::reseal::OldSeals;
+use crate::io::reencrypt::OldRecords;
 use crate::io::{Behind, Redone, Resume, Writer, open_log_entry};
 use crate::keys::KeyRing;
 use crate::level;
@@ -26,7 +27,6 @@ use crate::raft::log::Tail;
 use crate::raft::{LogId, Membership, Vote};
 use crate::record::{self, Identity, MetaRecords, RecordError, names};
 use crate::repair::{self, Lost, Received};
-use crate::seal::{SealError, Sealer};
 use crate::state::State;
 use objects::{load_applied, load_state};
 
@@ -247,14 +247,14 @@ fn open_backend(
 ) -> Result<Recovered, OpenError> {
     let file = config.dir.join(DATABASE);
     let wrong = |what: String| damaged(&file, what);
-    let sealer = Arc::new(Sealer::new(keys));
+    let encryptor = Arc::new(Encryptor::new(keys));
     let mut meta = MetaRecords::new();
-    let mut old = OldSeals::default();
-    for (name, sealed) in backend.meta().map_err(|cause| from_disk(&file, cause))? {
-        old.see(sealer.is_old(&sealed));
-        let record = sealer
-            .open("meta", name.as_bytes(), sealed)
-            .map_err(|error| unsealed(&file, config, &name, error))?;
+    let mut old = OldRecords::default();
+    for (name, encrypted) in backend.meta().map_err(|cause| from_disk(&file, cause))? {
+        old.see(encryptor.is_old(&encrypted));
+        let record = encryptor
+            .open("meta", name.as_bytes(), encrypted)
+            .map_err(|error| decrypted(&file, config, &name, error))?;
         meta.insert(name, record);
     }
     let read =
@@ -288,7 +288,7 @@ fn open_backend(
 
     let tail = load_log(
         &mut *backend,
-        &sealer,
+        &encryptor,
         config,
         purged,
         vote,
@@ -304,9 +304,10 @@ fn open_backend(
         }
         None => {
             let new = new_identity(config);
-            let sealed = sealer.seal("meta", names::IDENTITY.as_bytes(), &record::identity(&new));
+            let encrypted =
+                encryptor.encrypt("meta", names::IDENTITY.as_bytes(), &record::identity(&new));
             backend
-                .put_meta(names::IDENTITY, &sealed)
+                .put_meta(names::IDENTITY, &encrypted)
                 .and_then(|()| backend.flush())
                 .map_err(|cause| from_disk(&file, cause))?;
             new
@@ -365,7 +366,7 @@ fn open_backend(
         .transpose()
         .map_err(read)?
         .filter(|redo| redo.generation == generation);
-    let applied = load_applied(&mut *backend, &sealer, generation, &mut old);
+    let applied = load_applied(&mut *backend, &encryptor, generation, &mut old);
     let written = applied.as_ref().ok().and_then(|applied| applied.log_id);
     let loaded = match &applied {
         Ok(applied) if applied.log_id < purged => Err(invalid(
@@ -373,7 +374,7 @@ fn open_backend(
         )),
         Ok(applied) => load_state(
             &mut *backend,
-            &sealer,
+            &encryptor,
             generation,
             (applied, redo),
             config.supports,
@@ -422,7 +423,7 @@ fn open_backend(
         old,
         behind: Behind::new(config.limits.behind, written, redone),
     };
-    let writer = Writer::new(backend, sealer, guard, resume);
+    let writer = Writer::new(backend, encryptor, guard, resume);
     Ok(Recovered {
         writer,
         tail,
@@ -434,9 +435,9 @@ fn open_backend(
     })
 }
 
-fn unsealed(file: &Path, config: &StoreConfig, name: &str, error: SealError) -> OpenError {
+fn decrypted(file: &Path, config: &StoreConfig, name: &str, error: EncryptionError) -> OpenError {
     match error {
-        SealError::NoKey(_) => OpenError::Config(format!(
+        EncryptionError::NoKey(_) => OpenError::Config(format!(
             "{}: {error}. Restore the keys in {}",
             file.display(),
             config.keys_dir.display()
@@ -468,12 +469,12 @@ fn invalid(what: String) -> io::Error {
 /// Reads and verifies the whole log; keeps its end.
 fn load_log(
     backend: &mut dyn Backend,
-    sealer: &Sealer,
+    encryptor: &Encryptor,
     config: &StoreConfig,
     purged: Option<LogId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    old: &mut OldSeals,
+    old: &mut OldRecords,
 ) -> io::Result<Tail> {
     let mut tail = Tail {
         vote,
@@ -486,7 +487,7 @@ fn load_log(
         total: 0,
         limit: config.limits.tail_bytes,
     };
-    backend.scan_log(&mut |index, sealed| {
+    backend.scan_log(&mut |index, encrypted| {
         // Left by an interrupted purge; the writer goes on with it.
         if purged.is_some_and(|purged| index <= purged.index) {
             return Ok(());
@@ -495,10 +496,10 @@ fn load_log(
         if index != expected {
             return Err(invalid(format!("its log lacks entry {expected}")));
         }
-        if sealer.is_old(&sealed) {
+        if encryptor.is_old(&encrypted) {
             old.log_below = index + 1;
         }
-        let entry = open_log_entry(sealer, index, sealed)?;
+        let entry = open_log_entry(encryptor, index, encrypted)?;
         needs::readable(&entry, config.supports)?;
         tail.push(entry);
         Ok(())

@@ -70,7 +70,7 @@ pub(crate) fn write_anew(
     cache_bytes: u64,
     received: Option<Received>,
 ) -> io::Result<()> {
-    let (mut damaged, sealer) = writer.into_parts();
+    let (mut damaged, encryptor) = writer.into_parts();
     let new = database.with_extension("new");
     if new.exists() {
         fs::remove_dir_all(&new)?;
@@ -93,7 +93,7 @@ pub(crate) fn write_anew(
         }
     }
     backend.flush()?;
-    let mut writer = Writer::new(Box::new(backend), sealer, None, Resume::default());
+    let mut writer = Writer::new(Box::new(backend), encryptor, None, Resume::default());
     if let Some(received) = received {
         install(&mut writer, received)?;
     }

@@ -13,11 +13,11 @@ use openraft::alias::EntryPayloadOf;
 pub use self::disk::Disk;
 use crate::config::StoreConfig;
 pub use crate::digests::Digests;
+use crate::encryption::KeyRing;
 pub use crate::io::simulated::Latency;
 use crate::open::{OpenError, open_disk};
 use crate::raft::transport::Transport;
 use crate::raft::{LogId, TypeConfig, Vote};
-use crate::seal::KeyRing;
 use crate::store::{Owner, Store};
 
 /// What an entry of the log carries.

@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout};
 use crate::backup::{self, BackupHead};
 use crate::config::{BackendKind, StoreConfig};
 use crate::disk_space::Alarm;
+use crate::encryption::Encryptor;
 use crate::io::simulated::Latency;
 use crate::io::{IoHandle, Job};
 use crate::latency::Durations;
@@ -33,7 +34,6 @@ use crate::raft::machine::{Machine, Raft, Served};
 use crate::raft::transport::{Addresses, Alone, Factory, Transport};
 use crate::record::Identity;
 use crate::repair::Received;
-use crate::seal::Sealer;
 use crate::snapshot::Snapshot;
 use crate::state::Image;
 use crate::tasks::{self, Owned};
@@ -75,7 +75,7 @@ struct Inner {
     raft: Raft,
     log: LogStore,
     io: IoHandle,
-    sealer: Arc<Sealer>,
+    encryptor: Arc<Encryptor>,
     transport: Arc<dyn Transport>,
     rounds: read::Rounds,
     leadership: watch::Sender<Option<Epoch>>,
@@ -164,7 +164,7 @@ impl Store {
             return Err(OpenError::Lost(Box::new(lost)));
         }
         let (flushes, appends) = (writer.flushes(), writer.appends());
-        let sealer = writer.sealer();
+        let encryptor = writer.encryptor();
         let alarm =
             (config.backend == BackendKind::Sled).then(|| writer.watch_room(config.dir.clone()));
         let tasks = Owned::default();
@@ -217,7 +217,7 @@ impl Store {
             &tasks,
             raft.clone(),
             &served,
-            (&log.tail, &sealer),
+            (&log.tail, &encryptor),
             &config.limits,
         );
         if let Some(alarm) = &alarm {
@@ -241,7 +241,7 @@ impl Store {
             raft,
             log,
             io,
-            sealer,
+            encryptor,
             transport,
             rounds: read::Rounds::default(),
             leadership,
@@ -568,4 +568,4 @@ fn raft_config(config: &StoreConfig) -> Result<Config, openraft::ConfigError> {
 mod behind_tests;
 #[cfg(test)]
 mod fault_tests;
-mod sealing;
+mod key_rotation;

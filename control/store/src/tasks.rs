@@ -16,6 +16,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use crate::config::Limits;
 use crate::config::StoreConfig;
 use crate::disk_space::Alarm;
+use crate::encryption::Encryptor;
 use crate::io::simulated::{self, Latency};
 use crate::io::{self as disk, IoHandle, Writer};
 use crate::members::Members;
@@ -25,7 +26,6 @@ use crate::propose::{self, Route, Waiting};
 use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, Served};
 use crate::repair::Received;
-use crate::seal::Sealer;
 use crate::snapshot::Snapshot;
 use crate::txn::Epoch;
 
@@ -243,11 +243,11 @@ pub(crate) fn start_housekeeping(
     owned: &Owned,
     raft: Raft,
     served: &Arc<Served>,
-    (tail, sealer): (&Arc<Mutex<Tail>>, &Arc<Sealer>),
+    (tail, encryptor): (&Arc<Mutex<Tail>>, &Arc<Encryptor>),
     limits: &Limits,
 ) {
     let (hub, tail, log_bytes) = (served.hub.clone(), tail.clone(), limits.log_bytes);
-    let sealer = sealer.clone();
+    let encryptor = encryptor.clone();
     owned.spawn(async move {
         let mut tick = interval(TRIM);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -259,8 +259,11 @@ pub(crate) fn start_housekeeping(
                 hub.expire(Instant::now());
             }
             let over = tail.lock().purge_point(log_bytes);
-            // Entries that a replaced key sealed go, however small the log is.
-            let old = sealer.old_log_below.load(Ordering::Relaxed).checked_sub(1);
+            // Entries that a replaced key encrypted go, however small the log is.
+            let old = encryptor
+                .old_log_below
+                .load(Ordering::Relaxed)
+                .checked_sub(1);
             if let Some(index) = over.max(old) {
                 // A snapshot is free; the purge needs one that covers it.
                 let purged = match raft.trigger().snapshot().await {

@@ -1,4 +1,4 @@
-//! A key is replaced while the store is used, and across restarts; what the old one sealed is sealed again.
+//! A key is replaced while the store is used, and across restarts; what the old one encrypted is encrypted again.
 
 use caravel_api::{Encoded, Key, KeyRange};
 use caravel_store::{Change, Expect, KeyError, Store, StoreConfig, Txn};
@@ -34,7 +34,7 @@ fn count(store: &Store) -> usize {
         .count()
 }
 
-async fn resealed(store: &Store) {
+async fn reencrypted(store: &Store) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while store.sealing().is_resealing() {
         assert!(Instant::now() < deadline, "{:?}", store.sealing());
@@ -54,7 +54,7 @@ async fn a_replaced_key_is_not_needed_any_more() {
     store.use_key(2).await.unwrap();
     assert!(store.retire_key(1).is_err());
     fill(&store, "after").await;
-    resealed(&store).await;
+    reencrypted(&store).await;
     store.retire_key(1).unwrap();
     assert_eq!(store.sealing().holds, [2]);
     store.shutdown().await;
@@ -81,7 +81,7 @@ async fn a_restart_goes_on_where_it_stopped() {
     let store = open(dir.path()).await;
     let sealing = store.sealing();
     assert_eq!((sealing.key, sealing.holds.as_slice()), (2, &[1, 2][..]));
-    resealed(&store).await;
+    reencrypted(&store).await;
     store.retire_key(1).unwrap();
     store.shutdown().await;
     let store = open(dir.path()).await;

@@ -26,7 +26,7 @@ pub(crate) struct View {
     pub members: Vec<Member>,
     pub alarms: Vec<Alarm>,
     pub snapshots: Vec<SavedSnapshot>,
-    /// The sealing key agreed on.
+    /// The encrypting key agreed on.
     pub key: u32,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Own {
     pub flush: Option<Duration>,
     pub disk_bytes: u64,
     pub disk_free: u64,
-    /// The sealing key that is being handed round.
+    /// The encrypting key that is being handed round.
     pub next_key: Option<u32>,
 }
 

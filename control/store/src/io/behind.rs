@@ -243,8 +243,10 @@ impl Writer {
     }
 
     fn end_behind(&mut self, ops: Vec<StateOp>, applied: &Applied) -> io::Result<()> {
-        let sealed = self.sealer.seal("applied", b"", &record::applied(applied));
-        self.backend.state(self.generation, ops, Some(&sealed))?;
+        let encrypted = self
+            .encryptor
+            .encrypt("applied", b"", &record::applied(applied));
+        self.backend.state(self.generation, ops, Some(&encrypted))?;
         self.behind.written = applied.log_id;
         self.purge_waiting()
     }
@@ -287,7 +289,7 @@ impl Writer {
     }
 
     fn object(&self, key: Key, entry: Option<Arc<Entry>>) -> StateOp {
-        let record = entry.map(|entry| self.seal_object(&entry));
+        let record = entry.map(|entry| self.encrypt_object(&entry));
         (key, record)
     }
 }

@@ -9,12 +9,12 @@ use openraft::EntryPayload;
 
 use super::invalid;
 use crate::backend::Backend;
-use crate::io::reseal::OldSeals;
+use crate::encryption::Encryptor;
+use crate::io::reencrypt::OldRecords;
 use crate::io::{Redone, open_log_entry};
 use crate::level::{self, Level};
 use crate::raft::{Command, LogId};
 use crate::record::{self, Redo};
-use crate::seal::Sealer;
 use crate::state::State;
 use crate::state::redo::Skipped;
 
@@ -23,16 +23,16 @@ const TOGETHER: u64 = 256;
 
 pub(super) fn load_applied(
     backend: &mut dyn Backend,
-    sealer: &Sealer,
+    encryptor: &Encryptor,
     generation: u64,
-    old: &mut OldSeals,
+    old: &mut OldRecords,
 ) -> io::Result<record::Applied> {
-    let Some(sealed) = backend.applied(generation)? else {
+    let Some(encrypted) = backend.applied(generation)? else {
         return Ok(record::Applied::default());
     };
-    old.see(sealer.is_old(&sealed));
-    let opened = sealer
-        .open("applied", b"", sealed)
+    old.see(encryptor.is_old(&encrypted));
+    let opened = encryptor
+        .open("applied", b"", encrypted)
         .map_err(|error| invalid(error.to_string()))?;
     record::read_applied(&opened).map_err(|error| io::Error::new(error.kind(), error.to_string()))
 }
@@ -40,23 +40,23 @@ pub(super) fn load_applied(
 /// The state as of its applied record, or as of the end of what was being written over it.
 pub(super) fn load_state(
     backend: &mut dyn Backend,
-    sealer: &Sealer,
+    encryptor: &Encryptor,
     generation: u64,
     (applied, redo): (&record::Applied, Option<Redo>),
     supports: Level,
-    old: &mut OldSeals,
+    old: &mut OldRecords,
 ) -> io::Result<(State, Redone)> {
     let redo = redo.filter(|redo| redo.until.log_id > applied.log_id);
     let end = redo.as_ref().map_or(applied, |redo| &redo.until);
     level::holdable(end.level, supports)?;
     let mut state = State::default();
     state.raise(end.level);
-    backend.scan_state(generation, &mut |key, sealed| {
+    backend.scan_state(generation, &mut |key, encrypted| {
         let name = key.clone();
         let bad = |error: &dyn std::fmt::Display| invalid(format!("its object {name}: {error}"));
-        old.see(sealer.is_old(&sealed));
-        let opened = sealer
-            .open("state", key.as_bytes(), sealed)
+        old.see(encryptor.is_old(&encrypted));
+        let opened = encryptor
+            .open("state", key.as_bytes(), encrypted)
             .map_err(|error| bad(&error))?;
         let entry = record::read_object(key, &opened)
             .map_err(|error| io::Error::new(error.kind(), format!("its object {name}: {error}")))?;
@@ -68,7 +68,7 @@ pub(super) fn load_state(
     })?;
     state.set_revision(applied.revision);
     let redone = match redo {
-        Some(redo) => redo_log(backend, sealer, &mut state, applied.log_id, redo)?,
+        Some(redo) => redo_log(backend, encryptor, &mut state, applied.log_id, redo)?,
         None => Redone::default(),
     };
     let end = redone.applied.as_ref().unwrap_or(applied);
@@ -87,7 +87,7 @@ pub(super) fn load_state(
 /// Does again what the entries after `from` did, up to where objects were being written.
 fn redo_log(
     backend: &mut dyn Backend,
-    sealer: &Sealer,
+    encryptor: &Encryptor,
     state: &mut State,
     from: Option<LogId>,
     redo: Redo,
@@ -103,12 +103,12 @@ fn redo_log(
     );
     while next < end {
         let first = next;
-        for (index, sealed) in backend.read_log(first, end.min(first + TOGETHER))? {
+        for (index, encrypted) in backend.read_log(first, end.min(first + TOGETHER))? {
             if index != next {
                 break;
             }
             next += 1;
-            let entry = open_log_entry(sealer, index, sealed)?;
+            let entry = open_log_entry(encryptor, index, encrypted)?;
             let EntryPayload::Normal(Command::Batch(batch)) = entry.payload else {
                 continue;
             };

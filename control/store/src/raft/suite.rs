@@ -11,9 +11,9 @@ use super::log::LogStore;
 use super::machine::{Machine, Served};
 use crate::backend::memory::MemoryDisk;
 use crate::config::StoreConfig;
+use crate::encryption::KeyRing;
 use crate::io::IoHandle;
 use crate::open::{Recovered, open, open_memory};
-use crate::seal::KeyRing;
 use crate::tasks;
 use crate::watch::Hub;
 

@@ -13,12 +13,12 @@ use super::{Owner, Store};
 use crate::backend::Backend as _;
 use crate::backend::memory::MemoryDisk;
 use crate::config::{Limits, StoreConfig};
+use crate::encryption::{Encryptor, KeyRing};
 use crate::level::Level;
 use crate::open::{OpenError, open_memory};
 use crate::raft::transport::Alone;
 use crate::raft::{Batch, Command, LogEntry, LogId, Proposal};
 use crate::record;
-use crate::seal::{KeyRing, Sealer};
 use crate::splice::Splice;
 use crate::txn::{Change, CommitError, Expect, Txn};
 
@@ -125,7 +125,7 @@ async fn used(level: Level) -> (MemoryDisk, LogId) {
 
 #[tokio::test(start_paused = true)]
 async fn what_a_newer_release_wrote_is_refused_and_not_called_damage() {
-    let sealer = Sealer::new(KeyRing::fixed());
+    let encryptor = Encryptor::new(KeyRing::fixed());
     let newer = |mut record: Vec<u8>| {
         record[0] = 3;
         record
@@ -143,18 +143,18 @@ async fn what_a_newer_release_wrote_is_refused_and_not_called_damage() {
                 };
                 let index = entry.log_id.index;
                 let record = newer(record::log_entry(&entry));
-                let sealed = sealer.seal("log", &index.to_be_bytes(), &record);
-                disk.append(vec![(index, sealed)]).unwrap();
+                let encrypted = encryptor.encrypt("log", &index.to_be_bytes(), &record);
+                disk.append(vec![(index, encrypted)]).unwrap();
             }
             "applied" => {
                 let record = newer(record::applied(&record::Applied::default()));
-                let sealed = sealer.seal("applied", b"", &record);
-                disk.state(0, Vec::new(), Some(&sealed)).unwrap();
+                let encrypted = encryptor.encrypt("applied", b"", &record);
+                disk.state(0, Vec::new(), Some(&encrypted)).unwrap();
             }
             _ => {
                 let name = key("a");
-                let sealed = sealer.seal("state", name.as_bytes(), &[3; 40]);
-                disk.state(0, vec![(name, Some(sealed))], None).unwrap();
+                let encrypted = encryptor.encrypt("state", name.as_bytes(), &[3; 40]);
+                disk.state(0, vec![(name, Some(encrypted))], None).unwrap();
             }
         }
         let refused = try_open(disk).await.err().expect(what);
@@ -170,7 +170,7 @@ async fn what_a_newer_release_wrote_is_refused_and_not_called_damage() {
 
 #[tokio::test(start_paused = true)]
 async fn an_entry_that_cannot_be_applied_stops_the_replica_and_is_not_skipped() {
-    let sealer = Sealer::new(KeyRing::fixed());
+    let encryptor = Encryptor::new(KeyRing::fixed());
     for (level, expected) in [
         (
             Level::FIRST,
@@ -197,8 +197,8 @@ async fn an_entry_that_cannot_be_applied_stops_the_replica_and_is_not_skipped() 
             payload: EntryPayload::Normal(Command::Batch(Batch(Arc::new(vec![proposal])))),
         };
         let record = record::log_entry(&entry);
-        let sealed = sealer.seal("log", &index.to_be_bytes(), &record);
-        disk.append(vec![(index, sealed)]).unwrap();
+        let encrypted = encryptor.encrypt("log", &index.to_be_bytes(), &record);
+        disk.append(vec![(index, encrypted)]).unwrap();
         let refused = try_open(disk).await.err().expect("it stops");
         assert!(refused.to_string().contains(expected), "{refused}");
     }

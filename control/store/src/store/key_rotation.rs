@@ -1,21 +1,21 @@
-//! The keys of one replica, as whoever replaces them uses them. What the cluster agrees on is decided elsewhere.
+//! One replica's part in rotating the encryption key. The server coordinates the cluster.
 
 use std::collections::BTreeMap;
 
 use super::Store;
+use crate::encryption::EncryptionStatus;
 use crate::io::Job;
 use crate::keys::{KEY, KeyError};
-use crate::seal::Sealing;
 
 impl Store {
-    /// What this replica seals its records with.
-    pub fn sealing(&self) -> Sealing {
-        self.inner.sealer.status()
+    /// What this replica encrypts its records with.
+    pub fn sealing(&self) -> EncryptionStatus {
+        self.inner.encryptor.status()
     }
 
     /// The whole key ring, and the number of the key in use: for other servers of the cluster only.
     pub fn keys(&self) -> (BTreeMap<u32, [u8; KEY]>, u32) {
-        self.inner.sealer.keys()
+        self.inner.encryptor.keys()
     }
 
     /// A number that no key of this replica has or had.
@@ -23,7 +23,7 @@ impl Store {
     /// # Errors
     /// A key ring that cannot be read.
     pub fn unused_key(&self) -> Result<u32, KeyError> {
-        self.inner.sealer.unused()
+        self.inner.encryptor.unused()
     }
 
     /// Takes a key in, without using it. Blocks for as long as writing it takes.
@@ -31,10 +31,10 @@ impl Store {
     /// # Errors
     /// Another key of this number; a key ring that cannot be written.
     pub fn hold_key(&self, id: u32, key: [u8; KEY]) -> Result<(), KeyError> {
-        self.inner.sealer.hold(id, key)
+        self.inner.encryptor.hold(id, key)
     }
 
-    /// Seals with key `id` from now on; what older keys sealed is sealed again in the background.
+    /// Encrypts with key `id` from now on; what older keys encrypted is encrypted again in the background.
     ///
     /// # Errors
     /// A key that is not held; a key ring or a disk that cannot be written.
@@ -44,7 +44,7 @@ impl Store {
         chosen.await.map_err(failed)?
     }
 
-    /// Puts a key aside. Only when [`Sealing::is_resealing`] is false.
+    /// Puts a key aside. Only when [`EncryptionStatus::is_resealing`] is false.
     ///
     /// # Errors
     /// The key in use; one that records may need; a key ring that cannot be written.
@@ -52,6 +52,6 @@ impl Store {
         if self.sealing().is_resealing() {
             return Err(KeyError::Unknown(id));
         }
-        self.inner.sealer.retire(id)
+        self.inner.encryptor.retire(id)
     }
 }

@@ -1,8 +1,8 @@
-//! Replacing the key that records are sealed with, while everything goes on.
+//! Rotates the encryption key while the store keeps serving.
 //!
-//! From [`Writer::choose_key`] on every record is sealed with the new key. What an older one sealed is read and sealed
-//! again in small steps between the jobs: objects, then the record of what was applied, then `meta`. The log is not
-//! rewritten; its old entries go with the next purge, which housekeeping asks for. A restart finds what is left.
+//! From [`Writer::choose_key`] on, every record is encrypted with the new key. Older records are re-encrypted in small steps between
+//! jobs: objects, then the applied index, then `meta`. The log is not rewritten; its old entries are removed by the next purge, which
+//! housekeeping requests. A restart resumes the work.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -10,22 +10,22 @@ use std::sync::atomic::Ordering;
 use caravel_api::Key;
 
 use super::{Done, Reply, Writer};
+use crate::encryption::{EncryptionError, Encryptor};
 use crate::keys::KeyError;
-use crate::seal::{SealError, Sealer};
 
-/// Bytes of objects sealed again between two turns.
+/// Bytes of objects encrypted again between two turns.
 const STEP_BYTES: usize = 64 << 10;
 
-/// What may still be sealed with an older key.
+/// What may still be encrypted with an older key.
 #[derive(Default)]
-pub(crate) struct OldSeals {
+pub(crate) struct OldRecords {
     /// Log records below this; 0: none.
     pub log_below: u64,
     /// Objects, from the start or after the one named.
     pub state: Option<After>,
 }
 
-impl OldSeals {
+impl OldRecords {
     /// A record outside the log was met.
     pub fn see(&mut self, is_old: bool) {
         if is_old && self.state.is_none() {
@@ -39,16 +39,16 @@ impl OldSeals {
 pub(crate) struct After(Option<Key>);
 
 impl Writer {
-    /// Seals with key `id` from now on.
+    /// Encrypts with key `id` from now on.
     pub(super) fn choose_key(
         &mut self,
         id: u32,
         reply: Reply<Result<(), KeyError>>,
         done: &mut Vec<Done>,
     ) -> io::Result<()> {
-        // What waits was sealed before.
+        // What waits was encrypted before.
         self.write_log()?;
-        let chosen = self.sealer.choose(id);
+        let chosen = self.encryptor.choose(id);
         if chosen.is_ok() {
             self.old.log_below = self.log_end;
             self.old.state = Some(After::default());
@@ -60,19 +60,19 @@ impl Writer {
     }
 
     /// A snapshot that was being installed may hold records of both keys.
-    pub(super) fn reseal_from_start(&mut self) {
+    pub(super) fn reencrypt_from_start(&mut self) {
         if self.old.state.is_some() {
             self.old.state = Some(After::default());
         }
     }
 
     /// Some records more; nothing while a snapshot is being installed, which is written anew anyway.
-    pub(super) fn step_reseal(&mut self) -> io::Result<()> {
+    pub(super) fn step_reencrypt(&mut self) -> io::Result<()> {
         if self.old.log_below > 0
             && self.purge_below.is_none()
             && (self.purged_below >= self.old.log_below || self.log_end == 0)
         {
-            // A key may be put aside now, so that no power cut may bring back what it sealed.
+            // A key may be put aside now, so that no power cut may bring back what it encrypted.
             self.flush()?;
             self.old.log_below = 0;
             self.tell_old();
@@ -89,9 +89,9 @@ impl Writer {
         if let Some((last, _)) = records.last() {
             let last = last.clone();
             let mut ops = Vec::new();
-            for (key, sealed) in records {
-                if self.sealer.is_old(&sealed) {
-                    let again = again(&self.sealer, "state", key.as_bytes(), sealed)?;
+            for (key, encrypted) in records {
+                if self.encryptor.is_old(&encrypted) {
+                    let again = again(&self.encryptor, "state", key.as_bytes(), encrypted)?;
                     ops.push((key, Some(again)));
                 }
             }
@@ -101,16 +101,16 @@ impl Writer {
             self.old.state = Some(After(Some(last)));
             return Ok(());
         }
-        if let Some(sealed) = self.backend.applied(self.generation)?
-            && self.sealer.is_old(&sealed)
+        if let Some(encrypted) = self.backend.applied(self.generation)?
+            && self.encryptor.is_old(&encrypted)
         {
-            let again = again(&self.sealer, "applied", b"", sealed)?;
+            let again = again(&self.encryptor, "applied", b"", encrypted)?;
             self.backend
                 .state(self.generation, Vec::new(), Some(&again))?;
         }
-        for (name, sealed) in self.backend.meta()? {
-            if self.sealer.is_old(&sealed) {
-                let again = again(&self.sealer, "meta", name.as_bytes(), sealed)?;
+        for (name, encrypted) in self.backend.meta()? {
+            if self.encryptor.is_old(&encrypted) {
+                let again = again(&self.encryptor, "meta", name.as_bytes(), encrypted)?;
                 self.backend.put_meta(&name, &again)?;
             }
         }
@@ -122,25 +122,30 @@ impl Writer {
     }
 
     pub(super) fn tell_old(&self) {
-        let sealer = &self.sealer;
-        sealer
+        let encryptor = &self.encryptor;
+        encryptor
             .old_log_below
             .store(self.old.log_below, Ordering::Relaxed);
-        sealer
+        encryptor
             .old_state
             .store(self.old.state.is_some(), Ordering::Relaxed);
     }
 }
 
-fn again(sealer: &Sealer, tree: &str, place: &[u8], sealed: Vec<u8>) -> io::Result<Vec<u8>> {
-    let opened = sealer
-        .open(tree, place, sealed)
-        .map_err(|error: SealError| {
+fn again(
+    encryptor: &Encryptor,
+    tree: &str,
+    place: &[u8],
+    encrypted: Vec<u8>,
+) -> io::Result<Vec<u8>> {
+    let opened = encryptor
+        .open(tree, place, encrypted)
+        .map_err(|error: EncryptionError| {
             let what = String::from_utf8_lossy(place).into_owned();
             io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("{tree} {what}: {error}"),
             )
         })?;
-    Ok(sealer.seal(tree, place, &opened))
+    Ok(encryptor.encrypt(tree, place, &opened))
 }

@@ -1,0 +1,234 @@
+//! Encryption at rest: the envelope around every durable record.
+//!
+//! A record names its key, and its location is authenticated with it, so that no record can be put in another's place. The cipher is
+//! XChaCha20-Poly1305, whose nonces need no coordination. The key for new records may change at any time (`reencrypt`); any key of the
+//! ring decrypts.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use chacha20poly1305::aead::AeadInPlace;
+use chacha20poly1305::{Tag, XNonce};
+use parking_lot::RwLock;
+use rand::RngCore;
+
+pub(crate) use crate::keys::KeyRing;
+use crate::keys::{KEY, KeyError};
+
+/// Layout of the envelope: version, key id, nonce, ciphertext, tag.
+const VERSION: u8 = 1;
+const NONCE: usize = 24;
+const TAG: usize = 16;
+const HEADER: usize = 1 + 4 + NONCE;
+
+/// Why a encrypted record cannot be opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EncryptionError {
+    #[error("the record is sealed in a format this version does not know ({0})")]
+    Version(u8),
+    #[error("the record is sealed with key {0}, which the key ring does not have")]
+    NoKey(u32),
+    #[error("the record does not match its seal")]
+    Broken,
+}
+
+/// How a replica encrypts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EncryptionStatus {
+    /// What new records are encrypted with.
+    pub key: u32,
+    pub holds: Vec<u32>,
+    /// Log records below this index may be encrypted with an older key; 0: none.
+    pub old_log_below: u64,
+    /// Other records may be.
+    pub old_state: bool,
+}
+
+impl EncryptionStatus {
+    /// Whether records are left that an older key encrypts.
+    #[must_use]
+    pub fn is_resealing(&self) -> bool {
+        self.old_state || self.old_log_below > 0
+    }
+}
+
+/// Encrypts and opens records.
+pub(crate) struct Encryptor {
+    ring: RwLock<KeyRing>,
+    /// Nonces are this and a counter: unique without asking for randomness each time.
+    prefix: [u8; 16],
+    counter: AtomicU64,
+    /// As in [`EncryptionStatus`], told by the owner of the disk.
+    pub old_log_below: AtomicU64,
+    pub old_state: std::sync::atomic::AtomicBool,
+}
+
+impl Encryptor {
+    pub fn new(ring: KeyRing) -> Self {
+        let mut prefix = [0; 16];
+        rand::rng().fill_bytes(&mut prefix);
+        Encryptor {
+            ring: RwLock::new(ring),
+            prefix,
+            counter: AtomicU64::new(0),
+            old_log_below: AtomicU64::new(0),
+            old_state: false.into(),
+        }
+    }
+
+    pub fn status(&self) -> EncryptionStatus {
+        let ring = self.ring.read();
+        EncryptionStatus {
+            key: ring.current(),
+            holds: ring.bytes().into_keys().collect(),
+            old_log_below: self.old_log_below.load(Ordering::Relaxed),
+            old_state: self.old_state.load(Ordering::Relaxed),
+        }
+    }
+
+    /// All keys, and the one in use.
+    pub fn keys(&self) -> (BTreeMap<u32, [u8; KEY]>, u32) {
+        let ring = self.ring.read();
+        (ring.bytes(), ring.current())
+    }
+
+    pub fn hold(&self, id: u32, key: [u8; KEY]) -> Result<(), KeyError> {
+        self.ring.write().hold(id, key)
+    }
+
+    /// From now on records are encrypted with key `id`. Only the owner of the disk says so.
+    pub fn choose(&self, id: u32) -> Result<(), KeyError> {
+        self.ring.write().choose(id)
+    }
+
+    pub fn retire(&self, id: u32) -> Result<(), KeyError> {
+        self.ring.write().retire(id)
+    }
+
+    pub fn unused(&self) -> Result<u32, KeyError> {
+        self.ring.read().unused()
+    }
+
+    /// Is a encrypted record one that another key than the current one encrypted?
+    pub fn is_old(&self, encrypted: &[u8]) -> bool {
+        key_of(encrypted).is_some_and(|id| id != self.ring.read().current())
+    }
+
+    /// `plain` encrypted for the place named by `tree` and `key`.
+    pub fn encrypt(&self, tree: &str, key: &[u8], plain: &[u8]) -> Vec<u8> {
+        let ring = self.ring.read();
+        let mut nonce = [0; NONCE];
+        nonce[..16].copy_from_slice(&self.prefix);
+        nonce[16..].copy_from_slice(&self.counter.fetch_add(1, Ordering::Relaxed).to_be_bytes());
+        let mut encrypted = Vec::with_capacity(HEADER + plain.len() + TAG);
+        encrypted.push(VERSION);
+        encrypted.extend_from_slice(&ring.current().to_be_bytes());
+        encrypted.extend_from_slice(&nonce);
+        encrypted.extend_from_slice(plain);
+        let cipher = ring
+            .cipher(ring.current())
+            .expect("a ring always holds its current key");
+        let tag = cipher
+            .encrypt_in_place_detached(
+                XNonce::from_slice(&nonce),
+                &place(tree, key),
+                &mut encrypted[HEADER..],
+            )
+            .expect("records are far shorter than the cipher's limit of 256 GiB");
+        encrypted.extend_from_slice(&tag);
+        encrypted
+    }
+
+    pub fn open(
+        &self,
+        tree: &str,
+        key: &[u8],
+        mut encrypted: Vec<u8>,
+    ) -> Result<Vec<u8>, EncryptionError> {
+        match encrypted.first() {
+            Some(&VERSION) if encrypted.len() >= HEADER + TAG => {}
+            Some(&VERSION) | None => return Err(EncryptionError::Broken),
+            Some(&other) => return Err(EncryptionError::Version(other)),
+        }
+        let id = key_of(&encrypted).ok_or(EncryptionError::Broken)?;
+        let nonce = *XNonce::from_slice(&encrypted[5..HEADER]);
+        let tag = *Tag::from_slice(&encrypted[encrypted.len() - TAG..]);
+        encrypted.truncate(encrypted.len() - TAG);
+        self.ring
+            .read()
+            .cipher(id)
+            .ok_or(EncryptionError::NoKey(id))?
+            .decrypt_in_place_detached(&nonce, &place(tree, key), &mut encrypted[HEADER..], &tag)
+            .map_err(|_| EncryptionError::Broken)?;
+        encrypted.drain(..HEADER);
+        Ok(encrypted)
+    }
+}
+
+/// The number of the key that a record is encrypted with.
+fn key_of(encrypted: &[u8]) -> Option<u32> {
+    Some(u32::from_be_bytes(*encrypted.get(1..)?.first_chunk()?))
+}
+
+fn place(tree: &str, key: &[u8]) -> Vec<u8> {
+    [tree.as_bytes(), b"\0", key].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_opens_only_in_its_place_and_whole() {
+        let encryptor = Encryptor::new(KeyRing::ephemeral());
+        let encrypted = encryptor.encrypt("state", b"k", b"hello");
+        assert_eq!(
+            encryptor.open("state", b"k", encrypted.clone()).unwrap(),
+            b"hello"
+        );
+        assert_eq!(
+            encryptor.open("state", b"other", encrypted.clone()),
+            Err(EncryptionError::Broken)
+        );
+        assert_eq!(
+            encryptor.open("log", b"k", encrypted.clone()),
+            Err(EncryptionError::Broken)
+        );
+        for at in 0..encrypted.len() {
+            let mut flipped = encrypted.clone();
+            flipped[at] ^= 1;
+            assert!(encryptor.open("state", b"k", flipped).is_err(), "byte {at}");
+        }
+        for length in 0..encrypted.len() {
+            assert!(
+                encryptor
+                    .open("state", b"k", encrypted[..length].to_vec())
+                    .is_err()
+            );
+        }
+        assert!(
+            Encryptor::new(KeyRing::ephemeral())
+                .open("state", b"k", encrypted)
+                .is_err()
+        );
+    }
+
+    #[test]
+    fn what_an_old_key_sealed_opens_until_that_is_put_aside() {
+        let encryptor = Encryptor::new(KeyRing::ephemeral());
+        let old = encryptor.encrypt("t", b"k", b"x");
+        encryptor.hold(2, [7; KEY]).unwrap();
+        assert!(!encryptor.is_old(&old));
+        encryptor.choose(2).unwrap();
+        assert!(encryptor.is_old(&old));
+        assert_eq!(encryptor.open("t", b"k", old.clone()).unwrap(), b"x");
+        let new = encryptor.encrypt("t", b"k", b"x");
+        assert!(!encryptor.is_old(&new));
+        encryptor.retire(1).unwrap();
+        assert_eq!(
+            encryptor.open("t", b"k", old),
+            Err(EncryptionError::NoKey(1))
+        );
+        assert_eq!(encryptor.open("t", b"k", new).unwrap(), b"x");
+    }
+}
