@@ -99,7 +99,7 @@ impl fmt::Display for EventRecord {
 
 /// What to write for a record.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Told {
+pub enum EventWrite {
     /// A new Event.
     New(Box<Event>),
     /// The Event of this name again: set its count, message and last time (create it when it is gone).
@@ -161,7 +161,7 @@ impl<V> Remembered<V> {
 
 impl Correlator {
     /// Decides what to write. `nonce` makes the name of a new Event unique (upstream: the time in nanoseconds).
-    pub fn correlate(&mut self, record: &EventRecord, now: Timestamp, nonce: u64) -> Told {
+    pub fn correlate(&mut self, record: &EventRecord, now: Timestamp, nonce: u64) -> EventWrite {
         let bucket = self.buckets.entry(&record.object_key(), || Bucket {
             tokens: SPAM_BURST,
             filled: now,
@@ -170,7 +170,7 @@ impl Correlator {
         bucket.tokens = (bucket.tokens + elapsed as f64 * SPAM_PER_SECOND).min(SPAM_BURST);
         bucket.filled = now;
         if bucket.tokens < 1.0 {
-            return Told::Spam;
+            return EventWrite::Spam;
         }
         bucket.tokens -= 1.0;
 
@@ -220,9 +220,9 @@ impl Correlator {
         seen.count += 1;
         let event = Box::new(event(record, seen, message, now));
         if seen.count == 1 {
-            Told::New(event)
+            EventWrite::New(event)
         } else {
-            Told::Again {
+            EventWrite::Again {
                 name: seen.name.clone(),
                 event,
             }
@@ -276,13 +276,13 @@ mod tests {
             Timestamp::from_second(second).unwrap(),
             second as u64,
         ) {
-            Told::New(event) => format!("new {}", event.message.unwrap()),
-            Told::Again { name, event } => format!(
+            EventWrite::New(event) => format!("new {}", event.message.unwrap()),
+            EventWrite::Again { name, event } => format!(
                 "again {name} x{} {}",
                 event.count.unwrap(),
                 event.message.unwrap()
             ),
-            Told::Spam => "spam".to_owned(),
+            EventWrite::Spam => "spam".to_owned(),
         }
     }
 

@@ -16,21 +16,21 @@ pub mod names;
 
 /// What a controller says of a definition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Said {
+struct CrdCondition {
     kind: &'static str,
     holds: bool,
     reason: &'static str,
     message: String,
 }
 
-impl Said {
+impl CrdCondition {
     fn new(
         kind: &'static str,
         holds: bool,
         reason: &'static str,
         message: impl Into<String>,
-    ) -> Said {
-        Said {
+    ) -> CrdCondition {
+        CrdCondition {
             kind,
             holds,
             reason,

@@ -9,7 +9,6 @@ pub mod action;
 pub mod api_service;
 pub mod autoscaling;
 pub mod batch;
-mod carry_out;
 pub mod certificates;
 pub mod cluster;
 pub mod controller;
@@ -17,6 +16,7 @@ pub mod deferred;
 pub mod devices;
 pub mod event_expiry;
 pub mod events;
+mod execution;
 pub mod executor;
 pub mod extension;
 pub mod extension_servers;
@@ -35,11 +35,11 @@ pub mod policy;
 mod property_tests;
 mod queue;
 pub mod recorder;
+mod revision_clock;
 #[cfg(test)]
 mod scale_tests;
 pub mod selectors;
 pub mod settings;
-mod sightings;
 pub mod storage;
 pub mod summary;
 pub mod tasks;
@@ -103,7 +103,7 @@ pub static CONTROLLERS: &[Controller] = &[
     devices::release::CONTROLLER,
     devices::eviction::CONTROLLER,
     policy::quota::CONTROLLER,
-    policy::budget::CONTROLLER,
+    policy::disruption_budget::CONTROLLER,
     policy::stale_disruption::CONTROLLER,
     certificates::signing::CONTROLLER,
     certificates::cleaner::SIGNING_REQUESTS,

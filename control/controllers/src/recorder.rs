@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Event;
 use tokio::sync::mpsc;
 
 use crate::action::Action;
-use crate::events::{Correlator, EventRecord, Told};
+use crate::events::{Correlator, EventRecord, EventWrite};
 use crate::executor::Executor;
 
 /// Records that wait to be written, in the channel and for each namespace; more are dropped.
@@ -32,9 +32,9 @@ pub async fn record(
     let mut write = |record: EventRecord| {
         let nonce = u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or_default();
         let action = match correlator.correlate(&record, time::now(), nonce) {
-            Told::Spam => None,
-            Told::New(event) => Some(Action::create(&*event)),
-            Told::Again { name, event } => Some(again(&store, &name, *event)),
+            EventWrite::Spam => None,
+            EventWrite::New(event) => Some(Action::create(&*event)),
+            EventWrite::Again { name, event } => Some(again(&store, &name, *event)),
         };
         let executor = executor.clone();
         async move {

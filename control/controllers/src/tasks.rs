@@ -14,17 +14,17 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::CONTROLLERS;
-use crate::carry_out::CarryOut;
 use crate::cluster::Cluster;
 use crate::controller::{Controller, ReconcileContext};
 use crate::events::EventRecord;
+use crate::execution::Execution;
 use crate::executor::Executor;
 use crate::offload::{Offload, Panicked};
 use crate::outcomes::Outcomes;
 use crate::queue::Queue;
 use crate::recorder;
+use crate::revision_clock::RevisionClock;
 use crate::settings::Settings;
-use crate::sightings::Sightings;
 use crate::wakes::{Inbox, Wakes};
 
 /// How long to wait until this replica shows what it wrote.
@@ -38,7 +38,7 @@ struct Leadership {
     settings: Settings,
     epoch: Epoch,
     since: Timestamp,
-    sightings: Sightings,
+    sightings: RevisionClock,
     offload: Offload,
     events: mpsc::Sender<EventRecord>,
 }
@@ -82,7 +82,7 @@ pub async fn run_controllers(
                 settings: settings.clone(),
                 epoch,
                 since: time::now(),
-                sightings: Sightings::new(settings.sight()),
+                sightings: RevisionClock::new(settings.sight()),
                 offload: Offload::new(),
                 events,
             });
@@ -226,7 +226,7 @@ async fn work(
         last.since.entry(what).or_insert(began);
     }
     let again = plan.again_at.map(instant);
-    let carry_out = CarryOut {
+    let carry_out = Execution {
         executor: &*leader.executor,
         epoch: leader.epoch,
         identity: controller.identity,

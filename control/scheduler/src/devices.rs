@@ -61,7 +61,7 @@ pub struct Demand {
     allocated: Vec<Allocated>,
     wanted: Vec<Arc<Wanted>>,
     rules: Vec<Arc<DeviceTaintRule>>,
-    found: Mutex<Found>,
+    found: Mutex<Progress>,
 }
 
 #[derive(Debug)]
@@ -82,7 +82,7 @@ struct Plan {
 
 /// What this attempt has found so far.
 #[derive(Debug, Default)]
-struct Found {
+struct Progress {
     effort: Effort,
     /// By the extended resources that a node does not advertise.
     plans: HashMap<Vec<String>, Arc<Plan>>,
@@ -225,7 +225,7 @@ impl Demand {
         Ok(())
     }
 
-    fn plan(&self, allocatable: &Amounts, found: &mut Found) -> Result<Arc<Plan>, String> {
+    fn plan(&self, allocatable: &Amounts, found: &mut Progress) -> Result<Arc<Plan>, String> {
         let mut classes = self.classes.clone();
         classes.retain(|resource, _| allocatable.get(resource) == 0);
         let resources: Vec<String> = classes.keys().cloned().collect();

@@ -22,7 +22,7 @@ use crate::config::Config;
 use crate::scheduler::Scheduler;
 use crate::step::Outcome;
 use crate::window::Window;
-use crate::world::{AsScheduler, World};
+use crate::world::{AsScheduler, StepExecutor};
 
 /// Pods looked at before changes are looked at again.
 const IN_A_ROW: usize = 32;
@@ -47,7 +47,7 @@ pub async fn run(
                 epoch,
                 records,
             ));
-            reign.spawn(schedule(World {
+            reign.spawn(schedule(StepExecutor {
                 store: store.clone(),
                 executor: executor.clone(),
                 config: config.clone(),
@@ -77,7 +77,7 @@ struct Watches {
     devices: Vec<Watch>,
 }
 
-async fn schedule(world: World) {
+async fn schedule(world: StepExecutor) {
     loop {
         let mut scheduler = Scheduler::new(world.config.clone());
         match begin(&world, &mut scheduler).await {
@@ -108,7 +108,7 @@ async fn schedule(world: World) {
 }
 
 /// Everything there is, and what changes after it. Nodes first: pods are placed on them.
-async fn begin(world: &World, scheduler: &mut Scheduler) -> Result<Watches, WatchError> {
+async fn begin(world: &StepExecutor, scheduler: &mut Scheduler) -> Result<Watches, WatchError> {
     let snapshot = world.store.snapshot();
     let watch = async |range| world.store.watch(range, snapshot.revision()).await;
     let mut storage = Vec::new();
@@ -152,7 +152,7 @@ async fn begin(world: &World, scheduler: &mut Scheduler) -> Result<Watches, Watc
 }
 
 async fn work(
-    world: &World,
+    world: &StepExecutor,
     scheduler: &mut Scheduler,
     watches: &mut Watches,
     writes: &mut JoinSet<Wrote>,
@@ -192,13 +192,13 @@ async fn next_of(watches: &mut [Watch]) -> Result<WatchItem, Gone> {
     futures::future::select_all(all).await.0
 }
 
-fn storage_changed(world: &World, scheduler: &mut Scheduler, item: WatchItem) {
+fn storage_changed(world: &StepExecutor, scheduler: &mut Scheduler, item: WatchItem) {
     if let WatchItem::Event(event) = item {
         scheduler.storage_changed(&event.entry, &world.store.snapshot(), Instant::now());
     }
 }
 
-fn devices_changed(world: &World, scheduler: &mut Scheduler, item: WatchItem) {
+fn devices_changed(world: &StepExecutor, scheduler: &mut Scheduler, item: WatchItem) {
     if let WatchItem::Event(event) = item {
         let deleted = event.kind == EventKind::Deleted;
         scheduler.devices_changed(
@@ -211,7 +211,11 @@ fn devices_changed(world: &World, scheduler: &mut Scheduler, item: WatchItem) {
 }
 
 /// Takes in what has changed already.
-fn catch_up(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -> Result<(), Gone> {
+fn catch_up(
+    world: &StepExecutor,
+    scheduler: &mut Scheduler,
+    watches: &mut Watches,
+) -> Result<(), Gone> {
     while let Some(event) = watches.nodes.try_next()? {
         scheduler.node_changed(
             &event.entry,
@@ -244,7 +248,7 @@ fn catch_up(world: &World, scheduler: &mut Scheduler, watches: &mut Watches) -> 
 
 /// Looks at some pods. True when none waits.
 fn look(
-    world: &World,
+    world: &StepExecutor,
     scheduler: &mut Scheduler,
     writes: &mut JoinSet<Wrote>,
     window: &mut Window<Id>,
@@ -264,7 +268,7 @@ fn look(
 }
 
 fn ended(
-    world: &World,
+    world: &StepExecutor,
     scheduler: &mut Scheduler,
     window: &mut Window<Id>,
     wrote: Result<(Id, Wrote), JoinError>,

@@ -35,7 +35,7 @@ impl Executor for AsScheduler {
 }
 
 #[derive(Clone)]
-pub struct World {
+pub struct StepExecutor {
     pub store: Store,
     pub executor: Arc<dyn Executor>,
     pub config: Arc<Config>,
@@ -44,7 +44,7 @@ pub struct World {
     pub turns: Arc<claims::Turns>,
 }
 
-impl World {
+impl StepExecutor {
     pub async fn carry_out(self, Step { pod, work }: Step) -> (Arc<Pod>, Outcome) {
         let extenders = &self.config.extenders;
         let outcome = match work {

@@ -185,14 +185,14 @@ pub enum Stage {
 }
 
 /// Says how much of a file was read.
-struct Told<'a> {
+struct ProgressReader<'a> {
     file: fs::File,
     bytes: u64,
     of: u64,
     told: &'a mut dyn FnMut(Stage),
 }
 
-impl Read for Told<'_> {
+impl Read for ProgressReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
         let read = self.file.read(into)?;
         self.bytes += read as u64;
@@ -215,7 +215,7 @@ pub fn read(file: &Path, keys: &Path, told: &mut dyn FnMut(Stage)) -> Result<Bac
         Ok::<_, std::io::Error>((open, of))
     };
     let (open, of) = open().with_context(|| format!("open {}", file.display()))?;
-    let from = Told {
+    let from = ProgressReader {
         file: open,
         bytes: 0,
         of,

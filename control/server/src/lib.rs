@@ -14,7 +14,7 @@ mod gathering;
 mod join;
 mod kubeconfig;
 mod level;
-mod living;
+mod liveness;
 mod manifests;
 mod metrics;
 mod node_token;

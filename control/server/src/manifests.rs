@@ -13,7 +13,7 @@ use crate::event::Recorder;
 use caravel_apiserver::ApiServer;
 use caravel_exporter::warnings::Warning;
 use deploy::{Deploy, Failure, Outcome, Progress};
-use scan::{Found, Listing};
+use scan::{Listing, Scanned};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ const REMIND: Duration = Duration::from_secs(600);
 
 /// Progress with one version of one file.
 struct Tracked {
-    found: Found,
+    found: Scanned,
     /// `None`: there is nothing left to do.
     due: Option<Instant>,
     since: Instant,
@@ -127,7 +127,7 @@ impl Watcher {
         let (store, server) = (self.events.api.store(), &self.events.server);
         let unreadable = listing
             .iter()
-            .filter(|(_, found)| matches!(found, Found::Unreadable(_)));
+            .filter(|(_, found)| matches!(found, Scanned::Unreadable(_)));
         let unreadable: Vec<&String> = unreadable.map(|(name, _)| name).collect();
         for stored in inventory::all(&store.snapshot())? {
             let path = Path::new(&stored.path);
@@ -154,9 +154,9 @@ impl Watcher {
             }
             let deploy = Deploy { api, server, name };
             let outcome = match &file.found {
-                Found::File(path, stamp) => deploy.apply(path, *stamp, &mut file.progress).await,
-                Found::Skipped => Ok(Outcome::Incomplete),
-                Found::Unreadable(why) => Err(Failure::unreadable(why)),
+                Scanned::File(path, stamp) => deploy.apply(path, *stamp, &mut file.progress).await,
+                Scanned::Skipped => Ok(Outcome::Incomplete),
+                Scanned::Unreadable(why) => Err(Failure::unreadable(why)),
             };
             file.broken = outcome.as_ref().is_err_and(Failure::hides_objects);
             let place = place(&self.dir, name, server);

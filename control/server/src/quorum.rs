@@ -243,7 +243,7 @@ async fn mended(
     tracing::warn!(what = %lost.what, "the objects cannot be read: asking another server for its own");
     let tls = caravel_threads::blocking(|| place::load_tls(&config.etc_dir))?.context(NO_TLS)?;
     transport.speak_as(lost.identity, tls);
-    let mut said = Said::new();
+    let mut said = LogThrottle::new();
     loop {
         for target in &targets {
             let received = match transport.state(target).await {
@@ -310,7 +310,7 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<Enrollm
         name: config.name.clone(),
         csr,
     };
-    let mut said = Said::new();
+    let mut said = LogThrottle::new();
     let answer = loop {
         match join_server(&target, request.clone()).await {
             Ok(answer) => break answer,
@@ -385,7 +385,7 @@ async fn take_part(
     me: &Member,
     peers: &[(u64, String)],
 ) -> Result<()> {
-    let mut said = Said::new();
+    let mut said = LogThrottle::new();
     loop {
         let known = store.members().list();
         let own = known.iter().find(|member| member.id == me.id);
@@ -444,7 +444,7 @@ fn targets(store: &Store, peers: &[(u64, String)], me: u64) -> Vec<Target> {
 
 /// Waits until a majority confirms that this replica is current.
 async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
-    let mut said = Said::new();
+    let mut said = LogThrottle::new();
     let removed = transport.removed();
     while store.fresh_snapshot().await.is_err() {
         ensure!(
@@ -465,9 +465,9 @@ async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
 }
 
 /// Says something at once, and then only now and then.
-struct Said(Option<Instant>);
+struct LogThrottle(Option<Instant>);
 
-impl Said {
+impl LogThrottle {
     fn new() -> Self {
         Self(None)
     }

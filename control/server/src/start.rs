@@ -269,7 +269,7 @@ fn leader(store: Store) -> Arc<dyn Fn() -> Leads + Send + Sync> {
         }
         let own = store.identity().node;
         let other = store.members().leader().filter(|leader| leader.id != own);
-        let address = other.and_then(|leader| crate::living::address(&store, leader.id));
+        let address = other.and_then(|leader| crate::liveness::address(&store, leader.id));
         address.map_or(Leads::Nobody, Leads::At)
     })
 }
@@ -290,7 +290,7 @@ fn settings(config: &ServerConfig, store: &Store, authority: &Arc<Authority>) ->
         cluster_cidr: config.cluster_cidr,
         api: Some(ApiService {
             ip: config.kubernetes_ip(),
-            servers: Arc::new(move || crate::living::servers(&store)),
+            servers: Arc::new(move || crate::liveness::servers(&store)),
         }),
         node_grace_seconds: config
             .admission

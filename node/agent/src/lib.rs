@@ -26,8 +26,8 @@ mod world;
 
 pub use admission::Sysctls;
 pub use config::{Manifests, NodeConfig};
-pub use machine::closed::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, close_directories};
 pub use machine::drain::Drain;
+pub use machine::permissions::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, close_directories};
 pub use machine::residents::Residents;
 pub use machine::rotation;
 pub use pressure::eviction::policy::{Amount, EvictionPolicy, Signal};

@@ -3,7 +3,6 @@
 //! CPUs, memory and disks can be resized while the daemon runs, so whoever reports them reads them again. An unreadable fact is empty, as the kubelet reports it.
 
 pub(crate) mod annotations;
-pub(crate) mod closed;
 pub(crate) mod drain;
 pub(crate) mod extended_resources;
 pub(crate) mod health;
@@ -13,6 +12,7 @@ pub(crate) mod lease;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod node_status;
+pub(crate) mod permissions;
 mod refused_labels;
 pub(crate) mod reload;
 pub(crate) mod residents;

@@ -2,4 +2,4 @@
 
 pub(crate) mod grpc_health;
 pub(crate) mod handler;
-pub(crate) mod trusting;
+pub(crate) mod insecure_tls;

@@ -33,7 +33,7 @@ use crate::sources::objects::ObjectCache;
 use crate::sources::static_pods;
 use crate::status::events::{Events, Recorder};
 use crate::tasks::{Tasks, blocking};
-use crate::world::World;
+use crate::world::NodeContext;
 use crate::{csi, devices, dra, plugins};
 
 /// Runs a node until `shutdown`. Its containers go on after that.
@@ -124,7 +124,7 @@ pub async fn run_with(
     let (known_sender, services_known) = watch::channel(false);
     let (opened, network) = watch::channel(None);
     let machine = Machine::read(&config.kubelet_dir);
-    let world = Arc::new(World {
+    let world = Arc::new(NodeContext {
         machine,
         runtime: Arc::new(Measured(runtime)),
         images,

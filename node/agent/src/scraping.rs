@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use crate::PodView;
 use crate::status::events::Kind;
 use crate::tasks;
-use crate::world::World;
+use crate::world::NodeContext;
 use schedule::Schedule;
 
 /// Pages that are read at one time.
@@ -81,7 +81,7 @@ struct Read {
 }
 
 /// Runs until the node's daemon ends.
-pub(crate) async fn keep(world: Arc<World>, scraped: Arc<Scraped>) {
+pub(crate) async fn keep(world: Arc<NodeContext>, scraped: Arc<Scraped>) {
     let mut schedule = Schedule::default();
     let mut reading: JoinSet<Read> = JoinSet::new();
     let (mut proxied, mut proxy_due) = (Vec::new(), Instant::now());
@@ -186,7 +186,12 @@ fn targets(pods: Vec<Arc<PodView>>, monitored: &[Arc<Monitored>]) -> BTreeMap<St
     targets
 }
 
-async fn read(world: &World, scraped: &Scraped, key: &str, asked: &Asked) -> Result<(), String> {
+async fn read(
+    world: &NodeContext,
+    scraped: &Scraped,
+    key: &str,
+    asked: &Asked,
+) -> Result<(), String> {
     let (pod, target) = (&asked.view.pod, asked.target.as_ref()?);
     let failed = |why: String| match &asked.monitored {
         Some(page) => format!("{}: Get \"{}\": {why}", page.monitor, target.url()),

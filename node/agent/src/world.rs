@@ -25,7 +25,7 @@ use crate::status::events::Events;
 use crate::status::termination::Demand;
 use crate::{NodeConfig, Pods};
 
-pub(crate) struct World {
+pub(crate) struct NodeContext {
     pub config: NodeConfig,
     pub machine: Machine,
     pub runtime: Arc<dyn Runtime>,
@@ -66,7 +66,7 @@ pub(crate) struct World {
     pub shutdown: CancellationToken,
 }
 
-impl World {
+impl NodeContext {
     pub fn annotate(&self, key: &'static str, value: Option<String>) {
         (self.annotations).send_if_modified(|all| all.insert(key, value.clone()) != Some(value));
     }

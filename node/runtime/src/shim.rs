@@ -22,7 +22,7 @@ use crate::socket_path::SocketPath;
 use crate::spec::ContainerSpec;
 use crate::state::{Process, Sandbox, Started};
 
-mod farewell;
+mod final_output;
 mod footprint;
 mod idmap;
 mod image_volumes;

@@ -19,7 +19,7 @@ const MAX_FOUND: usize = 100;
 /// What a strict decoder would refuse, in the order in which it is met. Bytes that are no JSON yield what was found
 /// up to there: the decoder proper refuses them.
 pub fn unknown_fields(bytes: &[u8], ty: TypeRef<'_>) -> Vec<String> {
-    let mut found = Found::default();
+    let mut found = Violations::default();
     let mut json = serde_json::Deserializer::from_slice(bytes);
     // An error here is the decoder's to tell.
     let _ = Walk {
@@ -31,12 +31,12 @@ pub fn unknown_fields(bytes: &[u8], ty: TypeRef<'_>) -> Vec<String> {
 }
 
 #[derive(Default)]
-struct Found {
+struct Violations {
     path: String,
     errors: Vec<String>,
 }
 
-impl Found {
+impl Violations {
     fn report(&mut self, what: &str, key: &str) {
         if self.errors.len() < MAX_FOUND {
             let dot = if self.path.is_empty() { "" } else { "." };
@@ -58,7 +58,7 @@ impl Found {
 
 struct Walk<'a, 'f> {
     ty: TypeRef<'a>,
-    found: &'f mut Found,
+    found: &'f mut Violations,
 }
 
 impl<'de> DeserializeSeed<'de> for Walk<'_, '_> {

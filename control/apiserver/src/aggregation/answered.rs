@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 pub(crate) mod discovery;
 pub(crate) mod dispatch;
-pub(crate) mod handed;
+pub(crate) mod forward;
 pub(crate) mod handover;
 pub(crate) mod openapi;
 mod shown;
@@ -186,7 +186,7 @@ impl Answer {
 /// The groups of one server.
 pub(crate) struct Groups {
     apis: Vec<Arc<dyn AnsweredApi>>,
-    told: Told,
+    told: DiscoveryCache,
     documents: OnceLock<BTreeMap<String, Document>>,
 }
 
@@ -194,7 +194,7 @@ impl Groups {
     pub(crate) fn new(apis: Vec<Arc<dyn AnsweredApi>>) -> Self {
         Self {
             apis,
-            told: Told::default(),
+            told: DiscoveryCache::default(),
             documents: OnceLock::new(),
         }
     }
@@ -209,4 +209,4 @@ impl Groups {
 }
 
 /// The resources that the leader told of last, by path, and when.
-pub(crate) type Told = Mutex<BTreeMap<String, (Instant, Vec<Value>)>>;
+pub(crate) type DiscoveryCache = Mutex<BTreeMap<String, (Instant, Vec<Value>)>>;

@@ -17,7 +17,7 @@ const UNVERIFIED_EMAIL: &str = "claims.email_verified must be used in claimMappi
 
 /// The mapping of each issuer, in order. `own` is the issuer of service account tokens.
 pub(crate) fn compile(config: &Configuration, own: &str) -> Result<Vec<Mapping>, String> {
-    let (mut found, root) = (Found(FieldErrors::new()), Path::new("jwt"));
+    let (mut found, root) = (ErrorList(FieldErrors::new()), Path::new("jwt"));
     if config.jwt.len() > MAX_ISSUERS {
         return Err(FieldError::too_many(&root, config.jwt.len(), MAX_ISSUERS).to_string());
     }
@@ -50,9 +50,9 @@ pub(crate) fn compile(config: &Configuration, own: &str) -> Result<Vec<Mapping>,
     }
 }
 
-struct Found(FieldErrors);
+struct ErrorList(FieldErrors);
 
-impl Found {
+impl ErrorList {
     fn invalid(&mut self, at: &Path, value: &str, why: &str) {
         self.0.push(FieldError::invalid(at, value, why));
     }

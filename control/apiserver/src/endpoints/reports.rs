@@ -1,7 +1,7 @@
 //! Reports for the web UI and other tools (docs/ui.md). A report on an object is `?report=NAME` on that object, so that whoever may
 //! get the object may read it.
 
-use crate::aggregation::answered::handed;
+use crate::aggregation::answered::forward;
 use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::endpoints::ui::Report;
@@ -37,7 +37,7 @@ pub(crate) async fn of_object(
             let attributes = Attributes::resource(&context.user, "list", "", resource, "");
             rights::allowed(&attributes, &rights::decide(api, &attributes))?;
         }
-    } else if let Some(response) = handed::to_leader(api, context, uri).await? {
+    } else if let Some(response) = forward::to_leader(api, context, uri).await? {
         return Ok(response);
     }
     answer(api, report).await

@@ -33,7 +33,7 @@ const PATIENCE: Duration = Duration::from_secs(15);
 
 /// The seats, the queues and their figures.
 pub(crate) struct Flow {
-    room: Arc<Room>,
+    room: Arc<Capacity>,
     /// With the revision that it was read at.
     config: RwLock<(Revision, Version, Config)>,
     /// The newest revision at which `config` is known to be current.
@@ -42,7 +42,7 @@ pub(crate) struct Flow {
     hasher: RandomState,
 }
 
-struct Room {
+struct Capacity {
     hall: Mutex<Hall<Waiter>>,
 }
 
@@ -54,7 +54,7 @@ struct Waiter {
 
 /// A seat; dropping it lets the next one in.
 struct Seat {
-    room: Arc<Room>,
+    room: Arc<Capacity>,
     place: Ticket,
     taken: bool,
 }
@@ -73,7 +73,7 @@ impl Flow {
     fn with(registry: &Registry, seats: usize) -> Result<Self, MetricsError> {
         let config = Config::new(Vec::new(), Vec::new());
         let flow = Self {
-            room: Arc::new(Room {
+            room: Arc::new(Capacity {
                 hall: Mutex::new(Hall::new(&config.levels, seats)),
             }),
             config: RwLock::new((Revision(0), (0, Revision(0)), config)),
@@ -131,7 +131,7 @@ impl Flow {
             self.metrics.nominal(&level.name, seats);
         }
         drop(hall);
-        Room::let_in(&self.room);
+        Capacity::let_in(&self.room);
     }
 
     /// A seat to run in, at once or after a wait in its flow's queue.
@@ -157,7 +157,7 @@ impl Flow {
     }
 
     async fn seat(&self, level: &str, flow: u64, labels: Labels<'_>) -> Result<Seat, ApiError> {
-        let arrival = Room::arrive(&self.room, level, flow);
+        let arrival = Capacity::arrive(&self.room, level, flow);
         let mut waiting = match arrival {
             Ok(Entry::Seated(seat)) => {
                 self.metrics.waited(labels, true, Duration::ZERO);
@@ -190,7 +190,7 @@ enum Entry {
     Waiting(Waiting),
 }
 
-impl Room {
+impl Capacity {
     fn arrive(this: &Arc<Self>, level: &str, flow: u64) -> Result<Entry, fair::Refused> {
         let mut hall = this.hall.lock();
         // The level may have been removed since the request was classified.
@@ -229,7 +229,7 @@ impl Room {
 }
 
 impl Seat {
-    fn new(room: &Arc<Room>, place: Ticket) -> Self {
+    fn new(room: &Arc<Capacity>, place: Ticket) -> Self {
         Self {
             room: room.clone(),
             place,
@@ -242,14 +242,14 @@ impl Drop for Seat {
     fn drop(&mut self) {
         if self.taken {
             self.room.hall.lock().leave(self.place);
-            Room::let_in(&self.room);
+            Capacity::let_in(&self.room);
         }
     }
 }
 
 /// A place in a queue; dropping it gives it up.
 struct Waiting {
-    room: Arc<Room>,
+    room: Arc<Capacity>,
     place: Ticket,
     number: u64,
     seat: oneshot::Receiver<Seat>,

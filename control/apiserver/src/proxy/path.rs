@@ -6,7 +6,7 @@ use crate::request::context::RequestContext;
 use http::{Method, Request, Response, StatusCode, header};
 
 #[derive(Debug, PartialEq)]
-pub(super) struct Wanted<'a> {
+pub(super) struct ProxyTarget<'a> {
     pub secure: bool,
     pub name: &'a str,
     /// Empty for the only one, or the first.
@@ -38,14 +38,14 @@ pub(super) fn add_slash(
         .ok()
 }
 
-pub(super) fn wanted(text: &str) -> Option<Wanted<'_>> {
+pub(super) fn wanted(text: &str) -> Option<ProxyTarget<'_>> {
     let (secure, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
         [name] => (false, name, ""),
         [name, port] | ["" | "http", name, port] => (false, name, port),
         ["https", name, port] => (true, name, port),
         _ => return None,
     };
-    (!name.is_empty()).then_some(Wanted { secure, name, port })
+    (!name.is_empty()).then_some(ProxyTarget { secure, name, port })
 }
 
 #[cfg(test)]
@@ -62,7 +62,7 @@ mod tests {
             (":80", None),
             ("a:b:c:d", None),
         ] {
-            let expected = expected.map(|(secure, name, port)| Wanted { secure, name, port });
+            let expected = expected.map(|(secure, name, port)| ProxyTarget { secure, name, port });
             assert_eq!(wanted(text), expected, "{text}");
         }
     }

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
 /// A port of a pod, and the pod's node.
-type Found = (SocketAddr, String);
+type PodEndpoint = (SocketAddr, String);
 
 pub(crate) async fn proxy(
     api: &ApiServer,
@@ -81,7 +81,7 @@ fn stored<K: Kind>(snapshot: &Snapshot, name: &ObjectName) -> Result<Arc<K>, Api
     found.ok_or_else(|| ApiError::not_found(K::row(), &name.name))
 }
 
-fn of_pod(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<Found, ApiError> {
+fn of_pod(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<PodEndpoint, ApiError> {
     let pod = stored::<Pod>(snapshot, name)?;
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let mut ports = containers.flat_map(|container| container.ports.iter().flatten());
@@ -109,7 +109,7 @@ fn of_pod(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<Found, A
     }
 }
 
-fn of_service(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<Found, ApiError> {
+fn of_service(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<PodEndpoint, ApiError> {
     let service = stored::<Service>(snapshot, name)?;
     let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref());
     let chosen = match ports.unwrap_or_default() {

@@ -39,7 +39,7 @@ const LOOK: Duration = Duration::from_secs(30);
 /// Before a watch that was refused is asked for again.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
 
-struct World {
+struct Shared {
     store: Store,
     executor: Arc<dyn Executor>,
     api: Arc<dyn Api>,
@@ -66,7 +66,7 @@ pub async fn run(
         let mut reign = JoinSet::new();
         if let Some(epoch) = epoch {
             let (events, records) = mpsc::channel(recorder::WAITING);
-            let world = World {
+            let shared = Shared {
                 store: store.clone(),
                 executor: executor.clone(),
                 api: api.clone(),
@@ -83,7 +83,7 @@ pub async fn run(
                 epoch,
                 records,
             ));
-            reign.spawn(control(Arc::new(world)));
+            reign.spawn(control(Arc::new(shared)));
         }
         let ended = tokio::select! {
             () = cancel.cancelled() => true,
@@ -97,14 +97,14 @@ pub async fn run(
     }
 }
 
-async fn control(world: Arc<World>) {
+async fn control(shared: Arc<Shared>) {
     let mut queue = Queue::default();
     let mut memories: BTreeMap<ObjectName, Memory> = BTreeMap::new();
-    let mut workers: JoinSet<(ObjectName, Option<Looked>)> = JoinSet::new();
+    let mut workers: JoinSet<(ObjectName, Option<Evaluated>)> = JoinSet::new();
     let range = HorizontalPodAutoscaler::row().prefix(None);
     loop {
-        let snapshot = world.store.snapshot();
-        let Ok(mut watch) = world.store.watch(range.clone(), snapshot.revision()).await else {
+        let snapshot = shared.store.snapshot();
+        let Ok(mut watch) = shared.store.watch(range.clone(), snapshot.revision()).await else {
             sleep(WATCH_AGAIN).await;
             continue;
         };
@@ -113,14 +113,18 @@ async fn control(world: Arc<World>) {
             let name = ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone());
             queue.later(
                 &name,
-                Instant::now() + world.tuning.period.mul_f64(rand::rng().random()),
+                Instant::now() + shared.tuning.period.mul_f64(rand::rng().random()),
             );
         }
         drop(snapshot);
         loop {
             queue.wake(Instant::now());
             while let Some(name) = queue.take(TOGETHER) {
-                workers.spawn(look(world.clone(), memories.remove(&name), name));
+                workers.spawn(evaluate_guarded(
+                    shared.clone(),
+                    memories.remove(&name),
+                    name,
+                ));
             }
             let due = queue.next_due();
             let due = due.unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
@@ -155,46 +159,53 @@ fn is_news(event: &Event) -> bool {
 }
 
 /// What a look leaves behind, and when to look again; of an autoscaler that is gone, nothing.
-struct Looked {
+struct Evaluated {
     memory: Option<Memory>,
     next: Duration,
 }
 
-async fn look(
-    world: Arc<World>,
+async fn evaluate_guarded(
+    shared: Arc<Shared>,
     memory: Option<Memory>,
     name: ObjectName,
-) -> (ObjectName, Option<Looked>) {
-    let looking = AssertUnwindSafe(look_at(&world, memory, &name)).catch_unwind();
+) -> (ObjectName, Option<Evaluated>) {
+    let looking = AssertUnwindSafe(evaluate(&shared, memory, &name)).catch_unwind();
     let why = match timeout(LOOK, looking).await {
         Ok(Ok(looked)) => return (name, looked),
         Ok(Err(_)) => "it panicked, which is a bug",
         Err(_) => "it took too long",
     };
     tracing::error!(autoscaler = %name, "a look at an autoscaler was given up: {why}");
-    let next = world.tuning.period;
-    (name, Some(Looked { memory: None, next }))
+    let next = shared.tuning.period;
+    (name, Some(Evaluated { memory: None, next }))
 }
 
-async fn look_at(world: &World, memory: Option<Memory>, name: &ObjectName) -> Option<Looked> {
-    let snapshot = crate::Cluster::from(world.store.snapshot());
+async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) -> Option<Evaluated> {
+    let snapshot = crate::Cluster::from(shared.store.snapshot());
     let hpa = match snapshot.get::<HorizontalPodAutoscaler>(name) {
         Ok(Some(hpa)) => hpa,
         Ok(None) => {
-            world.selectors.lock().remove(name);
-            world.timelines.remove(name);
+            shared.selectors.lock().remove(name);
+            shared.timelines.remove(name);
             return None;
         }
         Err(error) => {
             tracing::error!(autoscaler = %name, %error, "an autoscaler cannot be read");
-            let next = world.tuning.period;
-            return Some(Looked { memory, next });
+            let next = shared.tuning.period;
+            return Some(Evaluated { memory, next });
         }
     };
-    let (path, seen) = observe(&*world.api, &snapshot, name, hpa.clone(), &world.selectors).await;
+    let (path, seen) = observe(
+        &*shared.api,
+        &snapshot,
+        name,
+        hpa.clone(),
+        &shared.selectors,
+    )
+    .await;
     drop(snapshot);
     // The clock starts late enough for what earlier leaders did.
-    let (at, now) = (LONGEST + world.began.elapsed(), time::now());
+    let (at, now) = (LONGEST + shared.began.elapsed(), time::now());
     let mut memory = memory.or_else(|| {
         let asked = seen.scale.as_ref().ok()?.asked;
         let memory = Memory::begin(hpa.status.as_ref(), asked, at, now);
@@ -202,13 +213,13 @@ async fn look_at(world: &World, memory: Option<Memory>, name: &ObjectName) -> Op
     });
     let mut unused = Memory::default();
     let kept = memory.as_mut().unwrap_or(&mut unused);
-    let mut decision = decide(&seen, kept, &world.tuning, at, now);
+    let mut decision = decide(&seen, kept, &shared.tuning, at, now);
     if let (Some(path), Some(rescale)) = (&path, decision.rescale.clone()) {
         let target = (
             name.namespace.as_str(),
             hpa.spec.scale_target_ref.name.as_str(),
         );
-        let told = api::rescale(&*world.api, world.epoch, path, target, rescale.to).await;
+        let told = api::rescale(&*shared.api, shared.epoch, path, target, rescale.to).await;
         if told.is_ok() {
             tracing::info!(autoscaler = %name, from = rescale.from, to = rescale.to, why = rescale.why, "rescaled");
             kept.changed(at, rescale.to - rescale.from);
@@ -216,15 +227,15 @@ async fn look_at(world: &World, memory: Option<Memory>, name: &ObjectName) -> Op
         }
         decision.told(told.map_err(|error| error.to_string()));
     }
-    world.timelines.record(&hpa, &decision, now.as_second());
-    tell(world, &hpa, &decision, &kept.history).await;
-    let next = next(&seen, world.tuning.period, clock::now());
-    Some(Looked { memory, next })
+    shared.timelines.record(&hpa, &decision, now.as_second());
+    tell(shared, &hpa, &decision, &kept.history).await;
+    let next = next(&seen, shared.tuning.period, clock::now());
+    Some(Evaluated { memory, next })
 }
 
 /// Writes the status, if it says anything new, and events.
 async fn tell(
-    world: &World,
+    shared: &Shared,
     hpa: &HorizontalPodAutoscaler,
     decision: &Decision,
     history: &History,
@@ -232,7 +243,7 @@ async fn tell(
     let about = reference(hpa);
     let emit = |warning: bool, reason: &str, message: &str| {
         let record = EventRecord::normal(about.clone(), IDENTITY, reason, message);
-        if let Err(error) = world.events.try_send(EventRecord { warning, ..record }) {
+        if let Err(error) = shared.events.try_send(EventRecord { warning, ..record }) {
             tracing::debug!(%error, "an event was dropped: the recorder is behind");
         }
     };
@@ -240,7 +251,7 @@ async fn tell(
         emit(note.warning, note.reason, &note.message);
     }
     // Annotations are written with a status, and may have changed while the metrics were read.
-    let newest = world
+    let newest = shared
         .store
         .snapshot()
         .get::<HorizontalPodAutoscaler>(&name_of(hpa));
@@ -255,9 +266,9 @@ async fn tell(
     new.status = Some(decision.status().clone());
     // Whatever else changed meanwhile, this is what was seen.
     new.metadata.resource_version = None;
-    let written = world
+    let written = shared
         .executor
-        .apply(world.epoch, IDENTITY, Action::update_status(&new))
+        .apply(shared.epoch, IDENTITY, Action::update_status(&new))
         .await;
     if let Err(error) = written.map(|_| ())
         && !error.is_not_found()

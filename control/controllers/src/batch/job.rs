@@ -25,15 +25,15 @@ pub mod conditions;
 pub mod ending;
 pub mod failure_policy;
 pub mod indexes;
+pub mod manage;
 pub mod member;
-pub mod staffing;
 pub mod success_policy;
 pub mod tally;
 pub mod tracking;
 pub mod work;
 
 use ending::End;
-use staffing::Staffing;
+use manage::Staffing;
 use tally::Tally;
 use work::Work;
 
@@ -112,7 +112,7 @@ fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
     let staffing = match &end {
         Some(_) => Staffing::stop(work),
         None if work.leaves => Staffing::default(),
-        None => staffing::decide(work, &tally, &mut plan),
+        None => manage::decide(work, &tally, &mut plan),
     };
     if end.is_none() && ending::is_complete(work, &tally, staffing.active(work)) {
         end = Some(End::completed());

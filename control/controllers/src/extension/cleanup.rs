@@ -9,7 +9,7 @@ use caravel_store::{Entry, Undecodable};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::Value;
 
-use super::{Said, with_status};
+use super::{CrdCondition, with_status};
 use crate::action::{Action, Deletion, Plan, Propagation};
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
@@ -64,7 +64,7 @@ fn reconcile(
         let range = row.prefix(None);
         if cluster.count_of(&row, None) > 0 {
             let doing = "CustomResource deletion is in progress";
-            let said = Said::new("Terminating", true, "InstanceDeletionInProgress", doing);
+            let said = CrdCondition::new("Terminating", true, "InstanceDeletionInProgress", doing);
             if !said.stands_in(definition) {
                 let say = |status: &mut Value| said.write(status, context.now);
                 plan.actions.extend(with_status(cluster, key, say));

@@ -12,7 +12,7 @@ use caravel_api::{Catalog, ObjectName};
 use caravel_store::Undecodable;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
-use super::{Said, with_status};
+use super::{CrdCondition, with_status};
 use crate::action::Plan;
 use crate::cluster::Cluster;
 use crate::controller::{Changed, Controller, ReconcileContext, on};
@@ -110,7 +110,7 @@ impl Taken {
     }
 }
 
-fn judge(definition: &Definition, taken: &Taken) -> (Names, Vec<Said>) {
+fn judge(definition: &Definition, taken: &Taken) -> (Names, Vec<CrdCondition>) {
     let (asked, had) = (&definition.spec.names, &definition.status.accepted_names);
     let (resources, kinds) = (&taken.resources, &taken.kinds);
     let mut names = had.clone();
@@ -139,8 +139,10 @@ fn judge(definition: &Definition, taken: &Taken) -> (Names, Vec<Said>) {
         settle(&asked.list_kind, &mut names.list_kind, kinds),
     );
     let mut said = vec![match &conflict {
-        None => Said::new("NamesAccepted", true, "NoConflicts", "no conflicts found"),
-        Some((reason, message)) => Said::new("NamesAccepted", false, reason, message.as_str()),
+        None => CrdCondition::new("NamesAccepted", true, "NoConflicts", "no conflicts found"),
+        Some((reason, message)) => {
+            CrdCondition::new("NamesAccepted", false, reason, message.as_str())
+        }
     }];
     let known = definition.status.conditions.iter().flatten();
     let is_known = known
@@ -148,10 +150,15 @@ fn judge(definition: &Definition, taken: &Taken) -> (Names, Vec<Said>) {
         .any(|condition| condition.kind == "Established");
     if !definition.has("Established") && conflict.is_none() {
         let why = "the initial names have been accepted";
-        said.push(Said::new("Established", true, "InitialNamesAccepted", why));
+        said.push(CrdCondition::new(
+            "Established",
+            true,
+            "InitialNamesAccepted",
+            why,
+        ));
     } else if !is_known {
         let why = "not all names are accepted";
-        said.push(Said::new("Established", false, "NotAccepted", why));
+        said.push(CrdCondition::new("Established", false, "NotAccepted", why));
     }
     said.extend(approval(definition));
     (names, said)
@@ -180,7 +187,7 @@ fn short_conflict(asked: &Names, had: &Names, taken: &BTreeSet<String>) -> Optio
     }
 }
 
-fn approval(definition: &Definition) -> Option<Said> {
+fn approval(definition: &Definition) -> Option<CrdCondition> {
     if !is_protected(&definition.spec.group) {
         return None;
     }
@@ -195,7 +202,12 @@ fn approval(definition: &Definition) -> Option<Said> {
     };
     let holds = approval == Approval::Approved;
     let kind = "KubernetesAPIApprovalPolicyConformant";
-    Some(Said::new(kind, holds, reason, approval.reason(text)))
+    Some(CrdCondition::new(
+        kind,
+        holds,
+        reason,
+        approval.reason(text),
+    ))
 }
 
 #[cfg(test)]

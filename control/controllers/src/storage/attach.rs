@@ -66,7 +66,7 @@ fn source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     volume.spec.as_ref()?.csi.as_ref()
 }
 
-struct Wanted {
+struct DesiredAttachment {
     volume: Arc<PersistentVolume>,
     source: CSIPersistentVolumeSource,
     pods: Vec<Arc<Pod>>,
@@ -179,7 +179,10 @@ fn reconcile(
 }
 
 /// By the name of the VolumeAttachment. An object that cannot be decoded is an error here, or its volume would be detached.
-fn wanted_on(cluster: &Cluster, node: &str) -> Result<BTreeMap<String, Wanted>, Undecodable> {
+fn wanted_on(
+    cluster: &Cluster,
+    node: &str,
+) -> Result<BTreeMap<String, DesiredAttachment>, Undecodable> {
     let mut wanted = BTreeMap::new();
     for entry in crate::node::pods_on(cluster, node) {
         let pod = entry.decode::<Pod>()?;
@@ -195,7 +198,7 @@ fn wanted_on(cluster: &Cluster, node: &str) -> Result<BTreeMap<String, Wanted>, 
             if driver.is_none_or(|it| it.spec.attach_required != Some(false)) {
                 let id = attachment_name(&source.driver, &source.volume_handle, node);
                 let pods = Vec::new();
-                let new = Wanted {
+                let new = DesiredAttachment {
                     volume,
                     source,
                     pods,
@@ -238,7 +241,7 @@ fn is_out_of_service(node: &Node) -> bool {
 }
 
 /// Whether a volume for one node may be attached to another. Until a VolumeAttachment is gone, it may.
-fn is_taken(cluster: &Cluster, wanted: &Wanted) -> bool {
+fn is_taken(cluster: &Cluster, wanted: &DesiredAttachment) -> bool {
     let mut modes = wanted
         .volume
         .spec
@@ -264,7 +267,7 @@ fn is_taken(cluster: &Cluster, wanted: &Wanted) -> bool {
     })
 }
 
-fn attachment(name: &str, wanted: &Wanted, node: &str) -> VolumeAttachment {
+fn attachment(name: &str, wanted: &DesiredAttachment, node: &str) -> VolumeAttachment {
     let mut it = VolumeAttachment::default();
     it.metadata.name = Some(name.to_owned());
     it.spec.attacher.clone_from(&wanted.source.driver);

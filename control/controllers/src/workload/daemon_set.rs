@@ -18,7 +18,7 @@ use crate::events::EventRecord;
 use crate::identity::service_account::is_active;
 use crate::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
-use crate::workload::revision::{self, Revisions, SetChange, Wanted};
+use crate::workload::revision::{self, RevisionSpec, Revisions, SetChange};
 use crate::workload::{adoption, pods};
 
 pub mod manage;
@@ -118,7 +118,7 @@ fn reconcile(
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
-    let wanted = Wanted {
+    let wanted = RevisionSpec {
         selector: &selector,
         template: &set.spec.template,
         collisions: set

@@ -38,7 +38,7 @@ pub enum SetChange {
 }
 
 /// What a workload is to have a revision of.
-pub struct Wanted<'a> {
+pub struct RevisionSpec<'a> {
     pub selector: &'a Selector,
     pub template: &'a PodTemplateSpec,
     /// As the workload's status counts them.
@@ -48,7 +48,7 @@ pub struct Wanted<'a> {
 }
 
 /// Finds the revisions of `owner`, and makes, renumbers or adopts them where that is due.
-pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &Wanted<'_>) -> SetChange {
+pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) -> SetChange {
     let metadata = owner.metadata();
     let namespace = metadata.namespace.as_deref().unwrap_or_default();
     let candidates = adoption::candidates::<ControllerRevision, O>(cluster, owner, wanted.selector);
@@ -100,7 +100,7 @@ pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     caravel_codec::from_value(template).ok()
 }
 
-fn new<O: Kind>(owner: &O, wanted: &Wanted<'_>, number: i64) -> ControllerRevision {
+fn new<O: Kind>(owner: &O, wanted: &RevisionSpec<'_>, number: i64) -> ControllerRevision {
     let metadata = owner.metadata();
     let hash = history::template_hash(wanted.template, wanted.collisions.unwrap_or(0));
     let template = wanted.template.metadata.as_ref();
@@ -148,8 +148,8 @@ mod tests {
     use crate::testing::cluster;
     use k8s_openapi::api::apps::v1::DaemonSet;
 
-    fn wanted<'a>(set: &'a DaemonSet, selector: &'a Selector) -> Wanted<'a> {
-        Wanted {
+    fn wanted<'a>(set: &'a DaemonSet, selector: &'a Selector) -> RevisionSpec<'a> {
+        RevisionSpec {
             selector,
             template: &set.spec.template,
             collisions: None,

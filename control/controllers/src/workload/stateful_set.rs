@@ -21,7 +21,7 @@ use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::identity::service_account::is_active;
 use crate::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
-use crate::workload::revision::{self, Revisions, SetChange, Wanted};
+use crate::workload::revision::{self, RevisionSpec, Revisions, SetChange};
 use crate::workload::{adoption, pods};
 
 mod claims;
@@ -153,7 +153,7 @@ fn reconcile(
     }
     let ends = set.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
     let before = set.status.clone().unwrap_or_default();
-    let wanted = Wanted {
+    let wanted = RevisionSpec {
         selector: &selector,
         template: &spec.template,
         collisions: before.collision_count,

@@ -13,7 +13,7 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep};
 
-use super::{DEADLINE, POLL, World};
+use super::{DEADLINE, POLL, StepExecutor};
 use crate::devices::grant::Grants;
 use crate::pod::{needs_node, uid_of};
 use crate::step::Claimed;
@@ -40,7 +40,7 @@ impl Turns {
     }
 }
 
-impl World {
+impl StepExecutor {
     pub(super) async fn claim(&self, pod: &Pod, grants: Grants) -> Claimed {
         let mut revision = Revision(0);
         let result = self.grant(pod, &grants, &mut revision).await;

@@ -15,7 +15,7 @@ const MAX_MIB: u64 = 16;
 pub(super) type Stamp = (u64, u64, u64, i64, i64);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum Scanned {
     File(PathBuf, Stamp),
     /// There is a `.skip` file beside it.
     Skipped,
@@ -24,7 +24,7 @@ pub(super) enum Found {
 }
 
 /// What the directory holds, by relative path. The directory itself is `.`.
-pub(super) type Listing = BTreeMap<String, Found>;
+pub(super) type Listing = BTreeMap<String, Scanned>;
 
 /// `None` if the directory does not exist.
 pub(super) fn scan(root: &Path) -> Option<Listing> {
@@ -48,7 +48,7 @@ struct Walk {
 impl Walk {
     fn refuse(&mut self, name: &str, why: impl ToString) {
         let name = if name.is_empty() { "." } else { name };
-        let found = Found::Unreadable(why.to_string());
+        let found = Scanned::Unreadable(why.to_string());
         self.listing.insert(name.to_owned(), found);
     }
 
@@ -85,10 +85,10 @@ impl Walk {
                     continue;
                 }
                 _ if !is_manifest(&path) => continue,
-                _ if names.contains(&skip) => Found::Skipped,
-                Ok(meta) if meta.is_file() => Found::File(path, stamp(&meta)),
-                Ok(_) => Found::Unreadable("not a regular file".into()),
-                Err(error) => Found::Unreadable(error.to_string()),
+                _ if names.contains(&skip) => Scanned::Skipped,
+                Ok(meta) if meta.is_file() => Scanned::File(path, stamp(&meta)),
+                Ok(_) => Scanned::Unreadable("not a regular file".into()),
+                Err(error) => Scanned::Unreadable(error.to_string()),
             };
             if self.listing.len() >= MAX_FILES {
                 let why = format!("more than {MAX_FILES} files; the rest are ignored");
@@ -146,15 +146,15 @@ mod tests {
         nix::unistd::mkfifo(&at("pipe.yaml"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         let listing = scan(dir.path()).unwrap();
         let words = listing.iter().map(|(name, found)| match found {
-            Found::File(..) => name.clone(),
-            Found::Skipped => format!("-{name}"),
-            Found::Unreadable(_) => format!("!{name}"),
+            Scanned::File(..) => name.clone(),
+            Scanned::Skipped => format!("-{name}"),
+            Scanned::Unreadable(_) => format!("!{name}"),
         });
         assert_eq!(
             words.collect::<Vec<_>>().join(" "),
             "B.YML a.yaml !dangling.yaml link.yaml -off.yaml !pipe.yaml sub/c.json"
         );
-        let Found::File(path, stamp) = &listing["a.yaml"] else {
+        let Scanned::File(path, stamp) = &listing["a.yaml"] else {
             panic!("{listing:?}")
         };
         assert_eq!(read(path, *stamp).unwrap().unwrap(), b"x");
@@ -173,6 +173,6 @@ mod tests {
         }
         let listing = scan(dir.path()).unwrap();
         assert_eq!(listing.len(), MAX_FILES + 1);
-        assert!(matches!(&listing["."], Found::Unreadable(why) if why.contains("1000 files")));
+        assert!(matches!(&listing["."], Scanned::Unreadable(why) if why.contains("1000 files")));
     }
 }

@@ -41,7 +41,7 @@ pub struct Finding {
 
 /// Problems first, each kind in the order of this list.
 pub fn findings(facts: &Facts) -> Vec<Finding> {
-    let mut found = Found(Vec::new());
+    let mut found = Findings(Vec::new());
     quorum(facts, &mut found);
     servers(facts, &mut found);
     clocks(facts, &mut found);
@@ -61,9 +61,9 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     found.0
 }
 
-struct Found(Vec<Finding>);
+struct Findings(Vec<Finding>);
 
-impl Found {
+impl Findings {
     fn problem(
         &mut self,
         code: &'static str,
@@ -92,7 +92,7 @@ impl Found {
     }
 }
 
-fn quorum(facts: &Facts, found: &mut Found) {
+fn quorum(facts: &Facts, found: &mut Findings) {
     if let Err(why) = &facts.members {
         found.problem(
             "no-server",
@@ -163,7 +163,7 @@ fn successor(facts: &Facts, server: &Server) -> Option<u64> {
         .max()
 }
 
-fn servers(facts: &Facts, found: &mut Found) {
+fn servers(facts: &Facts, found: &mut Findings) {
     let named = |server: &Server| format!("server {} ({})", server.member.id, server.member.name);
     let (living, all) = voters(facts);
     let majority = living > all / 2;
@@ -276,7 +276,7 @@ fn servers(facts: &Facts, found: &mut Found) {
     }
 }
 
-fn clocks(facts: &Facts, found: &mut Found) {
+fn clocks(facts: &Facts, found: &mut Findings) {
     let remedy = "let a time service set its clock (systemd-timesyncd or chrony); certificates, tokens and leases depend on it";
     for server in &facts.servers {
         let Some((ahead, unsure)) = server.skew else {
@@ -328,7 +328,7 @@ fn is_ready(node: &NodeFacts) -> bool {
         .is_some_and(|(status, ..)| status == "True")
 }
 
-fn versions(facts: &Facts, found: &mut Found) {
+fn versions(facts: &Facts, found: &mut Findings) {
     let releases: BTreeSet<&str> = facts
         .servers
         .iter()
@@ -363,7 +363,7 @@ fn list(all: &BTreeSet<&str>) -> String {
     all.iter().copied().collect::<Vec<_>>().join(", ")
 }
 
-fn nodes(facts: &Facts, found: &mut Found) {
+fn nodes(facts: &Facts, found: &mut Findings) {
     let nodes = match &facts.nodes {
         Ok(nodes) => nodes,
         Err(why) => {
@@ -404,7 +404,7 @@ fn nodes(facts: &Facts, found: &mut Found) {
     }
 }
 
-fn certificates(facts: &Facts, found: &mut Found) {
+fn certificates(facts: &Facts, found: &mut Findings) {
     let own = facts.certificates.iter().map(|(whose, span)| {
         (
             whose.clone(),
@@ -464,7 +464,7 @@ fn is_ending(span: &Span, now: i64) -> bool {
     left < SOON && left < (span.until - span.from) / LAST_PART
 }
 
-fn backups(facts: &Facts, found: &mut Found) {
+fn backups(facts: &Facts, found: &mut Findings) {
     let mut seen = facts
         .servers
         .iter()

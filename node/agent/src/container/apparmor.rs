@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::status::events::Kind;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const DEFAULT_NAME: &str = "caravel-default";
 const DEFAULT: &str = include_str!("apparmor.profile");
@@ -24,7 +24,7 @@ pub(crate) fn is_enabled() -> bool {
 ///
 /// Earlier releases ran pods with `RuntimeDefault` on every node, so one that cannot have it gets a warning and runs.
 pub(crate) async fn profile(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     container: &Container,
 ) -> Result<Option<String>, String> {

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::pod::plan::PullPolicy;
 use crate::pod::steps::{self, NoImage, pod_directory};
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Containers that share a volume start at the same time.
 static MOUNTING: Mutex<()> = Mutex::new(());
@@ -20,7 +20,11 @@ pub(crate) fn source<'a>(pod: &'a Pod, volume: &str) -> Option<&'a ImageVolumeSo
 }
 
 /// Pulls the images of the volumes that the pod has not mounted yet.
-pub(crate) async fn pull(world: &World, pod: &Pod, container: &Container) -> Result<(), NoImage> {
+pub(crate) async fn pull(
+    world: &NodeContext,
+    pod: &Pod,
+    container: &Container,
+) -> Result<(), NoImage> {
     for mount in container.volume_mounts.iter().flatten() {
         if let Some(source) = source(pod, &mount.name)
             && image::mounted(&pod_directory(world, pod), &mount.name, &mut KernelMounter).is_none()
@@ -35,7 +39,7 @@ pub(crate) async fn pull(world: &World, pod: &Pod, container: &Container) -> Res
 
 /// Returns where the volume is mounted.
 pub(crate) async fn mount(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     volume: &str,
     source: &ImageVolumeSource,

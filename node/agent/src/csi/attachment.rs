@@ -13,12 +13,12 @@ use tokio::time::Instant;
 use super::Use;
 use super::client::TIMEOUT;
 use crate::sources::api::told;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const FIRST_POLL: Duration = Duration::from_millis(50);
 const MAX_POLL: Duration = Duration::from_secs(2);
 
-pub(super) async fn report_in_use(world: &World) -> Result<Node, String> {
+pub(super) async fn report_in_use(world: &NodeContext) -> Result<Node, String> {
     let _turn = world.csi.writing_in_use.lock().await;
     let patch = serde_json::json!({"status": {"volumesInUse": world.csi.in_use()}});
     let nodes = caravel_client::Api::<Node>::all(world.api.client());
@@ -27,7 +27,7 @@ pub(super) async fn report_in_use(world: &World) -> Result<Node, String> {
     world.api.request(written).await.map_err(|it| told(&it))
 }
 
-pub(super) async fn repair_in_use(world: &World, node: &Node) {
+pub(super) async fn repair_in_use(world: &NodeContext, node: &Node) {
     let listed = node.status.iter().flat_map(|it| &it.volumes_in_use);
     if BTreeSet::from_iter(listed.flatten().cloned()) != world.csi.in_use()
         && let Err(error) = report_in_use(world).await
@@ -37,7 +37,7 @@ pub(super) async fn repair_in_use(world: &World, node: &Node) {
 }
 
 /// Waits until the recorded volume is attached, or its pod is deleted.
-pub(super) async fn wait(world: &World, uid: &str, used: &Use) -> Result<(), String> {
+pub(super) async fn wait(world: &NodeContext, uid: &str, used: &Use) -> Result<(), String> {
     let (name, end, mut pause) = (used.unique_name(), Instant::now() + TIMEOUT, FIRST_POLL);
     let nodes = caravel_client::Api::<Node>::all(world.api.client());
     let mut node = report_in_use(world).await?;
@@ -61,7 +61,10 @@ pub(super) async fn wait(world: &World, uid: &str, used: &Use) -> Result<(), Str
 }
 
 /// What the driver's controller has left for its node plugin, such as the device's path.
-pub(super) async fn context(world: &World, used: &Use) -> Result<BTreeMap<String, String>, String> {
+pub(super) async fn context(
+    world: &NodeContext,
+    used: &Use,
+) -> Result<BTreeMap<String, String>, String> {
     if !used.attached {
         return Ok(BTreeMap::new());
     }

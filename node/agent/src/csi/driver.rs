@@ -11,13 +11,13 @@ use super::client::{Driver, TIMEOUT};
 use super::node_info;
 use crate::plugins::is_driver_name;
 use crate::plugins::socket::{call, channel};
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// After a restart of the daemon or the driver, registration takes a moment.
 const REGISTRATION: Duration = Duration::from_secs(5);
 
 /// Deregisters the driver when dropped.
-pub(crate) struct Registered<'a>(&'a World, Arc<Driver>);
+pub(crate) struct Registered<'a>(&'a NodeContext, Arc<Driver>);
 
 impl Drop for Registered<'_> {
     fn drop(&mut self) {
@@ -26,7 +26,7 @@ impl Drop for Registered<'_> {
 }
 
 pub(crate) async fn register<'a>(
-    world: &'a World,
+    world: &'a NodeContext,
     name: &str,
     endpoint: &Path,
     versions: &[String],
@@ -57,7 +57,7 @@ pub(crate) async fn register<'a>(
     Ok(registered)
 }
 
-pub(super) async fn find(world: &World, name: &str) -> Result<Arc<Driver>, String> {
+pub(super) async fn find(world: &NodeContext, name: &str) -> Result<Arc<Driver>, String> {
     let named = |all: &Vec<Arc<Driver>>| all.iter().rfind(|it| it.name == name).cloned();
     let mut drivers = world.csi.drivers.subscribe();
     let _ = tokio::time::timeout(REGISTRATION, drivers.wait_for(|it| named(it).is_some())).await;

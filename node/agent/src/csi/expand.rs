@@ -19,7 +19,7 @@ use super::volume::Volume;
 use crate::plugins::socket::call;
 use crate::sources::api::told;
 use crate::status::events::Kind;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const STORAGE: &str = "storage";
 const ERROR: &str = "NodeResizeError";
@@ -55,7 +55,7 @@ pub(super) fn capacity(volume: &Volume) -> Option<&Text> {
 
 /// With the volume's lock held. A failure is an event: the volume is usable at its old size.
 pub(super) async fn if_pending(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     volume: &Volume,
     driver: &Driver,
@@ -110,7 +110,7 @@ pub(super) async fn if_pending(
 
 /// A volume that several nodes have mounted is grown on each, although the first one finishes the claim.
 pub(super) async fn follow_other_node(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     volume: &Volume,
     driver: &Driver,
@@ -128,7 +128,7 @@ pub(super) async fn follow_other_node(
 }
 
 async fn message(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     volume: &Volume,
     features: &[Feature],
@@ -150,7 +150,7 @@ async fn message(
 
 /// Fails if the claim has changed since it was read. With a `capacity`, the resize is over.
 async fn report(
-    world: &World,
+    world: &NodeContext,
     claim: &Claim,
     stage: Option<&str>,
     capacity: Option<&Text>,

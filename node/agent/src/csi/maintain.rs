@@ -16,7 +16,7 @@ use crate::plugins::socket::call;
 use crate::sources::claims;
 use crate::status::events::Kind;
 use crate::status::pods::VolumeUsage;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// A node may not watch claims, so it reads them this often.
 const PERIOD: Duration = Duration::from_secs(15);
@@ -26,7 +26,7 @@ const SLOW_EVERY: u32 = 4;
 const LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns once the pod has no such volume.
-pub(crate) async fn keep(world: &World, pod: &Pod) {
+pub(crate) async fn keep(world: &NodeContext, pod: &Pod) {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let each = world.csi.uses_of(uid).into_iter();
     let each = each.map(|(target, used)| async move {
@@ -44,13 +44,13 @@ pub(crate) async fn keep(world: &World, pod: &Pod) {
     futures::future::join_all(each).await;
 }
 
-fn is_published(world: &World, uid: &str, target: &Path) -> bool {
+fn is_published(world: &NodeContext, uid: &str, target: &Path) -> bool {
     (world.csi.uses_of(uid).get(target)).is_some_and(|it| is_ready(world, it))
 }
 
 /// `size` is the claim's capacity in the round before.
 async fn once(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     (target, used): (&Path, &Use),
     is_slow_round: bool,

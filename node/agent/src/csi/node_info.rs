@@ -17,7 +17,7 @@ use super::client::Driver;
 use super::{attachment, request};
 use crate::plugins::socket::call;
 use crate::sources::api::{code, told};
-use crate::world::World;
+use crate::world::NodeContext;
 
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 /// After the daemon's start, drivers have this long to register again before they are removed.
@@ -25,7 +25,7 @@ const SETTLE: Duration = Duration::from_secs(10);
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// Fails if the driver's topology contradicts the node's labels.
-pub(super) async fn add(world: &World, driver: &Driver) -> Result<(), String> {
+pub(super) async fn add(world: &NodeContext, driver: &Driver) -> Result<(), String> {
     let nodes = caravel_client::Api::<Node>::all(world.api.client());
     let node = world.api.request(nodes.get(&world.config.name)).await;
     let node = node.map_err(|it| told(&it))?;
@@ -41,7 +41,7 @@ pub(super) async fn add(world: &World, driver: &Driver) -> Result<(), String> {
 }
 
 /// Also repairs `volumesInUse`. Never returns.
-pub(crate) async fn keep(world: Arc<World>, nodes: Store<Node>) {
+pub(crate) async fn keep(world: Arc<NodeContext>, nodes: Store<Node>) {
     let mut changes = world.csi.drivers.subscribe();
     let (mut written, mut refreshed) = (None, BTreeMap::new());
     tokio::time::sleep(SETTLE).await;
@@ -69,7 +69,7 @@ pub(crate) async fn keep(world: Arc<World>, nodes: Store<Node>) {
 }
 
 /// Asks the drivers with `nodeAllocatableUpdatePeriodSeconds` for their limit again.
-async fn refresh_limits(world: &World, due: &mut BTreeMap<String, Instant>) {
+async fn refresh_limits(world: &NodeContext, due: &mut BTreeMap<String, Instant>) {
     let drivers = world.csi.drivers.borrow().clone();
     due.retain(|name, at| *at > Instant::now() && drivers.iter().any(|it| it.name == *name));
     for driver in drivers {
@@ -93,7 +93,7 @@ async fn refresh_limits(world: &World, due: &mut BTreeMap<String, Instant>) {
     }
 }
 
-fn entries(world: &World) -> BTreeMap<String, CSINodeDriver> {
+fn entries(world: &NodeContext) -> BTreeMap<String, CSINodeDriver> {
     let entry = |driver: &Arc<Driver>| {
         let limit = i32::try_from(*driver.max_volumes.lock()).unwrap_or(i32::MAX);
         let entry = CSINodeDriver {
@@ -109,7 +109,7 @@ fn entries(world: &World) -> BTreeMap<String, CSINodeDriver> {
 }
 
 /// With `only_add`, drivers that are not registered stay listed.
-async fn write(world: &World, node: &Node, only_add: bool) -> kube::Result<()> {
+async fn write(world: &NodeContext, node: &Node, only_add: bool) -> kube::Result<()> {
     let _turn = world.csi.writing_node_info.lock().await;
     let (api, name, params) = (&world.api, &world.config.name, PostParams::default());
     let objects = caravel_client::Api::<CSINode>::all(api.client());

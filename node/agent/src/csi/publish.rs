@@ -16,11 +16,11 @@ use super::{Use, attachment, expand, request};
 use crate::plugins::socket::call;
 use crate::status::events::Kind;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Returns each volume's path by its name in the pod. A volume that is ready needs neither its driver nor its claim again.
 pub(crate) async fn all(
-    world: &World,
+    world: &NodeContext,
     pod: &Arc<Pod>,
     objects: &Objects,
 ) -> Result<BTreeMap<String, PathBuf>, String> {
@@ -52,12 +52,12 @@ pub(crate) async fn all(
     Ok(paths)
 }
 
-pub(super) fn is_ready(world: &World, used: &Use) -> bool {
+pub(super) fn is_ready(world: &NodeContext, used: &Use) -> bool {
     used.ready_in.as_ref() == Some(&world.machine.boot_id)
 }
 
 /// Mounts can vanish without a reboot, and a container would then write to the node's own disk.
-fn is_usable(world: &World, target: &Path, used: &Use) -> bool {
+fn is_usable(world: &NodeContext, target: &Path, used: &Use) -> bool {
     is_ready(world, used) && (!used.mounted || is_mounted(target))
 }
 
@@ -80,7 +80,7 @@ fn is_mounted(path: &Path) -> bool {
 
 /// The error names the step as the kubelet does.
 async fn one(
-    world: &World,
+    world: &NodeContext,
     pod: &Arc<Pod>,
     volume: &Volume,
 ) -> Result<PathBuf, (&'static str, String)> {
@@ -161,7 +161,7 @@ async fn one(
 
 /// A step is recorded before its call, and taken back only if the driver has failed for good and mounted nothing.
 struct Progress<'a> {
-    world: &'a World,
+    world: &'a NodeContext,
     driver: &'a Driver,
     uid: &'a str,
     target: &'a Path,

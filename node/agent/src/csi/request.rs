@@ -12,12 +12,12 @@ use serde_json::json;
 use super::volume::Volume;
 use super::{Use, attachment};
 use crate::sources::api::{code, told};
-use crate::world::World;
+use crate::world::NodeContext;
 
 const PREFIX: &str = "csi.storage.k8s.io/";
 
 /// The defaults, for a driver without a CSIDriver.
-pub(super) async fn settings(world: &World, name: &str) -> Result<CSIDriverSpec, String> {
+pub(super) async fn settings(world: &NodeContext, name: &str) -> Result<CSIDriverSpec, String> {
     let drivers = caravel_client::Api::<CSIDriver>::all(world.api.client());
     match world.api.request(drivers.get(name)).await {
         Ok(found) => Ok(found.spec),
@@ -27,7 +27,7 @@ pub(super) async fn settings(world: &World, name: &str) -> Result<CSIDriverSpec,
 }
 
 pub(super) async fn secrets(
-    world: &World,
+    world: &NodeContext,
     reference: Option<&SecretReference>,
 ) -> Result<BTreeMap<String, String>, String> {
     let Some(reference) = reference.cloned() else {
@@ -51,7 +51,7 @@ pub(super) fn fs_group(pod: &Pod) -> Option<i64> {
 }
 
 pub(super) async fn publish(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     (volume, used): (&Volume, &Use),
     settings: &CSIDriverSpec,
@@ -97,7 +97,7 @@ pub(super) async fn publish(
 
 /// As JSON, by audience.
 async fn tokens(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     account: &str,
     settings: &CSIDriverSpec,

@@ -13,10 +13,10 @@ use super::{Use, attachment};
 use crate::plugins::socket::{Failure, call};
 use crate::status::events::Kind;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// The pod's containers are gone. After an error, trying again is right.
-pub(crate) async fn all(world: &World, pod: &Pod) -> Result<(), String> {
+pub(crate) async fn all(world: &NodeContext, pod: &Pod) -> Result<(), String> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let uses = world.csi.uses_of(uid);
     if uses.is_empty() {
@@ -43,7 +43,7 @@ pub(crate) async fn all(world: &World, pod: &Pod) -> Result<(), String> {
     results.into_iter().collect()
 }
 
-async fn one(world: &World, uid: &str, target: &Path, known: &Use) -> Result<(), String> {
+async fn one(world: &NodeContext, uid: &str, target: &Path, known: &Use) -> Result<(), String> {
     let csi = &world.csi;
     let _turn = csi.volumes.lock(&known.unique_name()).await;
     let Some(mut used) = csi.uses_of(uid).remove(target) else {
@@ -101,7 +101,7 @@ async fn one(world: &World, uid: &str, target: &Path, known: &Use) -> Result<(),
 }
 
 /// Leaves the unstaging to the volume's other users, if it has any.
-fn hand_over(world: &World, own: (&str, &Path), used: &Use) -> bool {
+fn hand_over(world: &NodeContext, own: (&str, &Path), used: &Use) -> bool {
     let mut found = false;
     for (uid, uses) in world.csi.uses.lock().iter_mut() {
         for (target, other) in uses.iter_mut().filter(|it| it.1.is_same_volume(used)) {

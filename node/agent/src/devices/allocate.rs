@@ -12,14 +12,14 @@ use super::edits::Edits;
 use super::{Allocation, Plugin, cdi};
 use crate::plugins::socket::call;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const ABSENT: &str = "its device plugin is not registered";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the container's device plugins and DRA drivers want added to it. It keeps its devices until its pod ends.
 pub(crate) async fn of_container(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     container: &Container,
 ) -> Result<Edits, String> {
@@ -60,7 +60,7 @@ fn is_init_that_ends(pod: &Pod, container: &Container) -> bool {
         && container.restart_policy.as_deref() != Some("Always")
 }
 
-async fn allocate(world: &World, mut new: Allocation, count: usize) -> Result<Edits, String> {
+async fn allocate(world: &NodeContext, mut new: Allocation, count: usize) -> Result<Edits, String> {
     let (devices, resource) = (&world.devices, new.resource.clone());
     let _turn = devices.allocating.lock(&resource).await;
     let registered = devices.resources.lock().get(&resource).and_then(|it| {

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 use super::{Device, Plugin, Resource};
 use crate::plugins::socket::{self, Failure, call};
 use crate::tasks;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const VERSION: &str = "v1beta1";
 const CONNECT: Duration = Duration::from_secs(10);
@@ -69,7 +69,7 @@ fn check(resource: &str, versions: &[String]) -> Result<(), String> {
 }
 
 /// Until the plugin stops answering, or another has registered its resource.
-pub(crate) async fn follow(world: &World, plugin: Plugin) {
+pub(crate) async fn follow(world: &NodeContext, plugin: Plugin) {
     let following = Following(world, Arc::new(plugin));
     let resource = &following.1.resource;
     if let Err(why) = following.run().await {
@@ -79,7 +79,7 @@ pub(crate) async fn follow(world: &World, plugin: Plugin) {
 }
 
 /// Marks the plugin as gone when dropped.
-struct Following<'a>(&'a World, Arc<Plugin>);
+struct Following<'a>(&'a NodeContext, Arc<Plugin>);
 
 impl Following<'_> {
     async fn run(&self) -> Result<(), String> {
@@ -139,7 +139,7 @@ fn read(device: api::Device) -> (String, Device) {
     (device.id, read)
 }
 
-struct Registrar(Arc<World>, mpsc::Sender<Plugin>);
+struct Registrar(Arc<NodeContext>, mpsc::Sender<Plugin>);
 
 #[tonic::async_trait]
 impl Registration for Registrar {
@@ -160,7 +160,7 @@ impl Registration for Registrar {
 }
 
 /// Serves `kubelet.sock`. Never returns.
-pub(crate) async fn keep(world: Arc<World>) {
+pub(crate) async fn keep(world: Arc<NodeContext>) {
     let directory = world.config.kubelet_dir.join("device-plugins");
     // A plugin registers again when its own socket or the node's is removed.
     caravel_threads::blocking(|| {
@@ -189,7 +189,7 @@ pub(crate) async fn keep(world: Arc<World>) {
 }
 
 /// A resource without a plugin drops to zero, and is forgotten once no pod asks for it.
-async fn expire(world: &World) {
+async fn expire(world: &NodeContext) {
     let devices = &world.devices;
     loop {
         tokio::time::sleep(SETTLE).await;
@@ -211,7 +211,7 @@ async fn expire(world: &World) {
     }
 }
 
-fn is_requested(world: &World, resource: &str) -> bool {
+fn is_requested(world: &NodeContext, resource: &str) -> bool {
     let pods = world.pods.list();
     let mut specs = pods.iter().filter_map(|it| it.pod.spec.as_ref());
     specs.any(|it| caravel_pod::resources::requests(it).contains_key(resource))

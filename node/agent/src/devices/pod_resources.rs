@@ -15,11 +15,11 @@ use tonic::{Request, Response, Status};
 use super::Device;
 use crate::PodView;
 use crate::plugins::socket;
-use crate::world::World;
+use crate::world::NodeContext;
 
-struct Lister(Arc<World>);
+struct Lister(Arc<NodeContext>);
 
-pub(crate) async fn serve(world: Arc<World>) {
+pub(crate) async fn serve(world: Arc<NodeContext>) {
     let path = world.config.kubelet_dir.join("pod-resources/kubelet.sock");
     let routes = Routes::new(PodResourcesListerServer::new(Lister(world)));
     socket::serve(&path, routes).await;

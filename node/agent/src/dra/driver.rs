@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::client::Driver;
 use crate::plugins::socket::channel;
 use crate::sources::api::code;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// After a restart of the daemon or the driver, registration takes a moment.
 const REGISTRATION: Duration = Duration::from_secs(5);
@@ -21,7 +21,7 @@ const GRACE: Duration = Duration::from_secs(30);
 const CHECK: Duration = Duration::from_secs(3);
 
 /// Deregisters the driver when dropped.
-pub(crate) struct Registered<'a>(&'a World, Arc<Driver>);
+pub(crate) struct Registered<'a>(&'a NodeContext, Arc<Driver>);
 
 impl Drop for Registered<'_> {
     fn drop(&mut self) {
@@ -30,7 +30,7 @@ impl Drop for Registered<'_> {
 }
 
 pub(crate) fn register<'a>(
-    world: &'a World,
+    world: &'a NodeContext,
     name: &str,
     endpoint: &Path,
     versions: &[String],
@@ -55,7 +55,7 @@ pub(crate) fn register<'a>(
     Ok(Registered(world, driver))
 }
 
-pub(super) async fn find(world: &World, name: &str) -> Result<Arc<Driver>, String> {
+pub(super) async fn find(world: &NodeContext, name: &str) -> Result<Arc<Driver>, String> {
     let mut drivers = world.dra.drivers.subscribe();
     let registered = drivers.wait_for(|all| all.iter().any(|it| it.name == name));
     let _ = tokio::time::timeout(REGISTRATION, registered).await;
@@ -70,7 +70,7 @@ pub(super) async fn find(world: &World, name: &str) -> Result<Arc<Driver>, Strin
 }
 
 /// Never returns.
-pub(crate) async fn delete_orphaned_slices(world: Arc<World>) {
+pub(crate) async fn delete_orphaned_slices(world: Arc<NodeContext>) {
     let mut drivers = world.dra.drivers.subscribe();
     let published = loop {
         match slices(&world).await {
@@ -102,13 +102,13 @@ pub(crate) async fn delete_orphaned_slices(world: Arc<World>) {
     }
 }
 
-async fn slices(world: &World) -> kube::Result<Vec<ResourceSlice>> {
+async fn slices(world: &NodeContext) -> kube::Result<Vec<ResourceSlice>> {
     let api = caravel_client::Api::<ResourceSlice>::all(world.api.client());
     let own = ListParams::default().fields(&format!("spec.nodeName={}", world.config.name));
     Ok(world.api.request(api.list(&own)).await?.items)
 }
 
-async fn delete_slices(world: &World, driver: &str) -> kube::Result<()> {
+async fn delete_slices(world: &NodeContext, driver: &str) -> kube::Result<()> {
     let api = caravel_client::Api::<ResourceSlice>::all(world.api.client());
     let all = slices(world).await?;
     for slice in all.iter().filter(|it| it.spec.driver == driver) {

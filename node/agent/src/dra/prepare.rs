@@ -9,9 +9,9 @@ use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClai
 use super::{Claim, Device, driver, references};
 use crate::sources::api::told;
 use crate::status::events::Kind;
-use crate::world::World;
+use crate::world::NodeContext;
 
-pub(crate) async fn all(world: &World, pod: &Pod) -> Result<(), String> {
+pub(crate) async fn all(world: &NodeContext, pod: &Pod) -> Result<(), String> {
     let api = world
         .api
         .namespaced::<ResourceClaim>(pod.metadata.namespace.as_deref().unwrap_or_default());
@@ -65,7 +65,7 @@ fn check_predecessor(
     }
 }
 
-async fn prepare(world: &World, pod: &Pod, claim: &ResourceClaim) -> Result<(), String> {
+async fn prepare(world: &NodeContext, pod: &Pod, claim: &ResourceClaim) -> Result<(), String> {
     let (dra, meta) = (&world.dra, &claim.metadata);
     let uid = meta.uid.clone().unwrap_or_default();
     let _turn = dra.turns.lock(&uid).await;
@@ -126,7 +126,7 @@ fn allocated(claim: &ResourceClaim) -> (BTreeSet<String>, BTreeSet<String>) {
 }
 
 /// The pod's containers are gone.
-pub(crate) async fn release(world: &World, pod: &Pod) -> Result<(), String> {
+pub(crate) async fn release(world: &NodeContext, pod: &Pod) -> Result<(), String> {
     let pod_uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let used = {
         let all = world.dra.claims.lock();
@@ -143,7 +143,7 @@ pub(crate) async fn release(world: &World, pod: &Pod) -> Result<(), String> {
     })
 }
 
-async fn leave(world: &World, uid: &str, pod: &str) -> Result<(), String> {
+async fn leave(world: &NodeContext, uid: &str, pod: &str) -> Result<(), String> {
     let _turn = world.dra.turns.lock(uid).await;
     let Some(mut record) = world.dra.claims.lock().get(uid).cloned() else {
         return Ok(());
@@ -164,7 +164,7 @@ async fn leave(world: &World, uid: &str, pod: &str) -> Result<(), String> {
     save(world, uid, &record).await
 }
 
-async fn save(world: &World, uid: &str, record: &Claim) -> Result<(), String> {
+async fn save(world: &NodeContext, uid: &str, record: &Claim) -> Result<(), String> {
     match record.pods.is_empty() {
         true => world.dra.claims.lock().remove(uid),
         false => (world.dra.claims.lock()).insert(uid.to_owned(), record.clone()),

@@ -9,17 +9,17 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::{ObjectRef, Store};
 
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Finds what somebody else has changed, and repeats a failed write. It costs no request.
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// Never returns.
-pub(crate) async fn keep(world: Arc<World>, nodes: Store<Node>) {
+pub(crate) async fn keep(world: Arc<NodeContext>, nodes: Store<Node>) {
     tokio::join!(write(&world, nodes), free_space::keep(&world));
 }
 
-async fn write(world: &World, nodes: Store<Node>) {
+async fn write(world: &NodeContext, nodes: Store<Node>) {
     let (name, mut changes) = (&world.config.name, world.annotations.subscribe());
     let mut was_changed = false;
     loop {

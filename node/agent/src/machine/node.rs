@@ -22,7 +22,7 @@ use crate::machine::node_status;
 use crate::sources::api::code;
 use crate::status::events::Kind;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const RETRY: Duration = Duration::from_secs(1);
 /// How often the machine is looked at.
@@ -31,7 +31,7 @@ const LOOK: Duration = Duration::from_secs(10);
 const GLANCE: Duration = Duration::from_secs(1);
 
 /// Creates the Node, or brings a known one's labels up to date. Goes on until it is done.
-pub(crate) async fn register(world: &World) -> Option<Node> {
+pub(crate) async fn register(world: &NodeContext) -> Option<Node> {
     let mut labels = node_status::labels(&world.config);
     loop {
         match register_once(world, &labels).await {
@@ -68,7 +68,7 @@ pub(crate) async fn register(world: &World) -> Option<Node> {
 }
 
 async fn register_once(
-    world: &World,
+    world: &NodeContext,
     labels: &std::collections::BTreeMap<String, String>,
 ) -> kube::Result<Node> {
     let nodes = caravel_client::Api::<Node>::all(world.api.client());
@@ -135,7 +135,7 @@ async fn register_once(
 }
 
 /// Keeps the status true until the daemon ends. `nodes` tells what others made of it: a node that was cut off is called unknown.
-pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>) {
+pub(crate) async fn report(world: Arc<NodeContext>, mut node: Node, nodes: Store<Node>) {
     let mut changes = world.health.subscribe();
     if node_status::is_ready(&node) {
         // A restart of the daemon must not make the node NotReady for a moment: its pods would leave their Services.
@@ -242,7 +242,7 @@ pub(crate) async fn report(world: Arc<World>, mut node: Node, nodes: Store<Node>
     }
 }
 
-fn announce_reboot(world: &World, node: &Node) {
+fn announce_reboot(world: &NodeContext, node: &Node) {
     let info = node.status.as_ref().and_then(|it| it.node_info.as_ref());
     let boot_id = &world.machine.boot_id;
     if info.is_some_and(|info| !info.boot_id.is_empty() && info.boot_id != *boot_id) {
@@ -253,7 +253,7 @@ fn announce_reboot(world: &World, node: &Node) {
 }
 
 /// Until a newer Node than `known` says that this one is not ready any more, which evicts its pods, or has other extended resources.
-async fn contradicted(world: &World, nodes: &Store<Node>, known: &Node) {
+async fn contradicted(world: &NodeContext, nodes: &Store<Node>, known: &Node) {
     let name = ObjectRef::new(&world.config.name);
     let denies = |own: Arc<Node>| {
         let extended = || extended_resources::changes(&own, |name| world.devices.manages(name));

@@ -9,7 +9,7 @@ use caravel_runtime::trial::TrialError;
 
 use super::health::{self, Part};
 use crate::container::handler;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const RETRY: Duration = Duration::from_secs(10);
 /// A pod that fails by its own fault causes at most one trial in this time.
@@ -19,7 +19,7 @@ const TOLERANCE: usize = 3;
 
 /// Returns the task for the trials, which never returns. Only a node without containers waits for the first one: any other has
 /// merely restarted its daemon, and one failure must not take its pods out of their Services.
-pub(crate) async fn start(world: Arc<World>) -> impl Future<Output = ()> {
+pub(crate) async fn start(world: Arc<NodeContext>) -> impl Future<Output = ()> {
     let is_proven = world
         .runtime
         .sandboxes()
@@ -52,7 +52,7 @@ pub(crate) async fn start(world: Arc<World>) -> impl Future<Output = ()> {
     }
 }
 
-async fn problem(world: &World) -> Option<String> {
+async fn problem(world: &NodeContext) -> Option<String> {
     match world
         .runtime
         .trial(caravel_threads::blocking(handler::default).is_some())

@@ -17,7 +17,7 @@ use crate::pod::plan;
 use crate::sources::static_pods::is_static;
 use crate::status::pods::PodView;
 use crate::status::termination::{Cause, Demand, Termination};
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Beyond a grace period: the minimum that sidecars and hooks get, and the time to notice an exit.
 const SLACK: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ const UNMOUNT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Waits for the machine's shutdown and stops the pods then. Returns early if only the daemon stops.
-pub(crate) async fn drain_on_request(world: Arc<World>) {
+pub(crate) async fn drain_on_request(world: Arc<NodeContext>) {
     let drain = &world.config.drain;
     if drain.grace.is_zero() {
         return;
@@ -41,7 +41,7 @@ pub(crate) async fn drain_on_request(world: Arc<World>) {
     world.shutdown.run_until_cancelled(work).await;
 }
 
-async fn stop_pods(world: &World, budget: Duration) {
+async fn stop_pods(world: &NodeContext, budget: Duration) {
     let problem = "node is shutting down".to_owned();
     health::report(&world.health, Part::Shutdown, Some(problem));
     let deadline = Instant::now() + budget;
@@ -80,14 +80,14 @@ async fn stop_pods(world: &World, budget: Duration) {
     let _ = tokio::time::timeout_at(until, node.wait_for(Health::is_shutting_down)).await;
 }
 
-async fn unmount(world: &World, view: &PodView) {
+async fn unmount(world: &NodeContext, view: &PodView) {
     if world.pods.by_uid(&view.uid).is_none_or(|it| !it.runs) {
         // A failure is an event, and the volume stays recorded for the next boot.
         let _ = crate::csi::unpublish::all(world, &view.pod).await;
     }
 }
 
-async fn wait_for_all(world: &World, until: Instant, holds: impl Fn(&PodView) -> bool) {
+async fn wait_for_all(world: &NodeContext, until: Instant, holds: impl Fn(&PodView) -> bool) {
     while Instant::now() < until && !world.pods.list().iter().all(|view| holds(view)) {
         tokio::time::sleep(POLL).await;
     }

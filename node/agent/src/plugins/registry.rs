@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::socket::{call, channel};
-use crate::world::World;
+use crate::world::NodeContext;
 use crate::{csi, devices, dra, tasks};
 
 const SCAN: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ const MAX_DEPTH: usize = 3;
 type Socket = (PathBuf, u64, i64, i64);
 
 /// Never returns.
-pub(crate) async fn keep(world: Arc<World>) {
+pub(crate) async fn keep(world: Arc<NodeContext>) {
     let directory = world.config.kubelet_dir.join("plugins_registry");
     let (mut running, mut known) = (JoinSet::new(), BTreeMap::<Socket, AbortHandle>::new());
     loop {
@@ -61,7 +61,7 @@ fn scan(directory: &Path, depth: usize, found: &mut Vec<Socket>) {
     }
 }
 
-async fn follow(world: Arc<World>, socket: PathBuf) {
+async fn follow(world: Arc<NodeContext>, socket: PathBuf) {
     let mut backoff = SCAN;
     loop {
         match register(&world, &socket).await {
@@ -79,7 +79,7 @@ async fn follow(world: Arc<World>, socket: PathBuf) {
 }
 
 /// The plugin is registered until the future ends or is dropped.
-async fn register<'a>(world: &'a World, socket: &Path) -> Result<BoxFuture<'a, ()>, String> {
+async fn register<'a>(world: &'a NodeContext, socket: &Path) -> Result<BoxFuture<'a, ()>, String> {
     let mut client = RegistrationClient::new(channel(socket)?);
     let info = call(CALL, Empty {}, |it| client.get_info(it)).await?;
     let accepted = accept(world, socket, &info).await;
@@ -102,7 +102,7 @@ fn hold<'a>(registered: impl Send + 'a) -> BoxFuture<'a, ()> {
 }
 
 async fn accept<'a>(
-    world: &'a World,
+    world: &'a NodeContext,
     socket: &Path,
     info: &Info,
 ) -> Result<BoxFuture<'a, ()>, String> {

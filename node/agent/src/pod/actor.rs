@@ -40,7 +40,7 @@ use crate::sources::api::code;
 use crate::sources::static_pods::is_static;
 use crate::status::events::Kind;
 use crate::tasks;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// A status goes out at most this often, after a short burst.
 const WRITE_EVERY: Duration = Duration::from_millis(250);
@@ -98,7 +98,7 @@ enum Done {
 type Probing = (watch::Sender<bool>, Vec<(Which, AbortHandle)>);
 
 pub(crate) struct Actor {
-    world: Arc<World>,
+    world: Arc<NodeContext>,
     pod: Arc<Pod>,
     seen: Observed,
     netns: Option<PathBuf>,
@@ -143,7 +143,7 @@ fn has_new_image(old: &PodSpec, new: &PodSpec) -> bool {
 }
 
 impl Actor {
-    pub fn new(world: Arc<World>, handed: &Handed, taken: Taken) -> Self {
+    pub fn new(world: Arc<NodeContext>, handed: &Handed, taken: Taken) -> Self {
         let Taken {
             found,
             sandbox,

@@ -10,7 +10,7 @@ use super::plan::PullPolicy;
 use crate::sources::credentials;
 use crate::status::events::Kind;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Why a container has no image, with the reason it waits for.
 pub(crate) struct NoImage {
@@ -19,7 +19,7 @@ pub(crate) struct NoImage {
 }
 
 pub(crate) async fn ensure(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     container: &str,
     image: &str,
@@ -130,7 +130,7 @@ pub(crate) async fn ensure(
 }
 
 async fn find(
-    world: &World,
+    world: &NodeContext,
     image: &str,
     credentials: &[Credential],
 ) -> Result<Option<Image>, StoreError> {

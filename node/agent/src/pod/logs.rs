@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::steps::pod_directory;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Bytes of a termination message; bytes and lines of a log that stands in for one. All as upstream.
 const MESSAGE: u64 = 4096;
@@ -16,7 +16,7 @@ const LOG_LINES: usize = 80;
 /// Enough for those with their time stamps, and for the longest line before them.
 const LOG_READ: u64 = 64 * 1024;
 
-pub(crate) fn log_directory(world: &World, pod: &Pod) -> PathBuf {
+pub(crate) fn log_directory(world: &NodeContext, pod: &Pod) -> PathBuf {
     let meta = &pod.metadata;
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     world.config.pod_logs.join(format!(
@@ -27,18 +27,23 @@ pub(crate) fn log_directory(world: &World, pod: &Pod) -> PathBuf {
     ))
 }
 
-pub(crate) fn log_path(world: &World, pod: &Pod, container: &str, restart: u32) -> PathBuf {
+pub(crate) fn log_path(world: &NodeContext, pod: &Pod, container: &str, restart: u32) -> PathBuf {
     log_directory(world, pod)
         .join(container)
         .join(format!("{restart}.log"))
 }
 
 /// `/var/log/containers`
-pub(crate) fn links(world: &World) -> PathBuf {
+pub(crate) fn links(world: &NodeContext) -> PathBuf {
     world.config.pod_logs.with_file_name("containers")
 }
 
-pub(crate) fn message_path(world: &World, pod: &Pod, container: &str, restart: u32) -> PathBuf {
+pub(crate) fn message_path(
+    world: &NodeContext,
+    pod: &Pod,
+    container: &str,
+    restart: u32,
+) -> PathBuf {
     pod_directory(world, pod)
         .join("containers")
         .join(container)
@@ -46,7 +51,7 @@ pub(crate) fn message_path(world: &World, pod: &Pod, container: &str, restart: u
 }
 
 /// Removes the files of one attempt, rotated logs too. Blocks.
-pub(crate) fn remove_attempt(world: &World, pod: &Pod, container: &str, restart: u32) {
+pub(crate) fn remove_attempt(world: &NodeContext, pod: &Pod, container: &str, restart: u32) {
     let log = format!("{restart}.log");
     for file in entries(&log_directory(world, pod).join(container)) {
         if file.file_name().to_string_lossy().starts_with(&log) {
@@ -58,13 +63,13 @@ pub(crate) fn remove_attempt(world: &World, pod: &Pod, container: &str, restart:
 }
 
 /// Blocks.
-pub(crate) fn remove_all(world: &World, pod: &Pod) {
+pub(crate) fn remove_all(world: &NodeContext, pod: &Pod) {
     let directory = log_directory(world, pod);
     let _ = caravel_tree::remove(&directory);
     remove_links(world, &directory);
 }
 
-fn remove_links(world: &World, below: &Path) {
+fn remove_links(world: &NodeContext, below: &Path) {
     for link in entries(&links(world)) {
         if fs::read_link(link.path()).is_ok_and(|to| to.starts_with(below)) {
             let _ = fs::remove_file(link.path());

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::probes::handler;
 use crate::status::events::Kind as EventKind;
-use crate::world::World;
+use crate::world::NodeContext;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Which {
@@ -84,7 +84,7 @@ impl Tally {
 }
 
 pub(crate) struct Watched {
-    pub world: Arc<World>,
+    pub world: Arc<NodeContext>,
     pub pod: Arc<Pod>,
     pub container: Container,
     pub id: String,

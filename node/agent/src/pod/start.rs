@@ -25,7 +25,7 @@ use crate::container::spec::{self, Parts, SpecError};
 use crate::container::{image_volumes, qos};
 use crate::status::events::Kind;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const SERVICES: Duration = Duration::from_secs(10);
 
@@ -56,7 +56,7 @@ pub(crate) struct Running {
     pub stop_signal: String,
 }
 
-pub(crate) async fn start(world: &World, order: &Start) -> Result<Running, StartError> {
+pub(crate) async fn start(world: &NodeContext, order: &Start) -> Result<Running, StartError> {
     let spec = caravel_threads::offload(build(world, order))
         .await
         .map_err(StartError::Spec)?;
@@ -129,7 +129,10 @@ pub(crate) async fn start(world: &World, order: &Start) -> Result<Running, Start
     }
 }
 
-async fn build(world: &World, order: &Start) -> Result<caravel_runtime::ContainerSpec, SpecError> {
+async fn build(
+    world: &NodeContext,
+    order: &Start,
+) -> Result<caravel_runtime::ContainerSpec, SpecError> {
     let (pod, container) = (&order.pod, &order.container);
     let target =
         order.target.clone().transpose().map_err(|name| {
@@ -281,7 +284,12 @@ async fn build(world: &World, order: &Start) -> Result<caravel_runtime::Containe
 type Files = (Vec<(PathBuf, &'static str)>, PathBuf);
 
 /// The files that the kubelet manages in each container; written anew with each start.
-fn pod_files(world: &World, order: &Start, directory: &Path, log: &Path) -> std::io::Result<Files> {
+fn pod_files(
+    world: &NodeContext,
+    order: &Start,
+    directory: &Path,
+    log: &Path,
+) -> std::io::Result<Files> {
     let machine = world.machine_files();
     let around = world.surroundings(&machine);
     let write = |name: &str, text: String| -> std::io::Result<PathBuf> {
@@ -320,7 +328,7 @@ fn pod_files(world: &World, order: &Start, directory: &Path, log: &Path) -> std:
 }
 
 /// Where log collectors look: `/var/log/containers/<pod>_<namespace>_<container>-<id>.log`.
-fn container_log_link(world: &World, order: &Start) -> PathBuf {
+fn container_log_link(world: &NodeContext, order: &Start) -> PathBuf {
     let meta = &order.pod.metadata;
     let name = format!(
         "{}_{}_{}-{}",

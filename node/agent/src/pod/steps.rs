@@ -21,7 +21,7 @@ use crate::sources::api::code;
 use crate::sources::claims;
 use crate::status::events::Kind;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// A pod waits this long for the node's network before it says why it does.
 const NETWORK: Duration = Duration::from_secs(20);
@@ -46,7 +46,7 @@ pub(crate) struct NoSandbox {
 }
 
 /// The devices of its claims, then namespaces, cgroup and address.
-pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, NoSandbox> {
+pub(crate) async fn sandbox(world: &NodeContext, pod: &Pod) -> Result<Made, NoSandbox> {
     let failed = |reason, step| {
         move |message| NoSandbox {
             reason,
@@ -63,7 +63,7 @@ pub(crate) async fn sandbox(world: &World, pod: &Pod) -> Result<Made, NoSandbox>
     created.map_err(failed("FailedCreatePodSandBox", "create pod sandbox"))
 }
 
-async fn create_sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
+async fn create_sandbox(world: &NodeContext, pod: &Pod) -> Result<Made, String> {
     crate::admission::unsupported::admit(pod, apparmor::is_enabled())?;
     let runtime = handler::runtime(world, pod).await?;
     let hostname = {
@@ -112,13 +112,13 @@ async fn create_sandbox(world: &World, pod: &Pod) -> Result<Made, String> {
     })
 }
 
-async fn open_network(world: &World) -> Option<Arc<PodNetwork>> {
+async fn open_network(world: &NodeContext) -> Option<Arc<PodNetwork>> {
     let mut network = world.network.clone();
     let opened = tokio::time::timeout(NETWORK, network.wait_for(Option::is_some)).await;
     opened.ok()?.ok()?.clone()
 }
 
-pub(crate) fn pod_directory(world: &World, pod: &Pod) -> PathBuf {
+pub(crate) fn pod_directory(world: &NodeContext, pod: &Pod) -> PathBuf {
     world
         .config
         .pod_dir(pod.metadata.uid.as_deref().unwrap_or("unknown"))
@@ -126,7 +126,7 @@ pub(crate) fn pod_directory(world: &World, pod: &Pod) -> PathBuf {
 
 /// Every volume; name -> path on this machine.
 pub(crate) async fn volumes(
-    world: &World,
+    world: &NodeContext,
     pod: &Arc<Pod>,
 ) -> Result<BTreeMap<String, PathBuf>, String> {
     let mut objects = world
@@ -147,7 +147,11 @@ pub(crate) async fn volumes(
 }
 
 /// Brings live volumes up to date.
-pub(crate) async fn refresh(world: &World, pod: &Arc<Pod>, ips: &[IpAddr]) -> Result<(), String> {
+pub(crate) async fn refresh(
+    world: &NodeContext,
+    pod: &Arc<Pod>,
+    ips: &[IpAddr],
+) -> Result<(), String> {
     let objects = world
         .objects
         .of_volumes(&world.api, pod)
@@ -161,11 +165,11 @@ pub(crate) async fn refresh(world: &World, pod: &Arc<Pod>, ips: &[IpAddr]) -> Re
 }
 
 /// Gives back everything the pod holds; goes on until it is done.
-pub(crate) async fn clean_up(world: &World, pod: &Pod, containers: Vec<String>) {
+pub(crate) async fn clean_up(world: &NodeContext, pod: &Pod, containers: Vec<String>) {
     until_done(pod, || clean_up_once(world, pod, &containers)).await;
 }
 
-pub(crate) async fn unprepare(world: &World, pod: &Pod) {
+pub(crate) async fn unprepare(world: &NodeContext, pod: &Pod) {
     until_done(pod, || crate::dra::prepare::release(world, pod)).await;
 }
 
@@ -183,7 +187,11 @@ async fn until_done<F: Future<Output = Result<(), String>>>(pod: &Pod, attempt: 
     }
 }
 
-async fn clean_up_once(world: &World, pod: &Pod, containers: &[String]) -> Result<(), String> {
+async fn clean_up_once(
+    world: &NodeContext,
+    pod: &Pod,
+    containers: &[String],
+) -> Result<(), String> {
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     for id in containers {
         world.runtime.remove(id).await.map_err(|e| e.to_string())?;
@@ -229,7 +237,7 @@ async fn clean_up_once(world: &World, pod: &Pod, containers: &[String]) -> Resul
 }
 
 /// Takes the object away, if it is still this pod.
-pub(crate) async fn delete(world: &World, pod: &Pod) {
+pub(crate) async fn delete(world: &NodeContext, pod: &Pod) {
     let meta = &pod.metadata;
     let pods = world
         .api

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::probes::handler;
 use crate::status::events::Kind;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// The least that a container gets between SIGTERM and SIGKILL after its hook has used the time up.
 const LEAST: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ pub(crate) struct Order {
 }
 
 pub(crate) async fn stop(
-    world: &World,
+    world: &NodeContext,
     order: Order,
     mut deadline: watch::Receiver<Instant>,
 ) -> Result<(), RuntimeError> {

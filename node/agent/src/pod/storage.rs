@@ -16,13 +16,13 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use super::{logs, steps};
 use crate::metrics::{self, METRICS};
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const EVERY: Duration = Duration::from_secs(10);
 const RESOURCE: &str = "ephemeral-storage";
 
 /// Returns why the pod must go, or nothing if it has nothing to watch or has ended.
-pub(crate) async fn watch(world: &World, pod: &Pod) -> Option<String> {
+pub(crate) async fn watch(world: &NodeContext, pod: &Pod) -> Option<String> {
     tokio::select! {
         Some(why) = over_limit(world, pod) => Some(why),
         Some(never) = async { monitor::watch(world, pod).await; None } => never,
@@ -30,7 +30,7 @@ pub(crate) async fn watch(world: &World, pod: &Pod) -> Option<String> {
     }
 }
 
-async fn over_limit(world: &World, pod: &Pod) -> Option<String> {
+async fn over_limit(world: &NodeContext, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let total = limits(spec).remove(RESOURCE);
     total.or_else(|| on_disk(spec).into_iter().find_map(|(_, limit)| limit))?;

@@ -20,7 +20,7 @@ use crate::pressure::image_collection::Collector;
 use crate::status::events::Kind;
 use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 use policy::Signal;
 use pressure::{History, Shortage};
 
@@ -29,7 +29,7 @@ const PERIOD: Duration = Duration::from_secs(10);
 const CLEANUP: Duration = Duration::from_secs(30);
 
 struct Manager {
-    world: Arc<World>,
+    world: Arc<NodeContext>,
     images: Arc<Collector>,
     node: Node,
     history: History,
@@ -38,7 +38,7 @@ struct Manager {
 }
 
 /// Until the daemon stops.
-pub(crate) async fn keep(world: Arc<World>, images: Arc<Collector>, node: Node) {
+pub(crate) async fn keep(world: Arc<NodeContext>, images: Arc<Collector>, node: Node) {
     let shutdown = world.shutdown.clone();
     let mut manager = Manager {
         world,

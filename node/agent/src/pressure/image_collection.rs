@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::machine::{self, Disk};
 use crate::pod::order;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// How often it is looked.
 const PERIOD: Duration = Duration::from_secs(300);
@@ -135,7 +135,7 @@ pub(crate) struct Collector(tokio::sync::Mutex<Records>);
 
 impl Collector {
     /// Deletes every image that may be collected, however full the disk is.
-    pub async fn delete_unused(&self, world: &World) {
+    pub async fn delete_unused(&self, world: &NodeContext) {
         let everything = ImageThresholds { high: 0, low: 0 };
         if let Err(message) = once(world, &mut *self.0.lock().await, everything).await {
             tracing::warn!(message, "images not collected");
@@ -144,7 +144,7 @@ impl Collector {
 }
 
 /// Until the daemon ends.
-pub(crate) async fn keep(world: Arc<World>, collector: Arc<Collector>) {
+pub(crate) async fn keep(world: Arc<NodeContext>, collector: Arc<Collector>) {
     // Not at once: the pods of this node are not known yet.
     let mut tick = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
     loop {
@@ -176,7 +176,7 @@ pub(crate) async fn keep(world: Arc<World>, collector: Arc<Collector>) {
 
 /// Returns a message if less was freed than `limits` ask for.
 async fn once(
-    world: &World,
+    world: &NodeContext,
     records: &mut Records,
     limits: ImageThresholds,
 ) -> Result<Option<String>, String> {

@@ -30,7 +30,7 @@ pub(crate) async fn check(
         if action.mode.as_deref() != Some("TLS") {
             return call(stream, &format!("http://{peer}"), service).await;
         }
-        let secured = super::trusting::http2_connector()
+        let secured = super::insecure_tls::http2_connector()
             .connect(peer.ip().into(), stream)
             .await;
         call(

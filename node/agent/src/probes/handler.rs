@@ -16,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::TcpStream;
 use url::{Position, Url};
 
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Output of a command that is kept, as upstream.
 pub(crate) const OUTPUT: usize = 10 * 1024;
@@ -27,7 +27,7 @@ const REDIRECTS: usize = 10;
 
 /// Runs a lifecycle hook.
 pub(crate) async fn run(
-    world: &World,
+    world: &NodeContext,
     id: &str,
     container: &Container,
     ip: Option<IpAddr>,
@@ -153,8 +153,8 @@ async fn ask(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String>), S
     let name = rustls::pki_types::ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
         .map_err(|e| e.to_string())?;
     let connector = match is_http2 {
-        true => crate::probes::trusting::http2_connector(),
-        false => crate::probes::trusting::connector(),
+        true => crate::probes::insecure_tls::http2_connector(),
+        false => crate::probes::insecure_tls::connector(),
     };
     let stream = connector
         .connect(name, stream)

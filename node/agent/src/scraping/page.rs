@@ -57,7 +57,7 @@ async fn get(target: &Target, path: &str) -> Result<Reply, String> {
         Scheme::Http => ask(stream, target, path).await,
         Scheme::Https => {
             let name = ServerName::IpAddress(target.ip.into());
-            let stream = crate::probes::trusting::connector()
+            let stream = crate::probes::insecure_tls::connector()
                 .connect(name, stream)
                 .await;
             ask(stream.map_err(|error| error.to_string())?, target, path).await

@@ -20,7 +20,7 @@ use super::{Body, answer as respond, text};
 /// Names in one listing.
 const MAX_ENTRIES: usize = 10_000;
 
-enum Found {
+enum LogPath {
     Listing(String),
     File(File, u64),
 }
@@ -30,8 +30,8 @@ pub(super) async fn answer(root: &Path, parts: &[&str]) -> Response<Body> {
     let (root, path) = (root.to_owned(), format!("./{}", parts.join("/")));
     let path = percent_encoding::percent_decode_str(&path).collect::<Vec<u8>>();
     match crate::tasks::blocking(move || open(&root, &path)).await {
-        Ok(Found::Listing(page)) => respond(StatusCode::OK, "text/html; charset=utf-8", page),
-        Ok(Found::File(file, length)) => {
+        Ok(LogPath::Listing(page)) => respond(StatusCode::OK, "text/html; charset=utf-8", page),
+        Ok(LogPath::File(file, length)) => {
             let chunks = ReaderStream::new(tokio::fs::File::from_std(file).take(length));
             let body = StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync();
             let mut response = text(StatusCode::OK, "").map(|_| body);
@@ -43,7 +43,7 @@ pub(super) async fn answer(root: &Path, parts: &[&str]) -> Response<Body> {
     }
 }
 
-fn open(root: &Path, path: &[u8]) -> io::Result<Found> {
+fn open(root: &Path, path: &[u8]) -> io::Result<LogPath> {
     let root = File::open(root)?;
     let beneath = |flags| {
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
@@ -52,13 +52,13 @@ fn open(root: &Path, path: &[u8]) -> io::Result<Found> {
     // Opening a device or a FIFO for reading can block or have side effects.
     let kind = beneath(OFlags::PATH)?.metadata()?.file_type();
     if kind.is_dir() {
-        return listing(&beneath(OFlags::DIRECTORY)?).map(Found::Listing);
+        return listing(&beneath(OFlags::DIRECTORY)?).map(LogPath::Listing);
     }
     if kind.is_file() {
         let file = beneath(OFlags::NONBLOCK | OFlags::NOCTTY)?;
         let metadata = file.metadata()?;
         if metadata.is_file() {
-            return Ok(Found::File(file, metadata.len()));
+            return Ok(LogPath::File(file, metadata.len()));
         }
     }
     Err(io::ErrorKind::NotFound.into())

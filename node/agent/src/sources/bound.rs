@@ -31,7 +31,7 @@ use crate::sources::static_pods::mirror::{self, Mirrors};
 use crate::sources::static_pods::{Wanted, is_static};
 use crate::status::events::Kind;
 use crate::tasks;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Before a watch that failed is begun again.
 const AGAIN: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ const AGAIN: Duration = Duration::from_millis(500);
 const RESTART: Duration = Duration::from_secs(10);
 
 pub(crate) struct Bound {
-    world: Arc<World>,
+    world: Arc<NodeContext>,
     nodes: Store<Node>,
     /// The Node as it was registered, until the watch knows it.
     registered: Node,
@@ -61,7 +61,7 @@ pub(crate) struct Bound {
 
 impl Bound {
     pub async fn open(
-        world: Arc<World>,
+        world: Arc<NodeContext>,
         nodes: Store<Node>,
         registered: Node,
         statics: watch::Receiver<Wanted>,

@@ -6,9 +6,9 @@ use k8s_openapi::api::core::v1::{Pod, Secret, ServiceAccount};
 
 use crate::status::events::Kind;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
-pub(crate) async fn of_pod(world: &World, pod: &Pod, image: &Reference) -> Vec<Credential> {
+pub(crate) async fn of_pod(world: &NodeContext, pod: &Pod, image: &Reference) -> Vec<Credential> {
     let settings = world.images.settings();
     let mut credentials = pull_secrets(world, pod).await.lookup(image);
     let files = settings.docker_configs.clone();
@@ -38,7 +38,7 @@ pub(crate) async fn of_pod(world: &World, pod: &Pod, image: &Reference) -> Vec<C
     credentials
 }
 
-async fn pull_secrets(world: &World, pod: &Pod) -> Keyring {
+async fn pull_secrets(world: &NodeContext, pod: &Pod) -> Keyring {
     let mut keyring = Keyring::default();
     let secrets = world
         .api
@@ -91,7 +91,7 @@ fn add_secret(keyring: &mut Keyring, secret: &Secret) -> Result<(), KeyringError
 }
 
 async fn provided(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     provider: &Provider,
     image: &Reference,

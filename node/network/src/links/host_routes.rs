@@ -7,7 +7,7 @@ use futures::TryStreamExt;
 use ipnet::IpNet;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteProtocol, RouteType};
 
-use super::routing::{Found, blank, to};
+use super::routing::{Observed, blank, to};
 use super::{Doing, Interface, LinkError, Links, exists};
 use crate::routes::PROTOCOL;
 
@@ -116,7 +116,7 @@ impl Links {
 /// A wider route by a router, such as a VPN's 10.0.0.0/8, does not say that anything is in the cluster's part of it.
 fn overlaps(
     ranges: &[IpNet],
-    routes: &[Found],
+    routes: &[Observed],
     interfaces: &[Interface],
     bridge: &str,
 ) -> Vec<Overlap> {
@@ -161,7 +161,7 @@ mod tests {
             ("0.0.0.0/1", None, "tun0", false, false),
             ("10.44.0.0/16", None, "eth0", false, false),
         ] {
-            let route = Found {
+            let route = Observed {
                 to: to.parse().unwrap(),
                 via,
                 link: Some(0),

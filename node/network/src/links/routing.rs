@@ -17,7 +17,7 @@ use super::{Doing, LinkError, Links, exists};
 use crate::routes::{PROTOCOL, Route};
 
 /// A unicast route of the main table, other than a default route.
-pub(super) struct Found {
+pub(super) struct Observed {
     pub to: IpNet,
     pub via: Option<IpAddr>,
     pub link: Option<u32>,
@@ -25,7 +25,7 @@ pub(super) struct Found {
 }
 
 impl Links {
-    pub(super) async fn routes(&self) -> Result<Vec<Found>, LinkError> {
+    pub(super) async fn routes(&self) -> Result<Vec<Observed>, LinkError> {
         let mut found = Vec::new();
         for family in Family::BOTH {
             let mut all = self.handle.route().get(blank(family)).execute();
@@ -48,7 +48,7 @@ impl Links {
     /// Our own routes to other nodes' pods.
     pub async fn peer_routes(&self) -> Result<BTreeSet<Route>, LinkError> {
         let ours = self.routes().await?.into_iter().filter(|it| it.is_ours);
-        let route = |it: Found| it.via.map(|via| Route { cidr: it.to, via });
+        let route = |it: Observed| it.via.map(|via| Route { cidr: it.to, via });
         Ok(ours.filter_map(route).collect())
     }
 
@@ -107,7 +107,7 @@ fn of_peer(route: &Route) -> RouteMessage {
     message
 }
 
-fn read(route: &RouteMessage) -> Option<Found> {
+fn read(route: &RouteMessage) -> Option<Observed> {
     let header = &route.header;
     if header.table != RouteHeader::RT_TABLE_MAIN || header.kind != RouteType::Unicast {
         return None;
@@ -128,7 +128,7 @@ fn read(route: &RouteMessage) -> Option<Found> {
             _ => {}
         }
     }
-    Some(Found {
+    Some(Observed {
         to: IpNet::new(to?, header.destination_prefix_length).ok()?,
         via,
         link,

@@ -156,7 +156,7 @@ impl Relay {
             .into_iter()
             .filter(|client| !client.output.is_empty())
         {
-            super::farewell::deliver(&client.stream, &client.output, PATIENCE);
+            super::final_output::deliver(&client.stream, &client.output, PATIENCE);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Answered groups as clients discover them: beside the table's groups in `/apis`, in the older form and the aggregated one.
 //! Upstream: apiserver/pkg/endpoints/discovery/aggregated, kube-aggregator's discovery manager.
 
-use super::handed;
+use super::forward;
 use super::{AnsweredApi, Groups};
 use crate::aggregation::leader::Leads;
 use crate::server::ApiServer;
@@ -93,9 +93,9 @@ async fn resources(api: &ApiServer, group: &dyn AnsweredApi, version: &str) -> (
     {
         return (told.clone(), true);
     }
-    let headers = handed::of_user(&UserInfo::apiserver()).unwrap_or_default();
+    let headers = forward::of_user(&UserInfo::apiserver()).unwrap_or_default();
     let asked = async {
-        let answer = handed::get(api, leader, &path, headers).await?;
+        let answer = forward::get(api, leader, &path, headers).await?;
         let body = answer.into_body().collect().await;
         let body = body.map_err(ApiError::internal)?.to_bytes();
         let mut list: Value = serde_json::from_slice(&body).map_err(ApiError::internal)?;

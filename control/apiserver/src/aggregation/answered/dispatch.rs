@@ -1,6 +1,6 @@
 //! A request for an answered group: handed to the leader, or answered here.
 
-use super::{AnsweredApi, Asked, handed, shown};
+use super::{AnsweredApi, Asked, forward, shown};
 use crate::connection::body::Body;
 use crate::request::context::RequestContext;
 use crate::request::offload;
@@ -30,7 +30,7 @@ pub(crate) async fn answer(
             ),
         ));
     }
-    if let Some(response) = handed::to_leader(api, context, uri).await? {
+    if let Some(response) = forward::to_leader(api, context, uri).await? {
         return Ok(response);
     }
     let asked = Asked {

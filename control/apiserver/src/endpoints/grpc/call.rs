@@ -124,10 +124,10 @@ async fn whole(body: Body) -> Result<Bytes, Status> {
 /// The message of a `Status` object.
 pub(super) fn message(said: &[u8]) -> String {
     #[derive(Deserialize)]
-    struct Said {
+    struct StatusBody {
         message: String,
     }
-    match serde_json::from_slice::<Said>(said) {
+    match serde_json::from_slice::<StatusBody>(said) {
         Ok(said) => said.message,
         Err(_) => String::from_utf8_lossy(said).into_owned(),
     }

@@ -15,7 +15,7 @@ pub const FAILURE_TARGET: &str = "FailureTarget";
 const SUSPENDED: &str = "Suspended";
 
 /// Is it a warning, its reason, its message.
-pub type Told = (bool, String, String);
+pub type JobEvent = (bool, String, String);
 
 /// The condition, if the status says that it holds.
 pub fn find<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondition> {
@@ -74,7 +74,7 @@ fn set(
 }
 
 /// Writes down what ends the Job; `over` when nothing of it is left.
-pub fn end(status: &mut JobStatus, end: &End, over: bool, work: &Work<'_>) -> Vec<Told> {
+pub fn end(status: &mut JobStatus, end: &End, over: bool, work: &Work<'_>) -> Vec<JobEvent> {
     let why = (end.reason.as_str(), end.message.as_str());
     let (near, final_) = if end.success {
         (SUCCESS_CRITERIA_MET, COMPLETE)
@@ -103,7 +103,7 @@ pub fn end(status: &mut JobStatus, end: &End, over: bool, work: &Work<'_>) -> Ve
 }
 
 /// Notes that the Job is suspended or goes on; its time begins anew then.
-pub fn suspend(status: &mut JobStatus, work: &Work<'_>) -> Option<Told> {
+pub fn suspend(status: &mut JobStatus, work: &Work<'_>) -> Option<JobEvent> {
     let (reason, event, message) = if work.is_suspended() {
         ("JobSuspended", "Suspended", "Job suspended")
     } else {

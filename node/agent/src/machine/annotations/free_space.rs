@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::machine::network;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const PERIOD: Duration = Duration::from_secs(10);
 const RESPONDS_WITHIN: Duration = Duration::from_secs(5);
@@ -21,7 +21,7 @@ const RESPONDS_WITHIN: Duration = Duration::from_secs(5);
 const MAX_DIRECTORIES: usize = 64;
 
 /// Returns at shutdown.
-pub(super) async fn keep(world: &World) {
+pub(super) async fn keep(world: &NodeContext) {
     let ((classes, writer), changed) = (network::store(), Arc::new(Notify::new()));
     let (api, shutdown) = (world.api.clone(), world.shutdown.clone());
     tokio::select! {
@@ -30,7 +30,7 @@ pub(super) async fn keep(world: &World) {
     }
 }
 
-async fn publish(world: &World, classes: &Store<StorageClass>, changed: &Notify) {
+async fn publish(world: &NodeContext, classes: &Store<StorageClass>, changed: &Notify) {
     let mut published = Disks::new();
     loop {
         let all = classes.state();
@@ -51,7 +51,7 @@ async fn publish(world: &World, classes: &Store<StorageClass>, changed: &Notify)
 }
 
 /// `None` if the directory is missing, read-only or does not respond.
-async fn measure(world: &World, node_path: &str, is_new: bool) -> Option<Disk> {
+async fn measure(world: &NodeContext, node_path: &str, is_new: bool) -> Option<Disk> {
     let parent = match node_path {
         "" => world.config.data_dir.clone(),
         path => PathBuf::from(path),

@@ -17,7 +17,7 @@ use kube::runtime::reflector::Store;
 use tokio::sync::watch;
 
 use crate::NodeConfig;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const PERIOD: Duration = Duration::from_millis(500);
 /// Longer than the kernel waits before it repeats a lost SYN.
@@ -70,7 +70,7 @@ pub(super) fn candidates(
 
 /// Until the daemon stops.
 pub(crate) async fn keep(
-    world: Arc<World>,
+    world: Arc<NodeContext>,
     wanted: watch::Sender<Wanted>,
     nodes: Store<Node>,
     slices: Store<EndpointSlice>,

@@ -4,7 +4,7 @@ use caravel_network::links::{Interface, LinkError, Links, Overlap};
 use ipnet::IpNet;
 
 use super::warnings::Warnings;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const MAX_REPORTED: usize = 4;
 
@@ -15,7 +15,7 @@ pub(super) struct HostRoutes {
 
 impl HostRoutes {
     /// A failure is only logged: pods do not depend on any of this.
-    pub async fn reconcile(&mut self, world: &World, interfaces: &[Interface]) {
+    pub async fn reconcile(&mut self, world: &NodeContext, interfaces: &[Interface]) {
         match reconcile(world, interfaces).await {
             Ok(overlaps) => {
                 let reported = overlaps.iter().take(MAX_REPORTED);
@@ -29,7 +29,10 @@ impl HostRoutes {
     }
 }
 
-async fn reconcile(world: &World, interfaces: &[Interface]) -> Result<Vec<Overlap>, LinkError> {
+async fn reconcile(
+    world: &NodeContext,
+    interfaces: &[Interface],
+) -> Result<Vec<Overlap>, LinkError> {
     let config = &world.config;
     let links = Links::open()?;
     let mut ranges: Vec<IpNet> = world

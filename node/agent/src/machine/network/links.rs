@@ -20,7 +20,7 @@ use super::kernel::Events;
 use super::uplink::Uplink;
 use super::warnings::Warnings;
 use crate::machine::health::{self, Part};
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// A burst of events is one reconcile.
 const SETTLE: Duration = Duration::from_millis(200);
@@ -30,13 +30,13 @@ const PERIOD: Duration = Duration::from_secs(30);
 const TOLERATED: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Wanted {
+struct DesiredLinks {
     ranges: Cidrs,
     peers: Vec<PeerNode>,
 }
 
 struct Reconciler {
-    world: Arc<World>,
+    world: Arc<NodeContext>,
     opened: watch::Sender<Option<Arc<PodNetwork>>>,
     /// The node's address was on this machine once. One that never was may be translated by a router.
     had_address: bool,
@@ -49,7 +49,7 @@ struct Reconciler {
 
 /// Until the daemon stops. `opened` gets the pod network once the node has a range, and again when the range changes.
 pub(crate) async fn keep(
-    world: Arc<World>,
+    world: Arc<NodeContext>,
     nodes: Store<Node>,
     nodes_changed: Arc<Notify>,
     opened: watch::Sender<Option<Arc<PodNetwork>>>,
@@ -67,13 +67,13 @@ pub(crate) async fn keep(
         host_routes: HostRoutes::default(),
     };
     let mut service_ranges = world.network_facts.service_ranges.subscribe();
-    let (mut last, mut due) = (None::<Wanted>, Instant::now());
+    let (mut last, mut due) = (None::<DesiredLinks>, Instant::now());
     loop {
         let own = nodes.get(&ObjectRef::new(&world.config.name));
         // A Node that was deleted keeps its range until it gets another.
         let ranges = own.as_deref().and_then(pod_ranges);
         let ranges = ranges.and_then(|it| usable(it, world.config.cluster_cidr));
-        let wanted = (ranges.or(last.as_ref().map(|it| it.ranges))).map(|ranges| Wanted {
+        let wanted = (ranges.or(last.as_ref().map(|it| it.ranges))).map(|ranges| DesiredLinks {
             ranges,
             peers: caravel_threads::blocking(|| peers(&nodes.state(), &world.config.name)),
         });
@@ -97,7 +97,7 @@ pub(crate) async fn keep(
 }
 
 impl Reconciler {
-    async fn reconcile(&mut self, wanted: &Wanted) {
+    async fn reconcile(&mut self, wanted: &DesiredLinks) {
         self.uplink = Uplink::observe(&self.world, Some(&self.uplink)).await;
         let network = self.repair(wanted).await.err().map(|error| {
             format!("container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:{error}")
@@ -124,7 +124,7 @@ impl Reconciler {
         }
     }
 
-    async fn repair(&mut self, wanted: &Wanted) -> Result<(), NetworkError> {
+    async fn repair(&mut self, wanted: &DesiredLinks) -> Result<(), NetworkError> {
         let config = &self.world.config;
         let (ranges, mut site) = (wanted.ranges, self.uplink.site.clone());
         site.segments.take_if(|_| config.tunnels == Some(false));
@@ -184,7 +184,7 @@ impl Reconciler {
         Ok(())
     }
 
-    fn address_problem(&mut self, wanted: &Wanted) -> Option<String> {
+    fn address_problem(&mut self, wanted: &DesiredLinks) -> Option<String> {
         let (address, links) = (self.world.config.node_ip, &self.uplink.interfaces);
         let is_local =
             address.is_loopback() || links.is_empty() || links.iter().any(|it| it.has(address));

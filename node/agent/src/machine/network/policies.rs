@@ -22,7 +22,7 @@ use crate::sources::followed::number;
 use crate::sources::policy_feed::{InForce, Known};
 use crate::sources::static_pods::is_static;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Limits the rate at which another process can make the node rebuild its tables.
 const SETTLE: Duration = Duration::from_millis(250);
@@ -33,7 +33,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Waits until every policy that is older than the pod applies to it. The pod has its IP and no container yet.
 pub(crate) async fn cover(
-    world: &World,
+    world: &NodeContext,
     pod: &Pod,
     attached: caravel_network::Attached,
 ) -> Result<(), String> {
@@ -66,7 +66,7 @@ pub(crate) async fn cover(
 }
 
 /// Until the daemon stops.
-pub(crate) async fn keep(world: Arc<World>, slices: Store<EndpointSlice>) {
+pub(crate) async fn keep(world: Arc<NodeContext>, slices: Store<EndpointSlice>) {
     let events = Events::new(Monitor::policies());
     let mut network = world.network.clone();
     let mut enforcer = Enforcer::new(Nft);
@@ -151,7 +151,7 @@ pub(crate) async fn keep(world: Arc<World>, slices: Store<EndpointSlice>) {
 
 /// `None` until the node's pods are known.
 async fn machine(
-    world: &World,
+    world: &NodeContext,
     slices: &Store<EndpointSlice>,
     needs_rules: bool,
 ) -> Option<Machine> {
@@ -180,7 +180,7 @@ async fn machine(
     Some(machine)
 }
 
-fn api_aliases(world: &World, slices: &Store<EndpointSlice>) -> Vec<SocketAddr> {
+fn api_aliases(world: &NodeContext, slices: &Store<EndpointSlice>) -> Vec<SocketAddr> {
     let service = (world.services).get(&ObjectRef::new("kubernetes").within("default"));
     let cluster_ip = service.and_then(|it| it.spec.as_ref()?.cluster_ip.as_ref()?.parse().ok());
     let cluster_ip = cluster_ip.map(|ip| SocketAddr::new(ip, 443));
@@ -190,7 +190,11 @@ fn api_aliases(world: &World, slices: &Store<EndpointSlice>) -> Vec<SocketAddr> 
         .collect()
 }
 
-fn report<'a>(world: &World, objects: &Objects, over_budget: impl Iterator<Item = &'a String>) {
+fn report<'a>(
+    world: &NodeContext,
+    objects: &Objects,
+    over_budget: impl Iterator<Item = &'a String>,
+) {
     for policy in over_budget.filter_map(|key| objects.policies.get(key)) {
         let message = format!(
             "The policies of this namespace are too large for node {}: this one isolates its pods there and allows nothing",

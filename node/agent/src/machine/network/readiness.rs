@@ -21,7 +21,7 @@ use super::kernel::Events;
 use super::warnings::Warnings;
 use crate::machine::health::{self, Part};
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 use verdict::Fault;
 
 const UNCHECKED: &str = "cluster DNS and the API have not been reached from the pods' bridge yet";
@@ -36,7 +36,10 @@ const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LONGEST_RETRY: Duration = Duration::from_secs(5);
 
 /// A node that is not Ready yet becomes so only after its first probe. One that is stays so: its daemon has only restarted.
-pub(crate) fn start(world: Arc<World>, registered: &Node) -> impl Future<Output = ()> + use<> {
+pub(crate) fn start(
+    world: Arc<NodeContext>,
+    registered: &Node,
+) -> impl Future<Output = ()> + use<> {
     if !caravel_net::node::is_ready(registered) {
         world.health.send_modify(|health| {
             health
@@ -50,7 +53,7 @@ pub(crate) fn start(world: Arc<World>, registered: &Node) -> impl Future<Output 
     }
 }
 
-async fn keep(world: &World) {
+async fn keep(world: &NodeContext) {
     let events = Events::new(Monitor::firewall());
     let mut listing = None;
     let mut probed_at: Option<Instant> = None;
@@ -126,7 +129,7 @@ async fn keep(world: &World) {
     }
 }
 
-async fn probe(world: &World, targets: &Targets) -> Result<(), Fault> {
+async fn probe(world: &NodeContext, targets: &Targets) -> Result<(), Fault> {
     let from_host = async || {
         let direct = Targets {
             api: world.config.api_for_pods,
@@ -149,7 +152,7 @@ async fn probe(world: &World, targets: &Targets) -> Result<(), Fault> {
     }
 }
 
-async fn report(world: &World, fault: &Fault, notice: &mut Option<Warning>) {
+async fn report(world: &NodeContext, fault: &Fault, notice: &mut Option<Warning>) {
     let (needs, hooks) = (needs(world), fault.hooks());
     let commands = blocking(move || firewall::remedy(&needs, &hooks)).await;
     let mut problem = Some(fault.message(&commands));
@@ -160,7 +163,7 @@ async fn report(world: &World, fault: &Fault, notice: &mut Option<Warning>) {
     health::report(&world.health, Part::Reachability, problem);
 }
 
-fn needs(world: &World) -> Needs {
+fn needs(world: &NodeContext) -> Needs {
     Needs {
         pods: world.config.cluster_cidr,
         bridge: world.config.bridge.clone(),
@@ -170,7 +173,7 @@ fn needs(world: &World) -> Needs {
 }
 
 /// The API is tried at the address of its Service, as pods reach it. An edit of that Service must not fail every node.
-fn targets(world: &World) -> Targets {
+fn targets(world: &NodeContext) -> Targets {
     let config = &world.config;
     let service = world
         .services
@@ -193,7 +196,7 @@ fn targets(world: &World) -> Targets {
 }
 
 /// Pods work without the Ingress proxy, so its failure is only a warning.
-async fn report_residents(world: &World) {
+async fn report_residents(world: &NodeContext) {
     let mut failures = world.config.residents.failures.subscribe();
     let mut warnings = Warnings::default();
     loop {

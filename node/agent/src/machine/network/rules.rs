@@ -25,7 +25,7 @@ use super::kernel::Events;
 use crate::machine::health::{self, Part};
 use crate::machine::residents::publish;
 use crate::server::service_health::HealthPorts;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Changes within this time are one.
 const REST: Duration = Duration::from_millis(5);
@@ -82,7 +82,7 @@ impl Cluster {
 }
 
 /// Until the daemon stops.
-pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
+pub(crate) async fn keep(world: Arc<NodeContext>, cluster: Cluster) {
     let events = Events::new(Monitor::rules());
     let mut proxy = ServiceProxy::new(Nft);
     let mut ports = HealthPorts::default();
@@ -170,7 +170,7 @@ pub(crate) async fn keep(world: Arc<World>, cluster: Cluster) {
 }
 
 /// `None` until everything is known: the previous daemon's rules stay until the new ones can be as complete.
-fn machine(world: &World, cluster: &Cluster) -> Option<Machine> {
+fn machine(world: &NodeContext, cluster: &Cluster) -> Option<Machine> {
     let has_slices = cluster.slices.wait_until_ready().now_or_never().is_some();
     cluster.nodes.wait_until_ready().now_or_never()?.ok()?;
     let known = *world.services_known.borrow() && world.pods_known.load(Ordering::Acquire);
@@ -211,7 +211,7 @@ fn check(proxy: &mut ServiceProxy<Nft>, pods: Cidrs) {
 }
 
 /// Host ports of the pods that have an address and have not ended.
-fn host_ports(world: &World) -> Vec<HostPort> {
+fn host_ports(world: &NodeContext) -> Vec<HostPort> {
     let mut ports = BTreeSet::new();
     for view in world.pods.list() {
         let over = view

@@ -9,7 +9,7 @@ use caravel_network::tunnel::Tunnel;
 
 use crate::NodeConfig;
 use crate::machine::residents::publish;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Each multiplies the rules of every load balancer.
 const MAX_OTHER_ADDRESSES: usize = 32;
@@ -25,7 +25,7 @@ pub(crate) struct Uplink {
 impl Uplink {
     /// Reads the machine, and has the Node say what it found. While a link is down or has lost its address, its segments stay those of
     /// `before`: a flap must not make every other node change its routes and MTU.
-    pub async fn observe(world: &World, before: Option<&Self>) -> Self {
+    pub async fn observe(world: &NodeContext, before: Option<&Self>) -> Self {
         let interfaces = match Links::open() {
             Ok(links) => links.interfaces().await,
             Err(error) => Err(error),

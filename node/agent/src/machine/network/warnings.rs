@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use caravel_exporter::warnings::Warning;
 
-use crate::world::World;
+use crate::world::NodeContext;
 
 #[derive(Default)]
 pub(super) struct Warnings(BTreeMap<String, Warning>);
 
 impl Warnings {
     /// `current` are messages with their remedies.
-    pub fn set(&mut self, world: &World, reason: &str, current: Vec<(String, String)>) {
+    pub fn set(&mut self, world: &NodeContext, reason: &str, current: Vec<(String, String)>) {
         self.0
             .retain(|held, _| current.iter().any(|(message, _)| message == held));
         for (message, remedy) in current {

@@ -31,7 +31,7 @@ use crate::status::conditions::{OWN, RESIZE};
 use crate::status::events::Kind;
 use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
 use crate::tasks;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Seconds before a sandbox or a volume is tried again: doubled from the first to the last.
 const AGAIN: (i64, i64) = (1, 16);
@@ -527,7 +527,11 @@ impl Actor {
     }
 }
 
-pub(super) async fn write(world: &Arc<World>, pod: &Pod, status: &PodStatus) -> kube::Result<()> {
+pub(super) async fn write(
+    world: &Arc<NodeContext>,
+    pod: &Pod,
+    status: &PodStatus,
+) -> kube::Result<()> {
     let mut body = patch(pod, status);
     let meta = &pod.metadata;
     if meta.uid.as_deref().is_some_and(is_static) {

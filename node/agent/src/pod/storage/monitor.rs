@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::sources::claims;
 use crate::status::events::Kind;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const PERIOD: Duration = Duration::from_secs(10);
 const RESPONDS_WITHIN: Duration = Duration::from_secs(15);
@@ -35,7 +35,7 @@ const RESERVE: u64 = 1 << 20;
 type Problem = (&'static str, String);
 
 /// Returns when the pod has ended or has no such volume.
-pub(super) async fn watch(world: &World, pod: &Pod) {
+pub(super) async fn watch(world: &NodeContext, pod: &Pod) {
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
     let watched = volumes.filter(|it| it.nfs.is_some() || claim_of(&pod.metadata, it).is_some());
     let each = watched.map(|volume| {
@@ -52,7 +52,7 @@ pub(super) async fn watch(world: &World, pod: &Pod) {
 }
 
 struct Monitor<'a> {
-    world: &'a World,
+    world: &'a NodeContext,
     pod: &'a Pod,
     volume: &'a Volume,
     /// The path whose usage is published, with the claim's size and the bytes used.

@@ -15,7 +15,7 @@ use crate::machine;
 use crate::pod::{logs, steps};
 use crate::status::pods::PodView;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// Reads small files of /proc and the sizes of two file systems.
 pub(super) fn levels(node_fs: &Path, image_fs: &Path) -> Levels {
@@ -69,7 +69,7 @@ fn pids() -> Option<(i64, i64)> {
 }
 
 /// Whether `path` is on the file system that the signal measures.
-pub(super) fn is_measured_by(world: &World, signal: Signal, path: &Path) -> bool {
+pub(super) fn is_measured_by(world: &NodeContext, signal: Signal, path: &Path) -> bool {
     let measured = match signal {
         Signal::NodeFs | Signal::NodeFsInodes => &world.config.kubelet_dir,
         Signal::ImageFs | Signal::ImageFsInodes => &world.config.data_dir,
@@ -80,7 +80,7 @@ pub(super) fn is_measured_by(world: &World, signal: Signal, path: &Path) -> bool
 }
 
 /// Every pod that has not terminated. One that is being deleted counts: its grace period may be long.
-pub(super) async fn candidates(world: &World, signal: Signal) -> Vec<Candidate> {
+pub(super) async fn candidates(world: &NodeContext, signal: Signal) -> Vec<Candidate> {
     let mut all = Vec::new();
     for view in world.pods.list() {
         let Some(spec) = view
@@ -113,7 +113,7 @@ pub(super) async fn candidates(world: &World, signal: Signal) -> Vec<Candidate> 
 }
 
 /// Volumes, logs and writable layers, as far as they are on the signal's file system.
-async fn on_disk(world: &World, signal: Signal, view: &PodView) -> Written {
+async fn on_disk(world: &NodeContext, signal: Signal, view: &PodView) -> Written {
     let mut parts = Vec::new();
     for directory in [
         steps::pod_directory(world, &view.pod).join("volumes/kubernetes.io~empty-dir"),

@@ -15,7 +15,7 @@ use super::{MIRROR, Wanted};
 use crate::pod::steps;
 use crate::sources::api::{code, told};
 use crate::status::events::Kind;
-use crate::world::World;
+use crate::world::NodeContext;
 
 /// After a refusal, such as that of a namespace which is not there yet.
 const AGAIN: Duration = Duration::from_secs(10);
@@ -29,7 +29,7 @@ pub(crate) fn shows(pod: &Pod) -> Option<&str> {
 }
 
 /// The UID of a static pod's mirror. Another pod may have the name.
-pub(crate) async fn uid_of(world: &World, pod: &Pod) -> kube::Result<Option<String>> {
+pub(crate) async fn uid_of(world: &NodeContext, pod: &Pod) -> kube::Result<Option<String>> {
     let meta = &pod.metadata;
     let pods = world
         .api
@@ -48,7 +48,7 @@ pub(crate) async fn uid_of(world: &World, pod: &Pod) -> kube::Result<Option<Stri
 
 /// Until the daemon ends.
 pub(crate) async fn keep(
-    world: Arc<World>,
+    world: Arc<NodeContext>,
     nodes: Store<Node>,
     mut wanted: watch::Receiver<Wanted>,
     mut mirrors: watch::Receiver<Mirrors>,
@@ -80,7 +80,7 @@ pub(crate) async fn keep(
 
 /// False if something was refused.
 async fn settle(
-    world: &World,
+    world: &NodeContext,
     node: &Node,
     wanted: &Wanted,
     mirrors: &BTreeMap<String, Arc<Pod>>,

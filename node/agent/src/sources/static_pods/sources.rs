@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::{Wanted, for_node};
 use crate::status::events::Kind;
 use crate::tasks::blocking;
-use crate::world::World;
+use crate::world::NodeContext;
 
 const FILES_EVERY: Duration = Duration::from_secs(3);
 const URL_EVERY: Duration = Duration::from_secs(20);
@@ -35,7 +35,7 @@ struct Source {
 }
 
 /// Until the daemon ends.
-pub(crate) async fn follow(world: Arc<World>, node: Node, wanted: watch::Sender<Wanted>) {
+pub(crate) async fn follow(world: Arc<NodeContext>, node: Node, wanted: watch::Sender<Wanted>) {
     let manifests = &world.config.manifests;
     // So that a person finds the place. Where it cannot be made there are no files either.
     let _ = tokio::fs::create_dir_all(&manifests.directory).await;
@@ -94,7 +94,7 @@ pub(crate) async fn follow(world: Arc<World>, node: Node, wanted: watch::Sender<
     }
 }
 
-fn pods(world: &World, name: &str, content: &Content) -> Result<Vec<Arc<Pod>>, String> {
+fn pods(world: &NodeContext, name: &str, content: &Content) -> Result<Vec<Arc<Pod>>, String> {
     let source = if name == URL { "http" } else { "file" };
     let pods = (world.config.manifests.decode)(content.as_ref().map_err(String::clone)?)?;
     let pods = pods

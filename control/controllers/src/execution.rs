@@ -1,8 +1,8 @@
-//! Carries out a plan by a hand, and remembers what was refused.
+//! Executes a plan, and records which actions were refused.
 //!
-//! Creates go in batches of 1, 2, 4, ... that end with the first refusal (upstream's `slowStartBatch`), so that a
-//! quota refuses one pod and not five hundred. Deletes go together, and so do updates of pods. Nothing is retried here:
-//! the loop looks again. Deferred actions are built one batch at a time, and a batch is also limited in bytes.
+//! Creates go in batches of 1, 2, 4, ... that end with the first refusal (upstream's `slowStartBatch`), so that a quota refuses one pod and
+//! not five hundred. Deletes are sent together, and so are updates of pods. Nothing is retried here: the key is reconciled again. Deferred
+//! actions are built one batch at a time, and a batch is also limited in bytes.
 
 use std::time::Duration;
 
@@ -35,14 +35,14 @@ pub struct Done {
     pub unknown: bool,
 }
 
-pub struct CarryOut<'a> {
+pub struct Execution<'a> {
     pub executor: &'a dyn Executor,
     pub epoch: Epoch,
     pub identity: &'static str,
     pub events: &'a mpsc::Sender<EventRecord>,
 }
 
-impl CarryOut<'_> {
+impl Execution<'_> {
     pub async fn plan(&self, actions: Vec<Action>) -> Done {
         let mut done = Done::default();
         let mut rest = actions.into_iter().peekable();
@@ -241,7 +241,7 @@ mod tests {
             let (events, mut records) = mpsc::channel(64);
             let epoch = store.leadership().borrow().unwrap();
             let actions: Vec<Action> = (0..8).map(|at| create(&format!("m{at}"))).collect();
-            let done = CarryOut {
+            let done = Execution {
                 executor: &*executor,
                 epoch,
                 identity: "test",
@@ -276,7 +276,7 @@ mod tests {
                 create(&format!("m{at}"))
             })
         });
-        let carry_out = CarryOut {
+        let carry_out = Execution {
             executor: &*executor,
             epoch: store.leadership().borrow().unwrap(),
             identity: "test",

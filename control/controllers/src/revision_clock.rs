@@ -1,7 +1,7 @@
-//! When this server, as the one that leads, first saw what a revision brought.
+//! Records when this leader first saw each revision.
 //!
-//! Clocks of machines differ, and a clock may jump; so how long nothing was heard of a node is told from here and not from
-//! the times that it writes. As upstream's node lifecycle controller, which counts from when it saw a lease change.
+//! Clocks differ between machines and may jump, so a node's silence is measured from here and not from the times that it writes. Upstream's
+//! node lifecycle controller likewise counts from when it saw a Lease change.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,7 +24,7 @@ struct Sighting {
 }
 
 /// Reaches as far back as its user asks, one sighting a second.
-pub(crate) struct Sightings {
+pub(crate) struct RevisionClock {
     keep: Duration,
     known: Mutex<Known>,
 }
@@ -47,10 +47,10 @@ impl Known {
     }
 }
 
-impl Sightings {
+impl RevisionClock {
     /// Tells ages up to `keep`; what is older is at least as old as that.
     pub fn new(keep: Duration) -> Self {
-        Sightings {
+        RevisionClock {
             keep,
             known: Mutex::default(),
         }
@@ -109,7 +109,7 @@ mod tests {
     fn an_age_counts_from_the_first_sight_and_reaches_back_far_enough() {
         let begun = Instant::now();
         let at = |tenths: u64| begun + Duration::from_millis(100 * tenths);
-        let seen = Sightings::new(Duration::from_secs(40));
+        let seen = RevisionClock::new(Duration::from_secs(40));
         assert_eq!(seen.age(Revision(1), begun), Duration::ZERO);
         // Revision 100 is there at the start; then one comes each tenth of a second.
         for tenth in 0..1000 {
@@ -130,7 +130,7 @@ mod tests {
     fn while_nobody_could_write_or_this_server_slept_nobody_was_silent() {
         let begun = Instant::now();
         let at = |second| begun + Duration::from_secs(second);
-        let seen = Sightings::new(Duration::from_secs(40));
+        let seen = RevisionClock::new(Duration::from_secs(40));
         let age = |second| seen.age(Revision(1), at(second)).as_secs();
         for second in 0..=30 {
             seen.note(Revision(1 + second / 10), at(second));

@@ -1,4 +1,4 @@
-//! Which pods a Job starts and stops now.
+//! Decides which pods a Job creates and deletes now (upstream's `manageJob`).
 //!
 //! Follows `manageJob` of `pkg/controller/job/job_controller.go`: at most 500 at a time, either starts or stops.
 

@@ -1,4 +1,4 @@
-//! The cluster's servers as controllers see them: who is on the roster, and since when this replica has not heard of them.
+//! The cluster's servers as controllers see them: the members, and how long this replica has not heard from each.
 
 use caravel_controllers::Server;
 use caravel_peers::roster::{self, Member};
