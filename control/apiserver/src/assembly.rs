@@ -7,9 +7,9 @@ use crate::authentication::issuers::Authentication;
 use crate::authentication::refresh;
 use crate::authentication::settings::AuthenticationError;
 use crate::config::{Config, ConfigError};
+use crate::connection::accept;
 use crate::connection::body::Body;
 use crate::connection::outbox::Outbox;
-use crate::connection::tasks;
 use crate::endpoints::grpc;
 use crate::endpoints::pages::Pages;
 use crate::filters::audit;
@@ -48,7 +48,7 @@ impl ApiServer {
                         path: wanted.path.clone(),
                         cause,
                     })?;
-                tasks::audit(writer).map_err(ConfigError::Thread)?;
+                accept::audit(writer).map_err(ConfigError::Thread)?;
                 Some(log)
             }
         };
@@ -99,7 +99,7 @@ impl ApiServer {
         let checks = shutdown.run_until_cancelled(Box::pin(availability::follow(self)));
         let keys = shutdown.run_until_cancelled(Box::pin(refresh::run(self)));
         tokio::join!(
-            tasks::serve(self.clone(), listener, tls, shutdown.clone()),
+            accept::serve(self.clone(), listener, tls, shutdown.clone()),
             checks,
             keys
         );

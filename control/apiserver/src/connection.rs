@@ -1,8 +1,8 @@
 //! Connections: accepting them, reading request bodies and buffering responses.
 
+pub(crate) mod accept;
 pub(crate) mod activity;
 pub(crate) mod body;
 pub(crate) mod outbox;
 pub(crate) mod peer;
-pub(crate) mod tasks;
 pub(crate) mod unread;

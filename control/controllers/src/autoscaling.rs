@@ -14,9 +14,9 @@ mod observe;
 mod plotted;
 mod pods;
 mod replicas;
+pub mod runner;
 mod selection;
 mod status;
-pub mod tasks;
 mod timeline;
 
 #[cfg(test)]

@@ -36,13 +36,13 @@ mod property_tests;
 mod queue;
 pub mod recorder;
 mod revision_clock;
+pub mod runner;
 #[cfg(test)]
 mod scale_tests;
 pub mod selectors;
 pub mod settings;
 pub mod storage;
 pub mod summary;
-pub mod tasks;
 #[cfg(test)]
 mod tenant_tests;
 #[cfg(test)]
@@ -59,8 +59,8 @@ pub use executor::{Applied, Executor};
 pub use identity::account_token::Signer;
 pub use network::kubernetes::{ApiService, Server};
 pub use outcomes::{Attempt, Outcomes, Verb};
+pub use runner::run;
 pub use settings::Settings;
-pub use tasks::run;
 
 /// Every controller, in the order in which they start.
 pub static CONTROLLERS: &[Controller] = &[

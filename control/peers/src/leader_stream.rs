@@ -3,7 +3,7 @@
 //! A machine that is switched off or partitioned only goes silent, which takes an election time-out to detect. A killed process leaves a
 //! kernel that refuses connections to its port, which is known at once.
 
-use crate::tasks::LeaderProbes;
+use crate::listener::LeaderProbes;
 use caravel_store::Peer;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

@@ -12,16 +12,16 @@ mod connections;
 mod heard;
 mod incoming;
 mod leader_stream;
+mod listener;
 pub mod membership;
 pub mod roster;
 mod service;
-mod tasks;
 mod tls;
 
 pub use call::refuses;
 pub use caller::Caller;
 pub use client::GrpcTransport;
+pub use listener::{PortCertificate, Served, serve};
 pub use membership::{Admission, MembershipError};
 pub use roster::{Member, RosterError};
-pub use tasks::{PortCertificate, Served, serve};
 pub use tls::PeerTls;

@@ -26,13 +26,13 @@ pub mod profile;
 pub mod queue;
 mod reservations;
 pub mod resources;
+pub mod runner;
 mod scheduler;
 mod step;
-pub mod tasks;
 mod tell;
 pub mod volumes;
 mod window;
 mod world;
 
 pub use config::Config;
-pub use tasks::run;
+pub use runner::run;

@@ -2,7 +2,7 @@
 
 mod inventory;
 mod monitoring;
-mod tasks;
+mod spawn;
 
 use crate::config::MetricsConfig;
 use anyhow::{Context, Result};

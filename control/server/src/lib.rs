@@ -6,6 +6,7 @@ mod authority;
 pub mod backups;
 mod bootstrap;
 mod cluster;
+mod components;
 mod config;
 mod contact;
 mod event;
@@ -23,7 +24,6 @@ mod quorum;
 mod rotation;
 mod saved;
 mod start;
-mod tasks;
 #[cfg(test)]
 mod tests;
 mod ui;

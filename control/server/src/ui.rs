@@ -1,6 +1,6 @@
 //! Connects the web UI's reports to the parts that know them: the scheduler, the autoscaler and the program's `doctor`.
 
-mod tasks;
+mod spawn;
 
 use crate::config::ServerConfig;
 use caravel_api::{ApiError, ObjectName};
@@ -81,7 +81,7 @@ impl Reports {
         let (snapshot, config) = (self.store.snapshot(), self.config.scheduler.clone());
         let pod = snapshot.get::<Pod>(name).map_err(ApiError::internal)?;
         let pod = pod.ok_or_else(|| ApiError::not_found_in("", "pods", &name.name))?;
-        let report = tasks::blocking(move || {
+        let report = spawn::blocking(move || {
             let _turn = turn;
             caravel_scheduler::pending::explain(&pod, &config, &snapshot)
         });

@@ -4,6 +4,7 @@
 //! refused at open when damaged. Nothing here knows what a kind means; see `docs/adr` for why it is laid out so.
 
 mod backend;
+mod background;
 pub mod backup;
 mod catalog;
 mod config;
@@ -35,7 +36,6 @@ mod snapshot;
 mod splice;
 mod state;
 mod store;
-mod tasks;
 mod transfer;
 mod txn;
 mod view;

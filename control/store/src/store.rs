@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
+use crate::background::{self, Owned};
 use crate::backup::{self, BackupHead};
 use crate::config::{BackendKind, StoreConfig};
 use crate::disk_space::Alarm;
@@ -36,7 +37,6 @@ use crate::record::Identity;
 use crate::repair::Received;
 use crate::snapshot::Snapshot;
 use crate::state::Image;
-use crate::tasks::{self, Owned};
 use crate::txn::{Change, CommitError, Committed, Conflict, Epoch, MAX_CHANGES, MAX_OBJECT, Txn};
 use crate::watch::{Hub, Watch, WatchError, WatchFilter};
 
@@ -126,7 +126,7 @@ impl Store {
     ) -> Result<Store, OpenError> {
         let found = match config.backend {
             BackendKind::Memory => open(&config)?,
-            BackendKind::Sled => tasks::open_blocking(config.clone()).await?,
+            BackendKind::Sled => background::open_blocking(config.clone()).await?,
         };
         let owner = match config.backend {
             BackendKind::Memory => Owner::Sender,
@@ -141,7 +141,7 @@ impl Store {
         transport: Arc<dyn Transport>,
         received: Received,
     ) -> Result<Store, OpenError> {
-        let found = tasks::mend_blocking(config.clone(), received).await?;
+        let found = background::mend_blocking(config.clone(), received).await?;
         Store::start(config, found, transport, Owner::Thread).await
     }
 
@@ -171,11 +171,11 @@ impl Store {
         let (io, disk_ended) = match owner {
             Owner::Sender => (IoHandle::Inline(Arc::new(Mutex::new(writer))), None),
             Owner::Task(latency) => {
-                let io = tasks::start_simulated_disk(&tasks, writer, latency);
+                let io = background::start_simulated_disk(&tasks, writer, latency);
                 (io, None)
             }
             Owner::Thread => {
-                let started = tasks::start_disk(writer).map_err(|cause| OpenError::Io {
+                let started = background::start_disk(writer).map_err(|cause| OpenError::Io {
                     file: config.dir.clone(),
                     cause,
                 })?;
@@ -203,17 +203,17 @@ impl Store {
         let (heard, contact) = (Arc::new(LastHeard::default()), watch::Sender::new(true));
         let leaders = Arc::new(AtomicU64::new(0));
         let led: Arc<Mutex<Option<Instant>>> = Arc::default();
-        let seen = tasks::Seen {
+        let seen = background::Seen {
             heard: heard.clone(),
             contact: contact.clone(),
             leaders: leaders.clone(),
             led: led.clone(),
         };
-        tasks::start_contact(&tasks, raft.clone(), seen, config.timing.contact);
-        tasks::start_leadership(&tasks, &raft, &served, leadership.clone());
-        tasks::start_resting(&tasks, raft.clone());
-        tasks::start_view_maintenance(&tasks, &served);
-        tasks::start_housekeeping(
+        background::start_contact(&tasks, raft.clone(), seen, config.timing.contact);
+        background::start_leadership(&tasks, &raft, &served, leadership.clone());
+        background::start_resting(&tasks, raft.clone());
+        background::start_view_maintenance(&tasks, &served);
+        background::start_housekeeping(
             &tasks,
             raft.clone(),
             &served,
@@ -222,7 +222,7 @@ impl Store {
         );
         if let Some(alarm) = &alarm {
             alarm.hear(transport.clone());
-            tasks::start_hand_over(&tasks, raft.clone(), alarm.clone());
+            background::start_hand_over(&tasks, raft.clone(), alarm.clone());
         }
         let route = Route {
             raft: raft.clone(),
@@ -230,7 +230,7 @@ impl Store {
             served: served.clone(),
             leader_within: config.timing.leader_within,
         };
-        let proposer = tasks::start_proposer(&tasks, route, &config);
+        let proposer = background::start_proposer(&tasks, route, &config);
         let count = Arc::new(Semaphore::new(config.limits.proposals));
         let bytes = Arc::new(Semaphore::new(config.limits.proposal_bytes));
         let disk_ended = Mutex::new(disk_ended);

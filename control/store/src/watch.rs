@@ -19,10 +19,10 @@ use crate::latency::{Counted, Durations};
 use crate::sabotage::{self, Sabotage};
 
 mod cursor;
+mod dispatcher;
 mod filter;
 mod ring;
 mod router;
-mod tasks;
 
 pub use cursor::Watch;
 pub use filter::WatchFilter;

@@ -35,7 +35,7 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     let listeners = listeners.collect::<anyhow::Result<_>>()?;
     raise_files();
     let end = CancellationToken::new();
-    crate::tasks::cancel_after(crate::tasks::terminated(), end.clone());
+    crate::signals::cancel_after(crate::signals::terminated(), end.clone());
     tokio::select! {
         () = balance::run_with_changing_ca(listeners, list.subscribe(), ca.subscribe(), end.clone()) => {}
         () = follow(|| servers::read(&args.servers), &list, LOOK) => {}

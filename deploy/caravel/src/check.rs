@@ -334,7 +334,7 @@ fn modprobe(name: &str) -> bool {
 
 /// Makes a link of this kind in a network namespace that ends with the thread.
 fn link(name: &'static str, kind: &str, required: bool, remedy: &'static str) -> Finding {
-    let created = crate::tasks::on_own_thread(|| {
+    let created = crate::signals::on_own_thread(|| {
         Some(unshare(CloneFlags::CLONE_NEWNET).and_then(|()| link::create(kind)))
     });
     match created {
@@ -374,7 +374,7 @@ fn nftables() -> Finding {
 }
 
 fn in_namespace(work: impl FnOnce() -> bool + Send) -> bool {
-    crate::tasks::on_own_thread(|| unshare(CloneFlags::CLONE_NEWNET).is_ok() && work())
+    crate::signals::on_own_thread(|| unshare(CloneFlags::CLONE_NEWNET).is_ok() && work())
 }
 
 fn program(name: &str) -> Option<String> {

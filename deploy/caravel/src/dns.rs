@@ -53,7 +53,7 @@ pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
     crate::balancer::raise_files();
     let status = watch::Sender::default();
     tokio::select! {
-        result = Box::pin(caravel_dns::run(dns, &status, crate::tasks::terminated())) => Ok(result?),
+        result = Box::pin(caravel_dns::run(dns, &status, crate::signals::terminated())) => Ok(result?),
         result = publish(&args, status.subscribe()) => result,
     }
 }

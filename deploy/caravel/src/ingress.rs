@@ -25,7 +25,7 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
     };
     crate::balancer::raise_files();
     let shutdown = async {
-        crate::tasks::terminated().await;
+        crate::signals::terminated().await;
         let newest = Process::load(&run_dir.join("ingress.pid"));
         newest.is_some_and(|it| it.pid.unsigned_abs() != std::process::id())
     };

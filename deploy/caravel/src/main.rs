@@ -40,9 +40,9 @@ mod server;
 mod servers;
 mod shutdown;
 mod sign_in;
+mod signals;
 mod snapshot;
 mod snapshot_s3;
-mod tasks;
 mod token;
 mod ui;
 mod uninstall;
@@ -112,7 +112,7 @@ fn main() -> ExitCode {
 async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
     use cli::Command;
     match command {
-        Command::Server(args) => server::run(*args, tasks::terminated())
+        Command::Server(args) => server::run(*args, signals::terminated())
             .await
             .map(|()| ExitCode::SUCCESS),
         Command::Node(args) => Box::pin(node::run(*args)).await.map(|()| ExitCode::SUCCESS),

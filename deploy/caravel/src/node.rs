@@ -8,7 +8,7 @@ use crate::renewal::Renewal;
 use crate::resident::Resident;
 use crate::server::host_name;
 use crate::servers::Servers;
-use crate::tasks;
+use crate::signals;
 use anyhow::Context as _;
 use caravel_agent::{Drain, ImageThresholds, NodeConfig, Sysctls};
 use caravel_auth::join::JoinToken;
@@ -33,7 +33,7 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let token = token.map(|t| t.parse::<JoinToken>()).transpose()?;
     let shutdown = CancellationToken::new();
     let drain = Drain::new(args.settings.shutdown_grace_period);
-    tasks::cancel_after(crate::shutdown::requested(drain.clone()), shutdown.clone());
+    signals::cancel_after(crate::shutdown::requested(drain.clone()), shutdown.clone());
     tokio::select! {
         result = join_and_run(args.settings, &args.server, token, drain, shutdown.clone()) => result,
         // Only while joining; the daemon itself ends in order.

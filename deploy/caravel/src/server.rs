@@ -2,7 +2,7 @@
 
 use crate::address::own_address;
 use crate::cli::ServerArgs;
-use crate::tasks;
+use crate::signals;
 use anyhow::Context as _;
 use caravel_net::Cidrs;
 use caravel_server::ServerConfig;
@@ -17,7 +17,7 @@ pub async fn run(
     let config = config(args)?;
     let detected = detects.then_some(config.advertise);
     let shutdown = CancellationToken::new();
-    tasks::cancel_after(end, shutdown.clone());
+    signals::cancel_after(end, shutdown.clone());
     let server = crate::api_address::run_server(config, shutdown.clone());
     crate::address::restart_on_move(detected, shutdown, server).await
 }

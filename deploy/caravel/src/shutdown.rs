@@ -2,7 +2,7 @@
 //!
 //! systemd sends SIGTERM for both, and is asked which it is. Other init systems, and the lab, send SIGPWR for a shutdown.
 
-use crate::tasks;
+use crate::signals;
 use caravel_agent::Drain;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
@@ -22,7 +22,7 @@ pub async fn requested(drain: Drain) {
         }
     };
     let machine_stops = tokio::select! {
-        () = tasks::terminated() => systemd_is_stopping().await,
+        () = signals::terminated() => systemd_is_stopping().await,
         Some(()) = power => true,
     };
     if machine_stops {

@@ -3,8 +3,8 @@
 //! The browser needs neither the cluster's CA nor the kubeconfig's secret, and the connection moves to another server if one dies.
 
 pub mod embedded;
+mod listener;
 mod relay;
-mod tasks;
 
 use crate::cli::UiArgs;
 use crate::member;
@@ -60,8 +60,8 @@ pub async fn run(args: UiArgs) -> Result<()> {
     let (_servers, servers) = tokio::sync::watch::channel(config.servers.clone());
     tokio::select! {
         () = caravel_client::balance::run(vec![balancer], servers, config.ca.clone(), CancellationToken::new()) => {}
-        () = tasks::serve(listener, relay) => {}
-        () = crate::tasks::terminated() => {}
+        () = listener::serve(listener, relay) => {}
+        () = crate::signals::terminated() => {}
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `caravel up`: a server and a node on this machine, in one process. The node joins like any other, by a token.
 
 use crate::cli::UpArgs;
-use crate::{control_plane_label, node, server, tasks};
+use crate::{control_plane_label, node, server, signals};
 use anyhow::Context as _;
 use caravel_agent::Drain;
 use caravel_auth::join::JoinToken;
@@ -26,7 +26,7 @@ pub async fn run(args: UpArgs) -> anyhow::Result<()> {
     let shutdown = CancellationToken::new();
     // The server stays up while the node stops its pods.
     let drain = Drain::new(args.node.shutdown_grace_period);
-    tasks::cancel_after(crate::shutdown::requested(drain.clone()), shutdown.clone());
+    signals::cancel_after(crate::shutdown::requested(drain.clone()), shutdown.clone());
     let node = async {
         let token = tokio::select! {
             token = server_and_token(&kubeconfig, &own, &token_file) => token?,

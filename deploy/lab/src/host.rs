@@ -7,7 +7,7 @@ use crate::cgroups;
 use crate::enter::NAMESPACES;
 use crate::layout::{Layout, OWN};
 use crate::record::{Host, Record};
-use crate::{links, tasks};
+use crate::{links, spawn};
 use anyhow::Context as _;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -59,7 +59,7 @@ pub fn create(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<(
         fs::canonicalize("/etc/resolv.conf").unwrap_or_else(|_| PathBuf::from("/etc/resolv.conf"));
     std::thread::scope(|scope| {
         let inside = scope.spawn(move || {
-            tasks::on_own_thread(move || -> anyhow::Result<()> {
+            spawn::on_own_thread(move || -> anyhow::Result<()> {
                 // Dropped on any way out, so that the other side never waits in vain.
                 let ready = ready;
                 unshare_into(layout, host, &resolver)?;

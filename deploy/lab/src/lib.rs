@@ -23,9 +23,9 @@ pub mod process;
 pub mod reboot;
 pub mod record;
 pub mod resolver;
+mod spawn;
 pub mod status;
 pub mod subnet;
-mod tasks;
 pub mod up;
 
 pub use layout::Layout;

@@ -4,7 +4,7 @@
 //! that always resolve. In an isolated lab everything else does not exist, at once, so that nothing waits for a network.
 
 use crate::record::Record;
-use crate::tasks;
+use crate::spawn;
 use anyhow::Context as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -50,7 +50,7 @@ pub async fn run(record: &Record) -> anyhow::Result<()> {
         };
         let query = buffer[..length].to_vec();
         let (socket, upstreams, record) = (socket.clone(), upstreams.clone(), record.clone());
-        tasks::serve(async move {
+        spawn::serve(async move {
             let _place = place;
             let Some((name, kind, end)) = question(&query) else {
                 return;

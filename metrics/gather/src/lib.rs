@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 mod connection;
 mod progress;
 mod schedule;
-mod tasks;
+mod scrapers;
 
 pub use progress::Progress;
 pub use schedule::PERIOD;
@@ -90,6 +90,6 @@ pub struct Gatherer {
 impl Gatherer {
     /// Gathers until `stop`, and then forgets everything. `nodes` gives the nodes that there are now, and is called often.
     pub async fn run(self, nodes: impl FnMut() -> Vec<Node> + Send, stop: CancellationToken) {
-        tasks::gather(self, nodes, stop).await;
+        scrapers::gather(self, nodes, stop).await;
     }
 }

@@ -7,7 +7,7 @@ mod cluster;
 mod kinds;
 mod page;
 mod pods;
-mod tasks;
+mod render;
 mod workloads;
 
-pub use tasks::page;
+pub use render::page;

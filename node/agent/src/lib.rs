@@ -20,8 +20,8 @@ mod run;
 mod scraping;
 mod server;
 mod sources;
+mod spawn;
 mod status;
-mod tasks;
 mod world;
 
 pub use admission::Sysctls;

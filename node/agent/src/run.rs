@@ -31,8 +31,8 @@ use crate::sources::api::Api;
 use crate::sources::bound::Bound;
 use crate::sources::objects::ObjectCache;
 use crate::sources::static_pods;
+use crate::spawn::{Tasks, blocking};
 use crate::status::events::{Events, Recorder};
-use crate::tasks::{Tasks, blocking};
 use crate::world::NodeContext;
 use crate::{csi, devices, dra, plugins};
 

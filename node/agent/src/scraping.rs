@@ -21,8 +21,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::PodView;
+use crate::spawn;
 use crate::status::events::Kind;
-use crate::tasks;
 use crate::world::NodeContext;
 use schedule::Schedule;
 
@@ -139,7 +139,7 @@ pub(crate) async fn keep(world: Arc<NodeContext>, scraped: Arc<Scraped>) {
         for key in schedule.due(pages, room, Instant::now()) {
             if let Some(asked) = targets.get(&key).cloned() {
                 let (world, scraped) = (world.clone(), scraped.clone());
-                tasks::step(&mut reading, async move {
+                spawn::step(&mut reading, async move {
                     let outcome = read(&world, &scraped, &key, &asked).await;
                     Read {
                         key,
@@ -212,7 +212,7 @@ async fn read(
     ];
     let (monitored, has_services) = (asked.monitored.clone(), !of.services.is_empty());
     // A large page takes a while, and nothing else waits for it.
-    let samples = tasks::blocking(move || {
+    let samples = spawn::blocking(move || {
         let format = Format::of(page.content_type.as_deref());
         let samples = exposition::parse(format, &page.body, page.whole, MOST_SERIES)
             .map_err(|BadPage(why)| why)?;

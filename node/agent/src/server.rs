@@ -34,11 +34,11 @@ mod connect;
 mod forwarding;
 mod identity;
 mod introspection;
+mod listener;
 mod log_reading;
 mod query;
 pub(crate) mod running;
 mod system_logs;
-mod tasks;
 mod tls;
 mod volumes;
 
@@ -125,8 +125,13 @@ pub(crate) async fn serve(
     let listener =
         listener(listen).with_context(|| format!("listen on {listen} for the node's API"))?;
     // A task, since the caller's thread also supervises processes and reads their files.
-    let mut accepting = crate::tasks::Tasks::default();
-    accepting.start(tasks::accept(listener, acceptor, Arc::new(state), shutdown));
+    let mut accepting = crate::spawn::Tasks::default();
+    accepting.start(listener::accept(
+        listener,
+        acceptor,
+        Arc::new(state),
+        shutdown,
+    ));
     accepting.ended().await;
     Ok(())
 }

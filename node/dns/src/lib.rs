@@ -19,7 +19,7 @@ mod server;
 mod settings;
 mod socket;
 mod source;
-mod tasks;
+mod spawn;
 #[cfg(test)]
 mod tests;
 mod zone;

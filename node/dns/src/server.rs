@@ -26,7 +26,7 @@ use crate::metrics::Metrics;
 use crate::quota::Quota;
 use crate::resolver::{Progress, Resolver};
 use crate::source::Status;
-use crate::{socket, source, tasks};
+use crate::{socket, source, spawn};
 
 /// A TCP client has this long for each query, and to take each response.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,10 +131,10 @@ fn listen(
     for &address in &config.listen {
         let udp = socket::udp(address).map_err(failed(address, "--dns-port"))?;
         let tcp = socket::listener(address).map_err(failed(address, "--dns-port"))?;
-        tasks::start(&mut servers, serve_udp(udp, resolver.clone(), end.clone()));
+        spawn::start(&mut servers, serve_udp(udp, resolver.clone(), end.clone()));
         let resolver = resolver.clone();
         let serve = move |stream, client| serve_tcp(stream, client, resolver.clone());
-        tasks::start(
+        spawn::start(
             &mut servers,
             accept(tcp, Quota::new(1000, 200), serve, end.clone()),
         );
@@ -143,7 +143,7 @@ fn listen(
         let tcp = socket::listener(address).map_err(failed(address, "--dns-metrics-port"))?;
         let resolver = resolver.clone();
         let serve = move |stream, _| serve_metrics(stream, resolver.clone());
-        tasks::start(
+        spawn::start(
             &mut servers,
             accept(tcp, Quota::new(32, 4), serve, end.clone()),
         );
@@ -178,7 +178,7 @@ async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, end: Cancellation
             Progress::Answered(response) => drop(send(&socket, &response, client)),
             Progress::Waiting(query) => {
                 let (socket, resolver) = (socket.clone(), resolver.clone());
-                tasks::start(&mut waiting, async move {
+                spawn::start(&mut waiting, async move {
                     drop(send(&socket, &resolver.finish(query).await, client));
                 });
             }
@@ -204,7 +204,7 @@ async fn accept<F: Future<Output = Option<()>> + Send + 'static>(
         };
         if let Some(permit) = quota.acquire(client.ip()) {
             let serving = serve(stream, client.ip());
-            tasks::start(&mut connections, async move {
+            spawn::start(&mut connections, async move {
                 serving.await;
                 drop(permit);
             });

@@ -20,9 +20,9 @@ use crate::compression::{BUFFER, Window, decompressed};
 use crate::image::Image;
 use crate::lease::Lease;
 use crate::rooted::clean;
+use crate::spawn::blocking;
 use crate::store::{ImageStore, StoreError};
 use crate::tarball::{Kind, Reader};
-use crate::tasks::blocking;
 use crate::unpack::{Names, PARALLEL_LAYERS};
 use layout::LayoutError;
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 use rustix::fs::FlockOperation;
 
 use crate::lease::USERS;
+use crate::spawn::lock;
 use crate::store::{ImageStore, StoreError};
-use crate::tasks::lock;
 use crate::unpack::STAGED;
 
 /// How long an interrupted pull can be resumed. A pod retries every 5 minutes at the latest.

@@ -7,7 +7,7 @@ use tokio::sync::OnceCell;
 
 use crate::credentials::Credential;
 use crate::image::Image;
-use crate::tasks::lock;
+use crate::spawn::lock;
 
 /// The kubelet's word for why a container waits for its image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

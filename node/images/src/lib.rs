@@ -28,9 +28,9 @@ mod rooted;
 mod scratch;
 mod settings;
 mod space;
+mod spawn;
 mod store;
 mod tarball;
-mod tasks;
 mod unpack;
 
 pub use archive::ImportError;

@@ -20,8 +20,8 @@ use crate::manifest::Descriptor;
 use crate::platform::{self, Documents};
 use crate::reference::{Reference, is_digest};
 use crate::repository::Repository;
+use crate::spawn::{blocking, lock};
 use crate::store::ImageStore;
-use crate::tasks::{blocking, lock};
 use crate::unpack::{Names, PARALLEL_LAYERS};
 use download::Failure;
 

@@ -16,7 +16,7 @@ use crate::credentials::Login;
 use crate::manifest::Descriptor;
 use crate::reference::{Reference, is_digest};
 use crate::registries::Endpoint;
-use crate::tasks::{blocking, lock};
+use crate::spawn::{blocking, lock};
 pub(crate) use response::{Body, RegistryError};
 use response::{document, successful};
 use token::Challenge;

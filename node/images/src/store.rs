@@ -25,7 +25,7 @@ use crate::manifest::{Config, Document, MAX_DOCUMENT};
 use crate::reference::{InvalidReference, Reference, is_digest};
 use crate::registries::Registries;
 use crate::settings::Settings;
-use crate::tasks::lock;
+use crate::spawn::lock;
 
 /// Layers that one process unpacks at a time, at most.
 const MAX_UNPACKS: usize = 4;

@@ -15,8 +15,8 @@ use crate::layer::{self, LayerError};
 use crate::lease::Lease;
 use crate::manifest::Descriptor;
 use crate::scratch::Scratch;
+use crate::spawn::{blocking, lock};
 use crate::store::{ImageStore, Inner, StoreError};
-use crate::tasks::{blocking, lock};
 
 /// Layers of one image that are downloaded or unpacked at a time.
 pub(crate) const PARALLEL_LAYERS: usize = 4;

@@ -12,8 +12,8 @@ mod pool;
 mod proxy;
 mod server;
 mod source;
+mod spawn;
 mod state;
-mod tasks;
 mod traffic;
 mod upstreams;
 
@@ -40,7 +40,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
     };
     tokio::select! {
         () = traffic::serve(&config.run_dir, read) => {}
-        () = tasks::source(Box::pin(source::follow(config.client.clone(), current))) => {}
+        () = spawn::source(Box::pin(source::follow(config.client.clone(), current))) => {}
         () = Box::pin(server.serve(&config, shutdown)) => {}
     }
     Ok(())

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::body::{self, Body, BoxError};
-use crate::tasks;
+use crate::spawn;
 
 const TRIES: usize = 4;
 /// A pod that was deleted a moment ago does not refuse; it is silent.
@@ -90,14 +90,14 @@ impl Pool {
             return Ok(sender);
         }
         let (sender, connection) = http1::handshake(connect(pod).await?).await?;
-        tasks::connection(async move { _ = connection.with_upgrades().await });
+        spawn::connection(async move { _ = connection.with_upgrades().await });
         Ok(sender)
     }
 
     /// Keeps the connection once its response has been read to the end.
     fn release(self: &Arc<Self>, pod: SocketAddr, mut sender: http1::SendRequest<Body>) {
         let pool = self.clone();
-        tasks::connection(async move {
+        spawn::connection(async move {
             if sender.ready().await.is_ok() {
                 let mut idle = pool.idle.lock();
                 let idle = idle.entry(pod).or_default();
@@ -116,7 +116,7 @@ impl Pool {
             .initial_stream_window_size(256 << 10)
             .initial_connection_window_size(1 << 30);
         let (sender, connection) = builder.handshake(connect(pod).await?).await?;
-        tasks::connection(async move { _ = connection.await });
+        spawn::connection(async move { _ = connection.await });
         self.shared.lock().insert(pod, sender.clone());
         Ok(sender)
     }

@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::body::{self, Body, Cut};
 use crate::connection::Connection;
 use crate::headers;
+use crate::spawn;
 use crate::state::State;
-use crate::tasks;
 use crate::upstreams::Upstream;
 
 /// Certificate authorities fetch it over HTTP, also before the host has a certificate.
@@ -147,7 +147,7 @@ async fn pass(
 }
 
 fn tunnel(connection: Arc<Connection>, client: OnUpgrade, pod: OnUpgrade) {
-    tasks::connection(async move {
+    spawn::connection(async move {
         if let Ok((client, pod)) = tokio::try_join!(client, pod) {
             _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(pod))
                 .await;

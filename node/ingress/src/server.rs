@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 use crate::connection::Connection;
 use crate::headers::Client;
 use crate::pool::Pool;
+use crate::spawn;
 use crate::state::Current;
-use crate::tasks;
 
 /// More wait in the kernel's queue.
 const MAX_CONNECTIONS: u32 = 16_384;
@@ -200,7 +200,7 @@ impl Server {
             };
             if let Ok(permit) = permit {
                 let connection = Connection::new(client, self.pool.clone(), permit);
-                tasks::connection(self.clone().connection(stream, connection));
+                spawn::connection(self.clone().connection(stream, connection));
             }
         }
     }

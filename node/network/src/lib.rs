@@ -19,9 +19,9 @@ pub mod policy;
 pub mod probe;
 pub mod routes;
 pub mod services;
+mod spawn;
 mod syntax;
 pub mod sysctl;
-mod tasks;
 pub mod tunnel;
 
 pub use leave::leave;

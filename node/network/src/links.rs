@@ -90,7 +90,7 @@ impl Links {
     pub fn open() -> Result<Self, LinkError> {
         let (connection, handle, _) =
             rtnetlink::new_connection().doing(|| "open a netlink socket".into())?;
-        crate::tasks::drive(connection);
+        crate::spawn::drive(connection);
         Ok(Self { handle })
     }
 

@@ -28,6 +28,7 @@ use crate::state::{
 use crate::trial::{Trial, TrialError};
 
 mod attach;
+mod background;
 mod classes;
 mod cleaner;
 mod exec;
@@ -36,7 +37,6 @@ mod program;
 mod recovery;
 mod resize;
 mod signal;
-mod tasks;
 mod terminal;
 mod trial;
 
@@ -87,7 +87,7 @@ impl Shims {
         }
         let (boot_id, opened_at) = (record::boot_id(), Timestamp::now());
         let of_thread = (paths.clone(), boot_id.clone());
-        tasks::on_own_thread(move || {
+        background::on_own_thread(move || {
             recovery::recover(&of_thread.0, &of_thread.1, opened_at);
             Ok(())
         })
@@ -312,7 +312,7 @@ impl Shims {
                     hierarchy.kill(&order.group);
                 }
             };
-            tasks::hint_at_end(shim, check, hint, self.exits.clone());
+            background::hint_at_end(shim, check, hint, self.exits.clone());
         }
     }
 }
@@ -360,7 +360,8 @@ impl Runtime for Shims {
         );
         let target = dir.clone();
         let made =
-            tasks::on_own_thread(move || sandbox::create(&target, spec, &hierarchy, &parent)).await;
+            background::on_own_thread(move || sandbox::create(&target, spec, &hierarchy, &parent))
+                .await;
         let mut sandbox = match made {
             Ok(sandbox) => sandbox,
             Err(error) => {
@@ -392,7 +393,7 @@ impl Runtime for Shims {
             self.config.cgroup_parent.clone(),
             pod_uid.to_owned(),
         );
-        tasks::on_own_thread(move || sandbox::remove(&dir, &hierarchy, &parent, &uid))
+        background::on_own_thread(move || sandbox::remove(&dir, &hierarchy, &parent, &uid))
             .await
             .map_err(RuntimeError::io(format!(
                 "removing sandbox of pod {pod_uid}"
@@ -430,7 +431,7 @@ impl Runtime for Shims {
             Record::new(&spec, &self.boot_id, Timestamp::now()),
             self.paths.layer(&id),
         );
-        let report = match tasks::on_own_thread(move || record.save(&layer)).await {
+        let report = match background::on_own_thread(move || record.save(&layer)).await {
             Ok(()) => self.shim("run", &dir).await,
             Err(error) => Err(RuntimeError::io("writing the run record")(error)),
         };
@@ -487,11 +488,12 @@ impl Runtime for Shims {
             self.signal(id, libc::SIGKILL).await?;
             let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);
             if let Some(shim) = shim {
-                let _ = tokio::time::timeout(REMOVE, tasks::end_of(shim)).await;
+                let _ = tokio::time::timeout(REMOVE, background::end_of(shim)).await;
             }
         }
         let (paths, hierarchy, name) = (self.paths.clone(), self.hierarchy.clone(), id.to_owned());
-        let result = tasks::on_own_thread(move || cleaner::clear(&paths, &hierarchy, &name)).await;
+        let result =
+            background::on_own_thread(move || cleaner::clear(&paths, &hierarchy, &name)).await;
         self.watched.lock().remove(id);
         result.map_err(RuntimeError::io(format!("removing container {id}")))
     }
@@ -500,7 +502,7 @@ impl Runtime for Shims {
         for container in self.list().await? {
             if matches!(container.state, ContainerState::Exited(_)) {
                 let layer = self.paths.layer(container.id());
-                tasks::on_own_thread(move || recovery::remove_writable_layer(&layer))
+                background::on_own_thread(move || recovery::remove_writable_layer(&layer))
                     .await
                     .map_err(RuntimeError::io("removing a writable layer"))?;
             }
@@ -535,7 +537,7 @@ impl Runtime for Shims {
 
     async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
         let layer = self.order(id)?.layer;
-        tasks::on_own_thread(move || Ok(inspect::written(&layer)))
+        background::on_own_thread(move || Ok(inspect::written(&layer)))
             .await
             .map_err(RuntimeError::io(format!("measuring container {id}")))
     }

@@ -14,9 +14,9 @@ mod negotiate;
 mod port_forward;
 #[cfg(test)]
 mod session_tests;
+mod spawn;
 pub mod spdy;
 mod status;
-mod tasks;
 mod tunnel;
 mod websocket;
 

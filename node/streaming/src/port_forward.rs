@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use crate::command::IDLE;
 use crate::negotiate::{Accepted, Transport};
 use crate::spdy::{Connection, Stream};
-use crate::{StreamError, tasks, tunnel};
+use crate::{StreamError, spawn, tunnel};
 
 /// Half pairs that may wait for their other half.
 const MOST_HALVES: usize = 128;
@@ -90,7 +90,7 @@ pub(crate) async fn serve(
                     )));
                 }
                 // Ends with its streams, which end with the connection.
-                forwards.push(tasks::half(forward(
+                forwards.push(spawn::half(forward(
                     data,
                     error,
                     pod.to_owned(),

@@ -7,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream
 use tokio::sync::Mutex;
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::{tasks, websocket};
+use crate::{spawn, websocket};
 
 const BUFFER: usize = 64 * 1024;
 
@@ -50,7 +50,7 @@ where
         }
         let _ = sink.lock().await.send(Message::Close(None)).await;
     };
-    tasks::half(inwards);
-    tasks::half(outwards);
+    spawn::half(inwards);
+    spawn::half(outwards);
     ours
 }

@@ -20,7 +20,7 @@ use tokio_tungstenite::tungstenite::protocol::{
 
 use crate::command::{Channel, Outgoing, RemoteCommand, Sent, Size};
 use crate::half_close::{self, Trigger};
-use crate::{StreamError, Wanted, tasks};
+use crate::{StreamError, Wanted, spawn};
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -166,7 +166,7 @@ where
         half_close,
     });
     let hearing = hear(stream, sink, dialect, wanted.stdin.then_some(typed), sizes);
-    let hearing = Some(tasks::until_gone(hearing, went));
+    let hearing = Some(spawn::until_gone(hearing, went));
     Ok(RemoteCommand {
         stdin: wanted.stdin.then_some(stdin),
         resize: wanted.tty.then_some(resize),

@@ -5,6 +5,7 @@
 //! deletes through a mount. The kernel's mount table is an edge: `Mounter`, with a fake.
 
 pub mod content;
+mod deadline;
 mod device;
 pub mod downward;
 mod error;
@@ -22,11 +23,11 @@ mod quota;
 mod setup;
 pub mod space;
 mod sub_path;
-mod tasks;
 mod teardown;
 mod writer;
 
 pub use caravel_tree::usage;
+pub use deadline::{Operation, detached};
 pub use downward::Facts;
 pub use error::{Cause, VolumeError};
 pub use mounter::{FakeMounter, FileSystem, KernelMounter, Mounter};
@@ -35,5 +36,4 @@ pub use ownership::apply_fs_group;
 pub use persistent::source as bound_volume;
 pub use setup::{refresh, setup};
 pub use sub_path::sub_path;
-pub use tasks::{Operation, detached};
 pub use teardown::teardown;

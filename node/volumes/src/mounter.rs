@@ -8,8 +8,8 @@ use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
+use crate::deadline::{self, Operation};
 use crate::error::Cause;
-use crate::tasks::{self, Operation};
 
 /// The argument of [`Mounter::with_deadline`].
 pub type Work = Box<dyn FnOnce(&mut dyn Mounter) -> Result<(), Cause> + Send>;
@@ -141,7 +141,7 @@ impl Mounter for KernelMounter {
         path: &Path,
         work: Work,
     ) -> Result<(), Cause> {
-        tasks::run(operation, path, || work(&mut KernelMounter))
+        deadline::run(operation, path, || work(&mut KernelMounter))
     }
 
     /// In another process if possible. The last unmount flushes the file system and cannot be killed: a thread blocked there would keep

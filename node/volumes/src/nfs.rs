@@ -12,10 +12,10 @@ use k8s_openapi::api::core::v1::NFSVolumeSource;
 use nix::libc::{EINVAL, ENODEV, ENOENT, EOPNOTSUPP, EPERM, EPROTONOSUPPORT};
 use nix::mount::MsFlags;
 
+use crate::deadline::Operation;
 use crate::error::{Cause, io as failed};
 use crate::mount_options;
 use crate::mounter::{FileSystem, Mounter};
-use crate::tasks::Operation;
 
 const PORT: u16 = 2049;
 const ANSWERS_WITHIN: Duration = Duration::from_secs(8);

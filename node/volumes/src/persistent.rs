@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Pod, Volume};
 
+use crate::deadline::Operation;
 use crate::error::Cause;
 use crate::mounter::Mounter;
 use crate::needs::{Claimed, Objects};
-use crate::tasks::Operation;
 use crate::{host_path, local, nfs};
 
 /// Puts the volume of the Pod's claim `name` in place and returns where it lies.

@@ -15,9 +15,9 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 
 use crate::content::inside;
+use crate::deadline::Operation;
 use crate::error::{Cause, io as failed};
 use crate::mounter::{Mounter, is_external};
-use crate::tasks::Operation;
 
 /// Binds `sub` of the volume at `volume` to a path below the Pod's directory and returns that path. A part
 /// that is not there is made as a directory. `index` tells a container's mounts apart.

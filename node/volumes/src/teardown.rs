@@ -4,9 +4,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::deadline::{self, Operation};
 use crate::error::{Cause, io as failed};
 use crate::mounter::{Mounter, is_external};
-use crate::tasks::{self, Operation};
 
 /// Unmounts everything below the Pod's directory, then deletes it. A directory that is not there is no error. Returns the
 /// mount points whose file systems have not finished their last writes.
@@ -31,7 +31,7 @@ pub fn teardown(pod_dir: &Path, mounter: &mut dyn Mounter) -> io::Result<Vec<Pat
             Err(cause) => return Err(io::Error::other(cause)),
         }
     }
-    tasks::forget(pod_dir);
+    deadline::forget(pod_dir);
     if let Some(left) = mounter.below(pod_dir)?.first() {
         return Err(io::Error::other(format!(
             "{} is still mounted",

@@ -10,7 +10,7 @@
 //! write that takes a little longer. Among the others chance decides, so that load spreads.
 
 use crate::connect::{self, Config, Credential};
-use crate::tasks;
+use crate::spawn;
 use futures::FutureExt as _;
 use futures::future::{join_all, select_all};
 use std::collections::BTreeMap;
@@ -114,7 +114,7 @@ async fn probe_all(
                 state: Arc::new(watch::Sender::new(State::Unknown)),
             };
             let probing = probe(url.clone(), ca.clone(), place.state.clone());
-            probers.insert(url.clone(), (place, tasks::owned(probing)));
+            probers.insert(url.clone(), (place, spawn::owned(probing)));
         }
         let now = urls
             .iter()
@@ -224,7 +224,7 @@ async fn accept(listener: TcpListener, most: usize, places: Places, end: &Cancel
             }
         };
         let places = places.subscribe();
-        tasks::spawn(&mut connections, async move {
+        spawn::spawn(&mut connections, async move {
             let _place = place;
             serve(client, places).await;
         });

@@ -9,7 +9,7 @@ pub mod grpc;
 pub mod join;
 pub mod kubeconfig;
 mod raw;
-mod tasks;
+mod spawn;
 
 pub use api::{Api, List};
 pub use connect::{Config, ConnectError, Credential, connect};

@@ -2,9 +2,9 @@
 
 mod blocking;
 mod runtime;
-mod tasks;
+mod spawn;
 pub mod watchdog;
 
 pub use blocking::{blocking, blocking_if_large, offload};
 pub use runtime::{cores, runtime};
-pub use tasks::{DedicatedThread, spawn_blocking};
+pub use spawn::{DedicatedThread, spawn_blocking};

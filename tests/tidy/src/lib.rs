@@ -4,6 +4,8 @@ pub mod circles;
 pub mod codec;
 pub mod paths;
 
+const SPAWNERS: &str = include_str!("../spawners.txt");
+
 /// What a file does against the rules: line (from 1) and a sentence that says what to do.
 pub fn complaints(path: &str, text: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
@@ -91,8 +93,13 @@ pub fn complaints(path: &str, text: &str) -> Vec<(usize, String)> {
         ]
         .iter()
         .any(|s| code.contains(s));
-        if spawns && name != "tasks.rs" && name != "main.rs" {
-            complain("tasks are started in `tasks.rs`, where their owner and end can be seen");
+        if spawns
+            && !matches!(name, "spawn.rs" | "main.rs")
+            && !SPAWNERS.lines().any(|file| file == path)
+        {
+            complain(
+                "tasks are started in `spawn.rs` or a file of `spawners.txt`, where their owner and end can be seen",
+            );
         }
     }
     found
@@ -151,7 +158,7 @@ mod tests {
                 "tasks are started",
             ),
             (
-                "a/src/tasks.rs",
+                "a/src/spawn.rs",
                 "//! x\nfn f() { tokio::spawn(x) }\n".to_owned(),
                 "",
             ),

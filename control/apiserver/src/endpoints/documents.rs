@@ -1,7 +1,7 @@
 //! The bytes of OpenAPI documents that depend on definitions. With operators installed, writing one takes a large part of a second,
 //! and every `helm install` asks for it.
 
-mod tasks;
+mod spawn;
 
 use bytes::Bytes;
 use caravel_api::ApiError;
@@ -25,7 +25,7 @@ impl Documents {
         if let Some((_, body)) = kept.iter().find(|(etag, _)| *etag == document.etag) {
             return Ok(body.clone());
         }
-        let body = tasks::write(document.clone()).await?;
+        let body = spawn::write(document.clone()).await?;
         let mut size = body.len() + kept.iter().map(|(_, body)| body.len()).sum::<usize>();
         while size > MOST_BYTES
             && let Some((_, oldest)) = kept.pop_front()

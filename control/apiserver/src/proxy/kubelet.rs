@@ -3,8 +3,8 @@
 //! The connection is TLS with the API server's client certificate, one per request; an upgraded one is tunnelled as bytes, so
 //! this side knows neither SPDY nor WebSocket. Connecting has a deadline. Upstream: pkg/registry/core/pod/rest, .../node/strategy.go.
 
+use crate::connection::accept;
 use crate::connection::body::{Body, BoxError, empty};
-use crate::connection::tasks;
 use caravel_net::host_port;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::BodyExt;
@@ -99,7 +99,7 @@ async fn send_over(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(failed)?;
-    tasks::drive(async move {
+    accept::drive(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "connection to node ended");
         }
@@ -222,7 +222,7 @@ pub(crate) async fn forward_over(
                 "the node switched protocols unasked".into(),
             ));
         };
-        tasks::tunnel(client, hyper::upgrade::on(&mut response));
+        accept::tunnel(client, hyper::upgrade::on(&mut response));
         let (parts, _) = response.into_parts();
         return Ok(Response::from_parts(parts, empty()));
     }

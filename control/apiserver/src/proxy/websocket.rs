@@ -1,9 +1,9 @@
 //! Sends a pod's log or a watch as WebSocket messages to a client that asks for an upgrade.
 //! Upstream: streaming/pkg/httpstream/wsstream, and `HandleWS` in apiserver/pkg/endpoints/handlers/watch.go.
 
+use crate::connection::accept;
 use crate::connection::body::{Body, BoxError, empty};
 use crate::connection::outbox::{Client, Outbox};
-use crate::connection::tasks;
 use crate::proxy::kubelet::wants_upgrade;
 use base64::Engine as _;
 use bytes::{Bytes, BytesMut};
@@ -125,7 +125,7 @@ pub(crate) fn offer(
     // The limits for slow clients apply, as without the upgrade.
     let reader = Client::new();
     let stream = outbox.send(stream, &reader, reader.end.clone()).into_body();
-    tasks::drive(async move {
+    accept::drive(async move {
         let sent = reader
             .end
             .run_until_cancelled(send(stream, client, framing));

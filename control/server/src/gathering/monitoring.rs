@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
 
-use super::tasks;
+use super::spawn;
 
 const PERIOD: Duration = Duration::from_secs(5);
 /// Events expire after an hour, so a problem that lasts is reported again.
@@ -48,7 +48,7 @@ impl<'a> Monitoring<'a> {
         let Some(nodes) = self.adapter.nodes() else {
             return;
         };
-        let selected = tasks::select(std::mem::take(&mut self.monitors), self.store.snapshot());
+        let selected = spawn::select(std::mem::take(&mut self.monitors), self.store.snapshot());
         let (monitors, selection) = match selected.await {
             Ok(selected) => selected,
             Err(error) => return tracing::error!(%error, "monitors were not matched with pods"),

@@ -10,11 +10,11 @@ use super::TypeConfig;
 use super::log::LogStore;
 use super::machine::{Machine, Served};
 use crate::backend::memory::MemoryDisk;
+use crate::background;
 use crate::config::StoreConfig;
 use crate::encryption::KeyRing;
 use crate::io::IoHandle;
 use crate::open::{Recovered, open, open_memory};
-use crate::tasks;
 use crate::watch::Hub;
 
 type Parts = (LogStore, Machine);
@@ -57,7 +57,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, (tempfile::TempDir, oneshot::Re
         let config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
         let mut ended = None;
         let (log, machine) = parts(open(&config).unwrap(), |writer| {
-            let (io, end) = tasks::start_disk(writer).unwrap();
+            let (io, end) = background::start_disk(writer).unwrap();
             ended = Some(end);
             io
         });

@@ -9,8 +9,8 @@ use caravel_api::{KeyRange, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 
+use super::dispatcher::start_dispatcher;
 use super::ring::{READ_AHEAD, Ring, Subscription};
-use super::tasks::start_dispatcher;
 use super::{DELAY_SHARDS, Gone, Hub, WatchFilter, WatchItem};
 use crate::event::Event;
 use crate::state::single_kind;

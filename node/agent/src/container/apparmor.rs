@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use caravel_pod::apparmor::{Profile, of_container};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
+use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::tasks::blocking;
 use crate::world::NodeContext;
 
 const DEFAULT_NAME: &str = "caravel-default";

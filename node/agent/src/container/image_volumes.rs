@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::pod::plan::PullPolicy;
 use crate::pod::steps::{self, NoImage, pod_directory};
-use crate::tasks::blocking;
+use crate::spawn::blocking;
 use crate::world::NodeContext;
 
 /// Containers that share a volume start at the same time.

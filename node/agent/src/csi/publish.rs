@@ -14,8 +14,8 @@ use super::driver;
 use super::volume::{self, Volume};
 use super::{Use, attachment, expand, request};
 use crate::plugins::socket::call;
+use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::tasks::blocking;
 use crate::world::NodeContext;
 
 /// Returns each volume's path by its name in the pod. A volume that is ready needs neither its driver nor its claim again.

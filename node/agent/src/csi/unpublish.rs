@@ -11,8 +11,8 @@ use super::client::TIMEOUT;
 use super::driver;
 use super::{Use, attachment};
 use crate::plugins::socket::{Failure, call};
+use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::tasks::blocking;
 use crate::world::NodeContext;
 
 /// The pod's containers are gone. After an error, trying again is right.

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use super::edits::Edits;
 use super::{Allocation, Plugin, cdi};
 use crate::plugins::socket::call;
-use crate::tasks::blocking;
+use crate::spawn::blocking;
 use crate::world::NodeContext;
 
 const ABSENT: &str = "its device plugin is not registered";

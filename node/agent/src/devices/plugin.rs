@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Device, Plugin, Resource};
 use crate::plugins::socket::{self, Failure, call};
-use crate::tasks;
+use crate::spawn;
 use crate::world::NodeContext;
 
 const VERSION: &str = "v1beta1";
@@ -181,7 +181,7 @@ pub(crate) async fn keep(world: Arc<NodeContext>) {
         while let Some(plugin) = registered.recv().await {
             while running.try_join_next().is_some() {}
             let world = world.clone();
-            tasks::step(&mut running, async move { follow(&world, plugin).await });
+            spawn::step(&mut running, async move { follow(&world, plugin).await });
         }
     };
     let path = directory.join("kubelet.sock");

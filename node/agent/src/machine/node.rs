@@ -20,8 +20,8 @@ use crate::machine::extended_resources;
 use crate::machine::health::Health;
 use crate::machine::node_status;
 use crate::sources::api::code;
+use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::tasks::blocking;
 use crate::world::NodeContext;
 
 const RETRY: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::tasks::blocking;
+use crate::spawn::blocking;
 
 pub(crate) struct Record<T> {
     path: PathBuf,

@@ -16,7 +16,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::socket::{call, channel};
 use crate::world::NodeContext;
-use crate::{csi, devices, dra, tasks};
+use crate::{csi, devices, dra, spawn};
 
 const SCAN: Duration = Duration::from_secs(1);
 const CALL: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ pub(crate) async fn keep(world: Arc<NodeContext>) {
         while running.try_join_next().is_some() {}
         for socket in found {
             let follow = follow(world.clone(), socket.0.clone());
-            (known.entry(socket)).or_insert_with(|| tasks::step(&mut running, follow));
+            (known.entry(socket)).or_insert_with(|| spawn::step(&mut running, follow));
         }
         tokio::time::sleep(SCAN).await;
     }

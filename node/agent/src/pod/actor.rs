@@ -38,8 +38,8 @@ use crate::container::image_volumes;
 use crate::metrics::{self, METRICS};
 use crate::sources::api::code;
 use crate::sources::static_pods::is_static;
+use crate::spawn;
 use crate::status::events::Kind;
-use crate::tasks;
 use crate::world::NodeContext;
 
 /// A status goes out at most this often, after a short burst.
@@ -278,7 +278,7 @@ impl Actor {
         }
         // Logs go with the pod, as upstream's do.
         let (world, pod) = (self.world.clone(), self.pod.clone());
-        tasks::blocking(move || logs::remove_all(&world, &pod)).await;
+        spawn::blocking(move || logs::remove_all(&world, &pod)).await;
         caravel_threads::blocking(|| marker::remove(&self.world.config.data_dir, &uid));
         self.world.pods.remove(self.uid());
         // Nobody needs to be woken for this.
@@ -341,7 +341,7 @@ impl Actor {
             self.writing = true;
             let (world, pod, status) =
                 (self.world.clone(), self.pod.clone(), Box::new(new.clone()));
-            tasks::step(&mut self.jobs, async move {
+            spawn::step(&mut self.jobs, async move {
                 let result = outcomes::write(&world, &pod, &status).await;
                 // What was refused is not asked for again at once; a pod that is not there any more is another matter.
                 if matches!(&result, Err(error) if code(error) != Some(404)) {
@@ -438,7 +438,7 @@ impl Actor {
         match step {
             Step::CreateSandbox => {
                 self.seen.sandbox = Stage::Making;
-                tasks::step(&mut self.jobs, async move {
+                spawn::step(&mut self.jobs, async move {
                     let result = steps::sandbox(&world, &pod).await;
                     metrics::count(&METRICS.started_pods, &[]);
                     if result.is_err() {
@@ -449,7 +449,7 @@ impl Actor {
             }
             Step::SetUpVolumes => {
                 self.seen.volumes = Stage::Making;
-                tasks::step(&mut self.jobs, async move {
+                spawn::step(&mut self.jobs, async move {
                     let began = std::time::Instant::now();
                     let result = steps::volumes(&world, &pod).await;
                     METRICS.mounted(&pod, began, result.is_ok());
@@ -466,7 +466,7 @@ impl Actor {
                     .images
                     .insert(container.clone(), ImageState::Pulling);
                 let whole = self.container(&container).unwrap_or_default();
-                tasks::step(&mut self.jobs, async move {
+                spawn::step(&mut self.jobs, async move {
                     let mut result = steps::image(&world, &pod, &container, &image, policy).await;
                     if result.is_ok() {
                         result = image_volumes::pull(&world, &pod, &whole).await;
@@ -490,12 +490,12 @@ impl Actor {
                 let removed = attempts.and_then(|all| all.extract_if(.., |a| a.id == id).next());
                 self.seen.probes.remove(&id);
                 self.seen.resize.containers.remove(&id);
-                tasks::step(&mut self.jobs, async move {
+                spawn::step(&mut self.jobs, async move {
                     if let Err(error) = world.runtime.remove(&id).await {
                         tracing::warn!(container = id, %error, "old container not removed");
                     }
                     if let Some(old) = removed {
-                        tasks::blocking(move || {
+                        spawn::blocking(move || {
                             logs::remove_attempt(&world, &pod, &container, old.restart)
                         })
                         .await;
@@ -516,7 +516,7 @@ impl Actor {
             }
             Step::Unprepare => {
                 self.seen.unpreparing = true;
-                tasks::step(&mut self.jobs, async move {
+                spawn::step(&mut self.jobs, async move {
                     steps::unprepare(&world, &pod).await;
                     Done::Probed
                 });
@@ -530,14 +530,14 @@ impl Actor {
                     .flatten()
                     .map(|a| a.id.clone())
                     .collect();
-                tasks::step(&mut self.jobs, async move {
+                spawn::step(&mut self.jobs, async move {
                     steps::clean_up(&world, &pod, ids).await;
                     Done::CleanedUp
                 });
             }
             Step::DeleteObject => {
                 self.seen.deleting = true;
-                tasks::step(&mut self.jobs, async move {
+                spawn::step(&mut self.jobs, async move {
                     steps::delete(&world, &pod).await;
                     Done::Deleted
                 });

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::plan::PullPolicy;
 use crate::sources::credentials;
+use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::tasks::blocking;
 use crate::world::NodeContext;
 
 /// Why a container has no image, with the reason it waits for.

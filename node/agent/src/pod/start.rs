@@ -23,8 +23,8 @@ use crate::container::expand::expand_text;
 use crate::container::hosts;
 use crate::container::spec::{self, Parts, SpecError};
 use crate::container::{image_volumes, qos};
+use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::tasks::blocking;
 use crate::world::NodeContext;
 
 const SERVICES: Duration = Duration::from_secs(10);

@@ -19,8 +19,8 @@ use crate::csi;
 use crate::machine::network::policies;
 use crate::sources::api::code;
 use crate::sources::claims;
+use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::tasks::blocking;
 use crate::world::NodeContext;
 
 /// A pod waits this long for the node's network before it says why it does.

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
 use super::{logs, steps};
 use crate::metrics::{self, METRICS};
-use crate::tasks::blocking;
+use crate::spawn::blocking;
 use crate::world::NodeContext;
 
 const EVERY: Duration = Duration::from_secs(10);

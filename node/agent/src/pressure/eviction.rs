@@ -17,9 +17,9 @@ use tokio::time::Instant;
 
 use crate::pod::logs;
 use crate::pressure::image_collection::Collector;
+use crate::spawn::blocking;
 use crate::status::events::Kind;
 use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
-use crate::tasks::blocking;
 use crate::world::NodeContext;
 use policy::Signal;
 use pressure::{History, Shortage};

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::machine::{self, Disk};
 use crate::pod::order;
-use crate::tasks::blocking;
+use crate::spawn::blocking;
 use crate::world::NodeContext;
 
 /// How often it is looked.

@@ -80,7 +80,12 @@ async fn node(authority: &Authority) -> Node {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let end = shutdown.clone().drop_guard();
-    let served = tokio::spawn(tasks::accept(listener, acceptor, Arc::new(state), shutdown));
+    let served = tokio::spawn(listener::accept(
+        listener,
+        acceptor,
+        Arc::new(state),
+        shutdown,
+    ));
     Node {
         ca: authority.ca_pem(),
         address,

@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use tokio::sync::mpsc;
 
 use super::query::Query;
-use super::{Body, State, answer, tasks, text};
+use super::{Body, State, answer, listener, text};
 
 /// How long a client with a terminal may take to tell its size before the command is started without.
 const FIRST_SIZE: std::time::Duration = std::time::Duration::from_millis(100);
@@ -113,7 +113,7 @@ fn open(
         .map(|()| answer(StatusCode::OK, "text/plain", "").into_body());
     let upgrade = hyper::upgrade::on(&mut request);
     let runtime = state.runtime.clone();
-    tasks::session(async move {
+    listener::session(async move {
         let mut remote = match RemoteCommand::open(upgrade, &accepted, wanted).await {
             Ok(remote) => remote,
             Err(error) => return tracing::debug!(%error, "opening a client's streams"),
@@ -162,7 +162,7 @@ fn process(session: Session, wanted: Wanted, attach: bool) -> Process {
     } = session;
     let resize = resize.map(|to| {
         let (sizes, mut from) = mpsc::channel::<caravel_streaming::Size>(8);
-        tasks::session(async move {
+        listener::session(async move {
             while let Some(size) = from.recv().await {
                 let _ = to
                     .send(Size {

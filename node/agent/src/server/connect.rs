@@ -8,7 +8,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use super::{Body, State, tasks, text};
+use super::{Body, State, listener, text};
 use crate::probes::handler::plain;
 
 const DIAL: Duration = Duration::from_secs(5);
@@ -43,7 +43,7 @@ pub(super) async fn answer(state: &State, request: Request<Incoming>) -> Respons
         Err(_) => return failed("i/o timeout"),
     };
     let _ = pod.set_nodelay(true);
-    tasks::session(async move {
+    listener::session(async move {
         if let Ok(client) = hyper::upgrade::on(request).await {
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut pod).await;
         }

@@ -7,7 +7,7 @@ use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 
 use super::query::Query;
-use super::{Body, State, tasks, text};
+use super::{Body, State, listener, text};
 
 pub(super) async fn answer(
     state: &Arc<State>,
@@ -40,8 +40,8 @@ pub(super) async fn answer(
     let upgrade = hyper::upgrade::on(&mut request);
     let netns = view.netns.clone();
     let name = format!("{pod}_{namespace}");
-    tasks::session(async move {
-        let dial = move |port: u16| -> Dialled { Box::pin(tasks::dial(netns.clone(), port)) };
+    listener::session(async move {
+        let dial = move |port: u16| -> Dialled { Box::pin(listener::dial(netns.clone(), port)) };
         if let Err(error) =
             run_port_forward(upgrade, &accepted, &name, &ports, Arc::new(dial)).await
         {

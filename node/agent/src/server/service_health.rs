@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_stream::wrappers::TcpListenerStream;
 
-use crate::{server, tasks};
+use crate::{server, spawn};
 
 /// Connections of one port, and how long each may last.
 const AT_ONCE: usize = 32;
@@ -53,7 +53,7 @@ impl HealthPorts {
                             answer(stream, check.borrow().clone())
                         });
                     self.open
-                        .insert(port, (sender, tasks::step(&mut self.listeners, accept)));
+                        .insert(port, (sender, spawn::step(&mut self.listeners, accept)));
                 }
                 Err(error) => tracing::warn!(port, %error, "health check node port not opened"),
             }

@@ -29,7 +29,7 @@ enum LogPath {
 pub(super) async fn answer(root: &Path, parts: &[&str]) -> Response<Body> {
     let (root, path) = (root.to_owned(), format!("./{}", parts.join("/")));
     let path = percent_encoding::percent_decode_str(&path).collect::<Vec<u8>>();
-    match crate::tasks::blocking(move || open(&root, &path)).await {
+    match crate::spawn::blocking(move || open(&root, &path)).await {
         Ok(LogPath::Listing(page)) => respond(StatusCode::OK, "text/html; charset=utf-8", page),
         Ok(LogPath::File(file, length)) => {
             let chunks = ReaderStream::new(tokio::fs::File::from_std(file).take(length));

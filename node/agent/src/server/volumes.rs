@@ -48,7 +48,7 @@ pub(super) async fn answer(
     match done.unwrap_or_else(|| Err(io::Error::other("the disk does not respond"))) {
         Ok(directory) => {
             if method == Method::DELETE {
-                let _ = timeout(PURGE, super::tasks::purge(parent, vec![name.to_owned()])).await;
+                let _ = timeout(PURGE, super::listener::purge(parent, vec![name.to_owned()])).await;
             }
             let mut response = text(StatusCode::OK, &directory.path.to_string_lossy());
             let enforced = HeaderValue::from_static(if directory.is_limited {

@@ -29,8 +29,8 @@ use crate::pod::observed::label;
 use crate::pod::status::pod_format;
 use crate::sources::static_pods::mirror::{self, Mirrors};
 use crate::sources::static_pods::{Wanted, is_static};
+use crate::spawn;
 use crate::status::events::Kind;
-use crate::tasks;
 use crate::world::NodeContext;
 
 /// Before a watch that failed is begun again.
@@ -271,7 +271,7 @@ impl Bound {
         let (sender, receiver) = watch::channel(handed);
         self.actors.insert(uid.clone(), sender);
         let shutdown = self.world.shutdown.clone();
-        tasks::step(&mut self.running, async move {
+        spawn::step(&mut self.running, async move {
             let run = AssertUnwindSafe(Box::pin(actor.run(receiver)));
             let panicked = run.catch_unwind().await.is_err();
             if panicked {

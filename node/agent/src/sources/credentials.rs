@@ -4,8 +4,8 @@
 use caravel_images::{Account, Credential, Keyring, KeyringError, Owner, Provider, Reference};
 use k8s_openapi::api::core::v1::{Pod, Secret, ServiceAccount};
 
+use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::tasks::blocking;
 use crate::world::NodeContext;
 
 pub(crate) async fn of_pod(world: &NodeContext, pod: &Pod, image: &Reference) -> Vec<Credential> {

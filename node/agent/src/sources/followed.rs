@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::sources::api::Api;
-use crate::tasks;
+use crate::spawn;
 
 /// Before a watch that failed is begun again: doubled from the first to the last.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
@@ -137,7 +137,7 @@ impl Followed {
         for key in held {
             open.entry(key.clone()).or_insert_with(|| {
                 let (api, known) = (api.clone(), self.known.clone());
-                tasks::step(running, async move {
+                spawn::step(running, async move {
                     match key.kind {
                         Kind::ConfigMap => follow::<ConfigMap>(&api, &known, &key).await,
                         Kind::Secret => follow::<Secret>(&api, &known, &key).await,

@@ -19,7 +19,7 @@ use super::provider_config::{self, ProviderConfig};
 use crate::config_file::ConfigError;
 use crate::json;
 use crate::reference::Reference;
-use crate::tasks::lock;
+use crate::spawn::lock;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_OUTPUT: u64 = 1 << 20;

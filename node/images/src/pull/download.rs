@@ -13,8 +13,8 @@ use crate::lease::Lease;
 use crate::manifest::Descriptor;
 use crate::platform::SelectError;
 use crate::repository::{RegistryError, Repository};
+use crate::spawn::blocking;
 use crate::store::{ImageStore, StoreError};
-use crate::tasks::blocking;
 
 /// Bytes that are collected for one write.
 const BATCH: usize = 512 << 10;

@@ -7,7 +7,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Shims;
-use super::tasks::{self, Carried};
+use super::background::{self, Carried};
 use crate::paths::{self, read_json};
 use crate::protocol;
 use crate::runtime::{Input, RuntimeError, Session};
@@ -50,7 +50,7 @@ impl Shims {
         let (stderr, stderr_end) = tokio::io::duplex(BUFFER);
         let (resize, sizes) = mpsc::channel(4);
         let (exit, ended) = oneshot::channel();
-        tasks::carry(
+        background::carry(
             socket,
             Carried {
                 stdin: stdin.then_some(typed_end),

@@ -17,7 +17,7 @@ use tokio::process::Child;
 use tokio::sync::{mpsc, oneshot};
 
 use super::terminal::Terminal;
-use super::{Shims, program, tasks};
+use super::{Shims, background, program};
 use crate::exec_helper::Message;
 use crate::fds;
 use crate::runtime::{RuntimeError, Session};
@@ -165,7 +165,7 @@ impl Shims {
                         ));
                     }
                     let (resize, sizes) = mpsc::channel(4);
-                    tasks::resize(terminal, sizes);
+                    background::resize(terminal, sizes);
                     session.resize = Some(resize);
                 }
             }

@@ -1,6 +1,6 @@
 //! Changes the limits of cgroups that have processes. Lowering a memory limit blocks while the kernel reclaims pages.
 
-use super::{Shims, tasks};
+use super::{Shims, background};
 use crate::runtime::RuntimeError;
 use crate::sandbox;
 use crate::spec::Resources;
@@ -28,7 +28,7 @@ impl Shims {
             hierarchy.confine_memory(&group, resources.memory_limit);
             result
         };
-        (tasks::on_own_thread(resize).await)
+        (background::on_own_thread(resize).await)
             .map_err(RuntimeError::io(format!("resizing container {id}")))
     }
 
@@ -46,7 +46,7 @@ impl Shims {
             sandbox.spec.resources = Resources { pids, ..resources };
             sandbox::save(&dir, &sandbox)
         };
-        (tasks::on_own_thread(resize).await)
+        (background::on_own_thread(resize).await)
             .map_err(RuntimeError::io(format!("resizing pod {uid}")))?;
         self.weigh_classes().await;
         Ok(())

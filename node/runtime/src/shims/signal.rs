@@ -1,6 +1,6 @@
 //! Sends a signal to a container.
 
-use super::{Shims, tasks};
+use super::{Shims, background};
 use crate::external::External;
 use crate::runtime::RuntimeError;
 use crate::state::{ContainerState, Process, Started};
@@ -39,6 +39,6 @@ impl Shims {
         };
         let dir = self.paths.container(id);
         let kill = move || Ok(External::of(&order.sandbox, &dir).map(|it| it.kill(signal)));
-        matches!(tasks::on_own_thread(kill).await, Ok(Some(Ok(()))))
+        matches!(background::on_own_thread(kill).await, Ok(Some(Ok(()))))
     }
 }

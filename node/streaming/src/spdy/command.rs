@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use super::connection::{Closer, Connection, Stream, StreamWriter};
 use crate::command::{Channel, OPEN, Outgoing, RemoteCommand, Sent, Size};
-use crate::{StreamError, Wanted, tasks};
+use crate::{StreamError, Wanted, spawn};
 
 struct Out {
     error: StreamWriter,
@@ -93,7 +93,7 @@ pub(crate) async fn open(
     let stdin = open.remove("stdin").map(|stream| stream.incoming);
     let resize = open.remove("resize").map(|stream| {
         let (sizes, resize) = mpsc::channel(8);
-        tasks::half(read_sizes(stream.incoming, sizes));
+        spawn::half(read_sizes(stream.incoming, sizes));
         resize
     });
     let mut writer = |name| open.remove(name).map(|stream| stream.writer);

@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 
 use super::frame::{Decoder, Encoder, Frame};
 use super::headers::Headers;
-use crate::{StreamError, tasks};
+use crate::{StreamError, spawn};
 
 const MOST_STREAMS: usize = 512;
 /// Frames waiting in one stream.
@@ -110,8 +110,8 @@ impl Connection {
         let (out, orders) = mpsc::channel(WAITING);
         let (opened, streams) = mpsc::channel(MOST_STREAMS);
         let (went, gone) = watch::channel(false);
-        let reader = tasks::until_gone(hear(read, opened, out.clone()), went);
-        let writer = tasks::half(say(write, orders));
+        let reader = spawn::until_gone(hear(read, opened, out.clone()), went);
+        let writer = spawn::half(say(write, orders));
         Connection {
             streams,
             gone,

@@ -4,7 +4,7 @@ use caravel_network::services::Nft;
 use caravel_network::{Firewall as _, FirewallError, Monitor, RuleDiff};
 
 use super::kernel::Events;
-use crate::tasks::blocking;
+use crate::spawn::blocking;
 
 #[derive(Default)]
 pub(super) struct Guard {

@@ -21,7 +21,7 @@ use super::warnings::Warnings;
 use crate::sources::followed::number;
 use crate::sources::policy_feed::{InForce, Known};
 use crate::sources::static_pods::is_static;
-use crate::tasks::blocking;
+use crate::spawn::blocking;
 use crate::world::NodeContext;
 
 /// Limits the rate at which another process can make the node rebuild its tables.
@@ -52,7 +52,7 @@ pub(crate) async fn cover(
         if in_force.borrow().pods.is_none() {
             return Ok(());
         }
-        let forgotten = crate::tasks::blocking(move || {
+        let forgotten = crate::spawn::blocking(move || {
             std::iter::once(ip)
                 .chain(attached.second_ip)
                 .try_for_each(caravel_network::services::forget_address)

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::kernel::Events;
 use super::warnings::Warnings;
 use crate::machine::health::{self, Part};
-use crate::tasks::blocking;
+use crate::spawn::blocking;
 use crate::world::NodeContext;
 use verdict::Fault;
 

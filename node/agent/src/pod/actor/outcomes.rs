@@ -27,10 +27,10 @@ use crate::pod::storage;
 use crate::probes::handler;
 use crate::sources::api::code;
 use crate::sources::static_pods::{is_static, mirror};
+use crate::spawn;
 use crate::status::conditions::{OWN, RESIZE};
 use crate::status::events::Kind;
 use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
-use crate::tasks;
 use crate::world::NodeContext;
 
 /// Seconds before a sandbox or a volume is tried again: doubled from the first to the last.
@@ -64,7 +64,7 @@ impl Actor {
             }),
         });
         let world = self.world.clone();
-        tasks::step(&mut self.jobs, async move {
+        spawn::step(&mut self.jobs, async move {
             let result = start::start(&world, &start).await;
             Done::Started(start, result)
         });
@@ -98,7 +98,7 @@ impl Actor {
             ip: self.seen.ip,
         };
         let world = self.world.clone();
-        tasks::step(&mut self.jobs, async move {
+        spawn::step(&mut self.jobs, async move {
             let result = stop::stop(&world, order, receiver)
                 .await
                 .map_err(|e| e.to_string());
@@ -111,7 +111,7 @@ impl Actor {
 
     pub(super) fn watch_limits(&mut self) {
         let (world, pod) = (self.world.clone(), self.pod.clone());
-        tasks::step(&mut self.jobs, async move {
+        spawn::step(&mut self.jobs, async move {
             let exceeded = storage::watch(&world, &pod).await;
             exceeded.map_or(Done::Probed, Done::OverLimit)
         });
@@ -161,7 +161,7 @@ impl Actor {
                 self.setbacks = 0;
                 self.volumes = paths;
                 let (world, pod) = (self.world.clone(), self.pod.clone());
-                tasks::step(&mut self.jobs, async move {
+                spawn::step(&mut self.jobs, async move {
                     crate::csi::maintain::keep(&world, &pod).await;
                     Done::Probed
                 });
@@ -302,7 +302,7 @@ impl Actor {
                     None => self.begin_probes(&name, &start.id),
                     Some(hook) => {
                         let (world, ip, id) = (self.world.clone(), self.seen.ip, start.id);
-                        tasks::step(&mut self.jobs, async move {
+                        spawn::step(&mut self.jobs, async move {
                             let result =
                                 handler::run(&world, &id, &start.container, ip, &hook).await;
                             Done::Hooked(name, id, result)
@@ -432,7 +432,7 @@ impl Actor {
                 started: receiver.clone(),
                 verdicts: self.verdicts.0.clone(),
             };
-            let handle = tasks::step(&mut self.jobs, async move {
+            let handle = spawn::step(&mut self.jobs, async move {
                 probe::watch(watched).await;
                 Done::Probed
             });
@@ -521,7 +521,7 @@ impl Actor {
         }
         self.refreshing = true;
         let (world, pod, ip) = (self.world.clone(), self.pod.clone(), self.seen.ips());
-        tasks::step(&mut self.jobs, async move {
+        spawn::step(&mut self.jobs, async move {
             Done::Refreshed(steps::refresh(&world, &pod, &ip).await)
         });
     }

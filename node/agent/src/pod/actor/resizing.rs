@@ -5,8 +5,8 @@ use jiff::{SignedDuration, Timestamp};
 use super::{Actor, Done};
 use crate::pod::observed::Stage;
 use crate::pod::resize::{self, Change};
+use crate::spawn;
 use crate::status::events::Kind;
-use crate::tasks;
 
 const RETRY: SignedDuration = SignedDuration::from_secs(2);
 
@@ -16,7 +16,7 @@ impl Actor {
         let change = Box::new(resize::change(spec, &self.seen));
         self.seen.resize.stage = Stage::Making;
         let (world, uid) = (self.world.clone(), self.uid().to_owned());
-        tasks::step(&mut self.jobs, async move {
+        spawn::step(&mut self.jobs, async move {
             let result = resize::apply(&*world.runtime, &uid, &change).await;
             Done::Resized(change, result)
         });

@@ -13,8 +13,8 @@ use super::pressure::{Level, Levels};
 use super::rank::Candidate;
 use crate::machine;
 use crate::pod::{logs, steps};
+use crate::spawn::blocking;
 use crate::status::pods::PodView;
-use crate::tasks::blocking;
 use crate::world::NodeContext;
 
 /// Reads small files of /proc and the sizes of two file systems.

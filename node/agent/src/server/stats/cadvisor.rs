@@ -29,7 +29,7 @@ pub(crate) async fn answer(state: &State) -> Response<Body> {
     .await;
     let node = node_use::read(state).await;
     let disk = state.places.disk.clone();
-    let text = crate::tasks::blocking(move || {
+    let text = crate::spawn::blocking(move || {
         let mut page = Page::new(&node);
         page.node();
         page.machine(&Machine::read(&disk), &node_use::text("/proc/cpuinfo"));

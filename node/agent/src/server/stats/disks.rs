@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use super::walks::PATIENCE;
 use crate::PodView;
 use crate::server::State;
+use crate::spawn::blocking;
 use crate::status::pods::VolumeUsage;
-use crate::tasks::blocking;
 
 /// One of the node's own file systems.
 #[derive(Clone, Debug, Default)]

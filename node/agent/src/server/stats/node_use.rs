@@ -12,7 +12,7 @@ use super::disks::FileSystem;
 use super::network_use::{self, Interfaces};
 use super::usage::{MachineUse, machine};
 use crate::server::State;
-use crate::tasks::blocking;
+use crate::spawn::blocking;
 
 const TICK_NANOS: u64 = 10_000_000;
 const SECTOR: u64 = 512;

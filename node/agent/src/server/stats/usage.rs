@@ -15,7 +15,7 @@ use super::network_use::{self, Interfaces};
 use super::open_files::{self, OpenFiles};
 use crate::PodView;
 use crate::server::State;
-use crate::tasks::blocking;
+use crate::spawn::blocking;
 
 /// A rate over less than this would be noise: the last one is given again.
 const WINDOW: Duration = Duration::from_secs(5);

@@ -57,7 +57,7 @@ impl Walks {
             }
         }
         let (entries, name) = (self.0.clone(), key.to_owned());
-        let walking = crate::server::tasks::measure(async move {
+        let walking = crate::server::listener::measure(async move {
             let _turn = WALKING.acquire().await;
             let began = Instant::now();
             let size = walk.await;

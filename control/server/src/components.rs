@@ -1,4 +1,4 @@
-//! The server's long-running parts, each a task that ends with the server.
+//! Starts the server's long-running components, each as a task that ends with the server.
 
 use crate::backups;
 use crate::config::ServerConfig;
@@ -83,7 +83,7 @@ impl Running {
     ) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            autoscaling::tasks::run(store, executor.clone(), executor, tuning, timelines, stop)
+            autoscaling::runner::run(store, executor.clone(), executor, tuning, timelines, stop)
                 .await;
             Ok("autoscaler")
         });

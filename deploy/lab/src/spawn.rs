@@ -1,4 +1,4 @@
-//! Where threads and tasks of the lab begin. Each ends with the call that started it, or with the process.
+//! Starts the lab's threads and tasks. Each ends with the call that started it, or with the process.
 
 use std::future::Future;
 

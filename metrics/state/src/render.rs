@@ -1,4 +1,4 @@
-//! Writes the page off the threads that serve requests, one at a time.
+//! Renders the `kube_*` metrics off the async workers, one request at a time.
 
 use caravel_api::ApiError;
 use caravel_store::Store;

@@ -1,4 +1,4 @@
-//! The only place of this crate where tasks begin. Each belongs to a `JoinSet`, which ends it.
+//! Starts this crate's tasks. Each belongs to a `JoinSet`, which ends it.
 
 use tokio::task::JoinSet;
 

@@ -1,5 +1,4 @@
-//! Everything of the store that runs by itself: the disk thread, the proposer, the watch over leadership and the
-//! housekeeping. They end with the store.
+//! The store's background work: the disk thread, the proposer, leadership tracking and housekeeping. It ends with the store.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The peers' port as a task that ends with the server, and the looks at leaders that broke off.
+//! Serves the peer port until the server stops, and probes leaders whose stream broke.
 
 use crate::acceptor::{self, Acceptor};
 use crate::client::GrpcTransport;

@@ -1,4 +1,4 @@
-//! Where documents are written.
+//! Serializes discovery and OpenAPI documents off the async workers.
 
 use bytes::Bytes;
 use caravel_api::ApiError;

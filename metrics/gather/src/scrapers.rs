@@ -1,4 +1,4 @@
-//! A task for each node, and the loop that starts and ends them as nodes come and go.
+//! One scrape task for each node, started and stopped as nodes are added and deleted.
 
 use crate::connection::Connection;
 use crate::{Gatherer, LOOK, Node, READ_AT_ONCE, Reading, WITHIN, schedule};

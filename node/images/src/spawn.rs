@@ -1,4 +1,4 @@
-//! Where this crate leaves the async threads: hashing, unpacking and everything else that reads disks.
+//! Runs hashing, unpacking and other file access off the async workers.
 //!
 //! A task's owner is whoever awaits it; nothing here is detached.
 

@@ -1,4 +1,4 @@
-//! Every task the API server spawns: the accept loop's connections, the tunnels of upgraded ones, the audit log's writer.
+//! The accept loop and the tasks of its connections, of upgraded connections' tunnels, and of the audit log's writer.
 //!
 //! Each connection has a handshake deadline, deadlines for its first request, for a request's head and for being idle, a bounded
 //! number of streams, bounded buffers in both directions, and ends on shutdown after a short grace. The number of connections is

@@ -1,4 +1,4 @@
-//! The only place of this crate where tasks begin. Each has an owner: a `JoinSet` or `Tasks` that ends it.
+//! Starts this crate's tasks. Each has an owner that ends it: a `JoinSet` or `Tasks`.
 
 pub(crate) use caravel_threads::spawn_blocking as blocking;
 use tokio::task::JoinSet;

@@ -1,5 +1,5 @@
-//! The loop over all autoscalers, on the leader only: each is looked at when it is new or changed, and then again whenever newer
-//! measurements can be there, every 15 seconds as a rule.
+//! Evaluates every HorizontalPodAutoscaler on the leader: when it is created or changed, and then whenever newer metrics can be
+//! available, normally every 15 seconds.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;

@@ -1,4 +1,4 @@
-//! The loop: watches pods and nodes, looks at one pod after the other, and has several writes under way.
+//! The scheduling loop: watches pods and nodes, schedules one pod at a time, and keeps several binds in flight.
 //!
 //! Runs only while this replica leads, under that leadership's epoch. The only place of this crate that spawns.
 
