@@ -10,7 +10,7 @@ use crate::outbound::webhook::{Client, review_version};
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::kinds::split_api_version;
-use caravel_api::{ApiError, Encoded, Revision, Row, RowRef};
+use caravel_api::{ApiError, Encoded, ResourceType, ResourceTypeRef, Revision};
 use caravel_registry::admissionregistration::client_config::of_conversion;
 use caravel_registry::extension::custom::{self, Rules};
 use serde_json::{Value, json};
@@ -21,11 +21,11 @@ const TIMEOUT_SECONDS: u64 = 30;
 const BATCH_BYTES: usize = 1 << 20;
 
 /// The rules of a kind whose CRD has a conversion webhook.
-pub(crate) fn rules(row: &Row) -> Option<&Rules> {
+pub(crate) fn rules(row: &ResourceType) -> Option<&Rules> {
     custom::rules(row).filter(|rules| rules.conversion_webhook().is_some())
 }
 
-pub(crate) fn applies(row: &Row) -> bool {
+pub(crate) fn applies(row: &ResourceType) -> bool {
     rules(row).is_some()
 }
 
@@ -36,7 +36,11 @@ pub(crate) fn version_of(json: &[u8]) -> String {
 }
 
 /// The row of the version that an object is stored in, if that version is served.
-pub(crate) fn stored_row(api: &ApiServer, row: &Row, json: &[u8]) -> Option<RowRef> {
+pub(crate) fn stored_row(
+    api: &ApiServer,
+    row: &ResourceType,
+    json: &[u8],
+) -> Option<ResourceTypeRef> {
     let catalog = api.store.snapshot().catalog();
     catalog
         .by_resource(&row.group, &version_of(json), &row.plural)
@@ -44,7 +48,11 @@ pub(crate) fn stored_row(api: &ApiServer, row: &Row, json: &[u8]) -> Option<RowR
 }
 
 /// A stored object in the version of `row`, pruned and defaulted.
-pub(crate) async fn read(api: &ApiServer, row: &Row, json: Bytes) -> Result<Bytes, ApiError> {
+pub(crate) async fn read(
+    api: &ApiServer,
+    row: &ResourceType,
+    json: Bytes,
+) -> Result<Bytes, ApiError> {
     if !applies(row) {
         return Ok(json);
     }
@@ -57,7 +65,7 @@ pub(crate) async fn read(api: &ApiServer, row: &Row, json: Bytes) -> Result<Byte
 /// As [`read`], with many objects in one review.
 pub(crate) async fn read_all(
     api: &ApiServer,
-    row: &Row,
+    row: &ResourceType,
     stored: Vec<Bytes>,
 ) -> Result<Vec<Bytes>, ApiError> {
     let Some(rules) = rules(row) else {
@@ -93,7 +101,7 @@ pub(crate) async fn read_all(
 /// An object in the version of `row` as it is stored: converted, and pruned by the storage version's schema.
 pub(crate) async fn for_storage(
     api: &ApiServer,
-    row: &Row,
+    row: &ResourceType,
     object: Encoded,
 ) -> Result<Encoded, ApiError> {
     let (Some(rules), Some(made)) = (rules(row).filter(|_| !row.is_storage_version()), &row.made)
@@ -116,7 +124,7 @@ pub(crate) async fn for_storage(
 /// `objects` in `api_version`, in the same order. `row` is any version of their kind.
 pub(crate) async fn convert(
     api: &ApiServer,
-    row: &Row,
+    row: &ResourceType,
     mut objects: Vec<Value>,
     api_version: &str,
 ) -> Result<Vec<Value>, ApiError> {
@@ -149,7 +157,7 @@ pub(crate) async fn convert(
 
 async fn call(
     api: &ApiServer,
-    row: &Row,
+    row: &ResourceType,
     objects: &mut [&mut Value],
     api_version: &str,
 ) -> Result<(), String> {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use caravel_api::{Kind, NodeName, ObjectName, Revision, RowRef, Uid};
+use caravel_api::{Kind, NodeName, ObjectName, ResourceTypeRef, Revision, Uid};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use serde_json::Value;
@@ -56,24 +56,24 @@ pub enum Operation {
 pub enum Action {
     /// `object` has metadata.name or metadata.generateName.
     Create {
-        row: RowRef,
+        row: ResourceTypeRef,
         namespace: String,
         object: Value,
         note: Option<Note>,
     },
     /// `object` carries the resourceVersion it was read at.
     Update {
-        row: RowRef,
+        row: ResourceTypeRef,
         name: ObjectName,
         object: Value,
     },
     UpdateStatus {
-        row: RowRef,
+        row: ResourceTypeRef,
         name: ObjectName,
         object: Value,
     },
     Delete {
-        row: RowRef,
+        row: ResourceTypeRef,
         name: ObjectName,
         how: Deletion,
         note: Option<Note>,
@@ -81,7 +81,10 @@ pub enum Action {
     /// Writes a CertificateSigningRequest's conditions (`approval`).
     Approve { name: ObjectName, object: Value },
     /// An empty patch, which stores the object in its kind's current storage version.
-    Rewrite { row: RowRef, name: ObjectName },
+    Rewrite {
+        row: ResourceTypeRef,
+        name: ObjectName,
+    },
     /// Work on the objects of extension servers, which no snapshot shows.
     Extensions(Operation),
     /// Takes finalizers out of a namespace's spec (`namespaces/<name>/finalize`).

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use caravel_api::{Catalog, Key, KeyRange, Kind, ObjectName, Revision, Row, Selector};
+use caravel_api::{Catalog, Key, KeyRange, Kind, ObjectName, ResourceType, Revision, Selector};
 use caravel_store::{Entry, Index, Snapshot, Undecodable, View};
 use k8s_openapi::api::{apps, core, flowcontrol, networking, resource, storage};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
@@ -89,7 +89,7 @@ impl Cluster {
     /// As [`Cluster::lookup`], for a kind that is known only at run time. A `name` always comes with the same `terms`.
     pub fn search<'a, F>(
         &'a self,
-        row: &Row,
+        row: &ResourceType,
         name: &str,
         terms: &F,
         term: &str,
@@ -123,7 +123,7 @@ impl Cluster {
     pub fn owned_by_kind(&self, group: &str, kind: &str) -> Vec<&Arc<Entry>> {
         let term = format!("{group}/{kind}");
         let catalog = self.catalog();
-        let search = |row: &Row| {
+        let search = |row: &ResourceType| {
             self.0
                 .search(&row.prefix(None), "owner kind", &owner_kinds, &term)
         };
@@ -135,7 +135,7 @@ impl Cluster {
     }
 
     /// How many objects of a kind there are, in one namespace or all.
-    pub fn count_of(&self, row: &Row, namespace: Option<&str>) -> usize {
+    pub fn count_of(&self, row: &ResourceType, namespace: Option<&str>) -> usize {
         match namespace {
             Some(namespace) => self.0.count_in(row, namespace),
             None => self.0.count(&row.prefix(None)),

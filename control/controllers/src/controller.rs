@@ -46,7 +46,7 @@ impl Changed<'_> {
 
 /// Which keys to look at when an object of a kind changes. An empty `kind` is every kind.
 pub struct Wake {
-    pub kind: fn() -> Option<&'static caravel_api::Row>,
+    pub kind: fn() -> Option<&'static caravel_api::ResourceType>,
     pub keys: fn(&Changed<'_>) -> Vec<ObjectName>,
 }
 

@@ -4,7 +4,7 @@
 //! Knows no admission and no validation; those belong to the API server.
 
 use async_trait::async_trait;
-use caravel_api::{ApiError, Encoded, Key, ObjectName, Revision, Row, generate, time};
+use caravel_api::{ApiError, Encoded, Key, ObjectName, ResourceType, Revision, generate, time};
 use caravel_store::{Change, CommitError, Entry, Epoch, Expect, Store, Txn};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -55,7 +55,12 @@ impl FakeExecutor {
         .await
     }
 
-    async fn commit(&self, change: Change, row: &Row, name: &str) -> Result<Revision, ApiError> {
+    async fn commit(
+        &self,
+        change: Change,
+        row: &ResourceType,
+        name: &str,
+    ) -> Result<Revision, ApiError> {
         match self.store.commit(Txn::new().with(change.clone())).await {
             Ok(committed) => Ok(committed.revision),
             Err(CommitError::Conflict(..)) if change.expect() == Expect::Absent => {
@@ -66,7 +71,7 @@ impl FakeExecutor {
         }
     }
 
-    fn entry(&self, key: &Key, row: &Row, name: &str) -> Result<Arc<Entry>, ApiError> {
+    fn entry(&self, key: &Key, row: &ResourceType, name: &str) -> Result<Arc<Entry>, ApiError> {
         self.store
             .snapshot()
             .entry(key)
@@ -75,7 +80,7 @@ impl FakeExecutor {
 
     async fn replace(
         &self,
-        row: &Row,
+        row: &ResourceType,
         name: &ObjectName,
         mut object: Value,
         status_only: bool,
@@ -130,7 +135,7 @@ impl FakeExecutor {
 
     async fn delete(
         &self,
-        row: &Row,
+        row: &ResourceType,
         name: &ObjectName,
         how: &Deletion,
     ) -> Result<Applied, ApiError> {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::{ApiError, Kind, ObjectName, RowRef, time};
+use caravel_api::{ApiError, Kind, ObjectName, ResourceTypeRef, time};
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
@@ -72,7 +72,7 @@ fn reconcile(
         return Ok(Plan::nothing());
     }
     let catalog = cluster.catalog();
-    let mut content: Vec<(&RowRef, Vec<&Arc<Entry>>)> = Vec::new();
+    let mut content: Vec<(&ResourceTypeRef, Vec<&Arc<Entry>>)> = Vec::new();
     for row in catalog.stored().filter(|row| row.is_namespaced()) {
         let entries: Vec<_> = cluster
             .contents_to_delete(&row.prefix(Some(&key.name)))
@@ -106,7 +106,7 @@ fn reconcile(
         return Ok(plan);
     }
     // What runs may still need its configuration while it ends.
-    let is_pod = |row: &RowRef| **row == *Pod::row();
+    let is_pod = |row: &ResourceTypeRef| **row == *Pod::row();
     if content.iter().any(|(row, _)| is_pod(row)) {
         content.retain(|(row, _)| is_pod(row));
     }
@@ -134,7 +134,7 @@ fn finalize(namespace: &Namespace, name: &str) -> Option<Action> {
     })
 }
 
-fn delete(row: &RowRef, entry: &Entry) -> Action {
+fn delete(row: &ResourceTypeRef, entry: &Entry) -> Action {
     Action::Delete {
         row: row.clone(),
         name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
@@ -147,7 +147,7 @@ fn delete(row: &RowRef, entry: &Entry) -> Action {
     }
 }
 
-type Content<'a> = [(&'a RowRef, Vec<&'a Arc<Entry>>)];
+type Content<'a> = [(&'a ResourceTypeRef, Vec<&'a Arc<Entry>>)];
 
 fn conditions(
     namespace: &Namespace,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use caravel_api::{ApiError, Kind, ObjectName, RowRef};
+use caravel_api::{ApiError, Kind, ObjectName, ResourceTypeRef};
 
 use crate::action::{Action, Operation, Tried};
 
@@ -31,12 +31,12 @@ pub enum Verb {
 pub struct Attempt {
     pub verb: Verb,
     /// For the verbs that apply to any kind. The name is empty where the server was to generate it.
-    pub object: Option<(RowRef, ObjectName)>,
+    pub object: Option<(ResourceTypeRef, ObjectName)>,
 }
 
 impl Attempt {
     pub fn of(action: &Action) -> Self {
-        let on = |row: &RowRef, name: &ObjectName| Some((row.clone(), name.clone()));
+        let on = |row: &ResourceTypeRef, name: &ObjectName| Some((row.clone(), name.clone()));
         let (verb, object) = match action {
             Action::Create {
                 row,

@@ -3,7 +3,7 @@
 //! Messages follow what upstream's decoder says (`Deployment in version "v1" cannot be handled as a Deployment: ...`);
 //! the cause is ours, in Go's words where it has them, with the way to the field.
 
-use caravel_api::{Row, quantity::Quantity};
+use caravel_api::{ResourceType, quantity::Quantity};
 use serde_json::Value;
 use thiserror::Error;
 
@@ -112,7 +112,7 @@ pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
     checked(caravel_codec::from_slice(&json).map_err(|cause| explain(K::row(), &json, &cause))?)
 }
 
-fn explain(row: &Row, json: &[u8], cause: &serde_json::Error) -> DecodeError {
+fn explain(row: &ResourceType, json: &[u8], cause: &serde_json::Error) -> DecodeError {
     if cause.is_syntax() || cause.is_eof() || cause.is_io() {
         return DecodeError::Syntax {
             kind: row.kind.to_string(),

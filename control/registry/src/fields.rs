@@ -1,13 +1,13 @@
 //! What a row's objects look like, whether a Rust type or a definition says so.
 
-use caravel_api::Row;
+use caravel_api::ResourceType;
 use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
 use caravel_yaml::Step;
 
 use crate::extension::custom::{self, Replicas};
 
 /// The types of a kind's fields, for ownership and patches.
-pub fn types(row: &Row) -> TypeRef<'_> {
+pub fn types(row: &ResourceType) -> TypeRef<'_> {
     match custom::rules(row) {
         Some(rules) => rules.types(),
         None => Schema::get().of(&row.definition),
@@ -25,7 +25,7 @@ pub fn is_string(ty: TypeRef<'_>, path: &[Step<'_>]) -> bool {
 }
 
 /// What a strict decoder would refuse in a body: `unknown field "spec.foo"`, `duplicate field "spec.replicas"`.
-pub fn unknown_fields(row: &Row, json: &[u8]) -> Vec<String> {
+pub fn unknown_fields(row: &ResourceType, json: &[u8]) -> Vec<String> {
     match custom::rules(row) {
         Some(rules) => rules.unknown(json),
         None => caravel_schema::unknown_fields(json, types(row)),
@@ -33,6 +33,6 @@ pub fn unknown_fields(row: &Row, json: &[u8]) -> Vec<String> {
 }
 
 /// Where a custom resource that can be scaled keeps its replicas.
-pub fn replicas(row: &Row) -> Option<&Replicas> {
+pub fn replicas(row: &ResourceType) -> Option<&Replicas> {
     custom::rules(row)?.replicas()
 }

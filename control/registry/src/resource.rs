@@ -5,7 +5,7 @@
 
 use std::marker::PhantomData;
 
-use caravel_api::{FieldErrors, Row};
+use caravel_api::{FieldErrors, ResourceType};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ use crate::strategy::{Grace, Strategy};
 #[allow(clippy::wrong_self_convention)]
 pub trait Resource: Send + Sync {
     /// Are these the rules of that row?
-    fn serves(&self, row: &Row) -> bool;
+    fn serves(&self, row: &ResourceType) -> bool;
     /// From a request's JSON body in this row's version. Normalised, not defaulted.
     fn decode(&self, body: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
     /// As [`decode`](Self::decode), from a value (a patch's result).
@@ -88,7 +88,7 @@ fn of_mut<K: Strategy>(object: &mut dyn Object) -> &mut K {
 }
 
 impl<K: Strategy> Resource for Typed<K> {
-    fn serves(&self, row: &Row) -> bool {
+    fn serves(&self, row: &ResourceType) -> bool {
         K::row() == row
     }
 

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::sync::LazyLock;
 
-use caravel_api::Row;
+use caravel_api::ResourceType;
 use caravel_schema::{Schema, TypeRef};
 use serde_json::Value;
 
@@ -82,7 +82,7 @@ impl NewlyEnforced {
     }
 
     /// The path of each such field in an object of this kind, and its new effect.
-    pub fn in_object(&self, row: &Row, object: &Value) -> Vec<(String, &'static str)> {
+    pub fn in_object(&self, row: &ResourceType, object: &Value) -> Vec<(String, &'static str)> {
         let mut found = UnsupportedFields(Vec::new());
         walk(
             &self.0,
@@ -96,7 +96,7 @@ impl NewlyEnforced {
 }
 
 /// Where objects of this kind hold a pod or its template, as a JSON pointer.
-pub fn pod_in(row: &Row) -> Option<&'static str> {
+pub fn pod_in(row: &ResourceType) -> Option<&'static str> {
     match (row.group.as_str(), row.kind.as_str()) {
         ("", "Pod") => Some(""),
         ("", "PodTemplate") => Some("/template"),
@@ -111,7 +111,7 @@ pub fn pod_in(row: &Row) -> Option<&'static str> {
 }
 
 /// The unsupported fields of an object of this kind.
-pub fn unsupported(row: &Row, object: &Value) -> Vec<Unsupported> {
+pub fn unsupported(row: &ResourceType, object: &Value) -> Vec<Unsupported> {
     let mut found = UnsupportedFields(Vec::new());
     if pod_in(row).is_some() {
         walk(

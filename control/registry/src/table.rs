@@ -1,6 +1,6 @@
 //! The list of kinds that have rules: which strategy serves which row. Never any rule itself.
 
-use caravel_api::Row;
+use caravel_api::ResourceType;
 
 use crate::resource::Resource;
 use crate::{
@@ -33,12 +33,12 @@ static PARTS: &[&[&dyn Resource]] = &[
 ///
 /// # Panics
 /// For a row that is not stored (reviews): use [`resource_for`] where that may be.
-pub fn resource(row: &Row) -> &dyn Resource {
+pub fn resource(row: &ResourceType) -> &dyn Resource {
     resource_for(row).expect("every stored kind has a strategy; a test compares the two tables")
 }
 
 /// As [`resource`], `None` for kinds that are not stored.
-pub fn resource_for(row: &Row) -> Option<&dyn Resource> {
+pub fn resource_for(row: &ResourceType) -> Option<&dyn Resource> {
     if let Some(rules) = extension::custom::rules(row) {
         return Some(rules);
     }

@@ -361,7 +361,7 @@ fn every_kind_reads_back_as_it_was_written() {
 
 #[test]
 fn every_kind_has_a_sample() {
-    let typed = |row: &&caravel_api::Row| row.is_stored() && row.conversion.is_none();
+    let typed = |row: &&caravel_api::ResourceType| row.is_stored() && row.conversion.is_none();
     for row in caravel_api::KINDS.iter().copied().filter(typed) {
         assert!(
             all_samples().iter().any(

@@ -6,7 +6,7 @@
 use crate::config::ServerConfig;
 use anyhow::{Context, Result};
 use caravel_api::storage::{LOCAL_PATH, is_default};
-use caravel_api::{ApiError, Kind, ObjectName, Row};
+use caravel_api::{ApiError, Kind, ObjectName, ResourceType};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
 use caravel_auth::certificate::SERVING_SIGNER;
 use caravel_auth::{Authority, UserInfo, policy};
@@ -229,7 +229,7 @@ fn extension_authentication(authority: &Authority) -> Value {
     })
 }
 
-fn row(group: &str, plural: &str) -> Result<&'static Row> {
+fn row(group: &str, plural: &str) -> Result<&'static ResourceType> {
     caravel_api::kinds::by_resource(group, "v1", plural)
         .with_context(|| format!("{plural} is no kind of this server"))
 }

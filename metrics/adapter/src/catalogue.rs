@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::{Catalog, Row};
+use caravel_api::{Catalog, ResourceType};
 use caravel_scrape::wire::Family;
 use parking_lot::Mutex;
 
@@ -118,7 +118,7 @@ impl Catalogue {
     pub fn custom(
         &self,
         kinds: &Catalog,
-        row: &Row,
+        row: &ResourceType,
         namespace: &str,
         metric: &str,
     ) -> Option<(Entry, String)> {

@@ -11,7 +11,7 @@ mod template;
 use std::collections::BTreeMap;
 
 use caravel_api::selector::Selector as LabelSelector;
-use caravel_api::{Catalog, Row, RowRef};
+use caravel_api::{Catalog, ResourceType, ResourceTypeRef};
 use caravel_scrape::{Selector, is_metric_name};
 use regex::Regex;
 
@@ -122,12 +122,12 @@ impl Rule {
     }
 
     /// The kind of object that each label names.
-    pub fn objects<'a>(&self, kinds: &'a Catalog) -> BTreeMap<String, &'a RowRef> {
+    pub fn objects<'a>(&self, kinds: &'a Catalog) -> BTreeMap<String, &'a ResourceTypeRef> {
         self.resources.labels(kinds)
     }
 
     /// The label that names objects of a kind.
-    pub fn label(&self, kinds: &Catalog, row: &Row) -> Option<String> {
+    pub fn label(&self, kinds: &Catalog, row: &ResourceType) -> Option<String> {
         self.resources.label_of(kinds, row)
     }
 

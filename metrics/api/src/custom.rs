@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use caravel_adapter::promql::{Sample, Value};
 use caravel_adapter::{Adapter, Entry, resource};
 use caravel_api::selector::Selector;
-use caravel_api::{ApiError, Catalog, Row};
+use caravel_api::{ApiError, Catalog, ResourceType};
 use caravel_apiserver::{Answer, AnsweredApi, Asked, Item, Offered};
 use caravel_gather::Progress;
 use caravel_store::Store;
@@ -68,7 +68,7 @@ struct Identifier<'a> {
 
 /// What a path means.
 struct Wanted<'a> {
-    row: &'a Row,
+    row: &'a ResourceType,
     /// Empty where the objects have none.
     namespace: &'a str,
     /// `*` for all that a selector chooses.

@@ -1,6 +1,6 @@
 //! `?report=history` on a node's or a pod's metrics: its last hour, for whoever may get its current usage.
 
-use caravel_api::{ApiError, Row};
+use caravel_api::{ApiError, ResourceType};
 use caravel_apiserver::{Answer, Asked, Item};
 use caravel_store::Snapshot;
 use caravel_usage::Usages;
@@ -16,7 +16,7 @@ struct UsageHistory {
 pub(crate) fn answer(
     usages: &Usages,
     snapshot: &Snapshot,
-    row: &Row,
+    row: &ResourceType,
     asked: &Asked<'_>,
 ) -> Result<Answer, ApiError> {
     let entry = snapshot

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use caravel_api::quantity::Quantity;
 use caravel_api::selector::{FieldRequirement, Selector};
 use caravel_api::table::Column;
-use caravel_api::{ApiError, Row, time};
+use caravel_api::{ApiError, ResourceType, time};
 use caravel_apiserver::{Answer, AnsweredApi, Asked, Item, Offered};
 use caravel_gather::Progress;
 use caravel_store::{Entry, Snapshot, Store};
@@ -196,7 +196,7 @@ impl Look<'_> {
     fn list(
         &self,
         snapshot: &Snapshot,
-        row: &Row,
+        row: &ResourceType,
         what: &What,
         selected: &Selected<'_>,
     ) -> Result<Answer, ApiError> {
@@ -211,7 +211,7 @@ impl Look<'_> {
     fn one(
         &self,
         snapshot: &Snapshot,
-        row: &Row,
+        row: &ResourceType,
         what: &What,
         asked: &Asked<'_>,
     ) -> Result<Answer, ApiError> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use caravel_api::{Key, Kind, Revision, Row, Selector};
+use caravel_api::{Key, Kind, ResourceType, Revision, Selector};
 use caravel_scrape::share::{self, Demands};
 use caravel_scrape::wire::Monitored;
 use caravel_store::{Entry, Snapshot};
@@ -141,7 +141,7 @@ impl Compiled {
         }
     }
 
-    fn new(row: &Row, entry: &Entry) -> Self {
+    fn new(row: &ResourceType, entry: &Entry) -> Self {
         let (meta, mut findings) = (&entry.meta, Vec::new());
         let monitor = Monitor::read(
             &row.kind,
@@ -295,7 +295,7 @@ fn matching<K: Kind>(
         .filter_map(|entry| entry.decode().ok())
 }
 
-fn reference(row: &Row, entry: &Entry) -> ObjectReference {
+fn reference(row: &ResourceType, entry: &Entry) -> ObjectReference {
     ObjectReference {
         api_version: Some(format!("{GROUP}/v1")),
         kind: Some(row.kind.to_string()),

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::definition::{Definition, Source, priority};
 use crate::key::{Key, ROOT, Revision};
-use crate::kinds::{KINDS, Row, RowRef, split_api_version};
+use crate::kinds::{KINDS, ResourceType, ResourceTypeRef, split_api_version};
 
 /// The kinds of one state.
 #[derive(Clone, Debug)]
@@ -18,7 +18,7 @@ pub struct Catalog(Arc<Kinds>);
 
 #[derive(Debug)]
 struct Kinds {
-    rows: Vec<RowRef>,
+    rows: Vec<ResourceTypeRef>,
     /// Places in `rows`, by plural, group and version.
     by_name: Vec<u32>,
     /// What was read of each definition, by its name.
@@ -30,7 +30,7 @@ struct Kinds {
 struct Read {
     definition: Arc<Definition>,
     source: Source,
-    rows: Vec<Arc<Row>>,
+    rows: Vec<Arc<ResourceType>>,
 }
 
 /// A definition as it is stored.
@@ -70,8 +70,11 @@ impl Catalog {
     }
 
     fn of(read: BTreeMap<String, Read>) -> Catalog {
-        let mut rows: Vec<RowRef> = KINDS.iter().map(|row| RowRef::BuiltIn(row)).collect();
-        let mut made: Vec<&Arc<Row>> = read.values().flat_map(|read| &read.rows).collect();
+        let mut rows: Vec<ResourceTypeRef> = KINDS
+            .iter()
+            .map(|row| ResourceTypeRef::BuiltIn(row))
+            .collect();
+        let mut made: Vec<&Arc<ResourceType>> = read.values().flat_map(|read| &read.rows).collect();
         made.sort_by(|a, b| {
             let version = || priority(&b.version).cmp(&priority(&a.version));
             a.group
@@ -79,7 +82,10 @@ impl Catalog {
                 .then_with(version)
                 .then_with(|| a.plural.cmp(&b.plural))
         });
-        rows.extend(made.into_iter().map(|row| RowRef::Made(row.clone())));
+        rows.extend(
+            made.into_iter()
+                .map(|row| ResourceTypeRef::Made(row.clone())),
+        );
         let mut by_name: Vec<u32> = (0..).take(rows.len()).collect();
         // Stable: of two rows with one name the first in the table is found.
         by_name.sort_by(|a, b| name(&rows[*a as usize]).cmp(&name(&rows[*b as usize])));
@@ -91,7 +97,7 @@ impl Catalog {
     }
 
     /// Every row; of each group the preferred version comes first.
-    pub fn rows(&self) -> impl Iterator<Item = &RowRef> {
+    pub fn rows(&self) -> impl Iterator<Item = &ResourceTypeRef> {
         self.0.rows.iter()
     }
 
@@ -101,7 +107,12 @@ impl Catalog {
     }
 
     /// The row that serves `/apis/<group>/<version>/<plural>` (`/api/v1/<plural>` for the empty group).
-    pub fn by_resource(&self, group: &str, version: &str, plural: &str) -> Option<&RowRef> {
+    pub fn by_resource(
+        &self,
+        group: &str,
+        version: &str,
+        plural: &str,
+    ) -> Option<&ResourceTypeRef> {
         let wanted = (plural, group, version);
         let Kinds { rows, by_name, .. } = &*self.0;
         let at = by_name.partition_point(|at| name(&rows[*at as usize]) < wanted);
@@ -110,20 +121,20 @@ impl Catalog {
     }
 
     /// The row of an object that says `apiVersion` and `kind`.
-    pub fn by_api_version(&self, api_version: &str, kind: &str) -> Option<&RowRef> {
+    pub fn by_api_version(&self, api_version: &str, kind: &str) -> Option<&ResourceTypeRef> {
         let (group, version) = split_api_version(api_version);
         self.rows()
             .find(|row| row.kind == kind && row.group == group && row.version == version)
     }
 
     /// The row whose objects lie under this key, in their storage version where that is served.
-    pub fn by_key(&self, key: &Key) -> Option<&RowRef> {
+    pub fn by_key(&self, key: &Key) -> Option<&ResourceTypeRef> {
         let (group, plural) = key
             .kind_prefix()
             .strip_prefix(ROOT)?
             .strip_suffix('/')?
             .split_once('/')?;
-        let here = |row: &&RowRef| row.storage == (group, plural);
+        let here = |row: &&ResourceTypeRef| row.storage == (group, plural);
         self.rows()
             .filter(here)
             .find(|row| row.is_storage_version())
@@ -140,19 +151,19 @@ impl Catalog {
     }
 
     /// A row by which a definition's objects are reached, even if no version is served.
-    pub fn reaching(&self, definition: &str) -> Option<RowRef> {
+    pub fn reaching(&self, definition: &str) -> Option<ResourceTypeRef> {
         let read = self.0.read.get(definition)?;
         match read.rows.first() {
-            Some(row) => Some(RowRef::Made(row.clone())),
+            Some(row) => Some(ResourceTypeRef::Made(row.clone())),
             None => {
                 let row = read.definition.hidden_row(&read.source)?;
-                Some(RowRef::Made(Arc::new(row)))
+                Some(ResourceTypeRef::Made(Arc::new(row)))
             }
         }
     }
 
     /// The rows by which every stored object is reached exactly once.
-    pub fn stored(&self) -> impl Iterator<Item = &RowRef> {
+    pub fn stored(&self) -> impl Iterator<Item = &ResourceTypeRef> {
         self.rows().filter(|row| match &row.made {
             None => row.is_stored() && row.is_storage_version(),
             // The version that objects are stored in need not be served.
@@ -164,7 +175,7 @@ impl Catalog {
     }
 }
 
-fn name(row: &Row) -> (&str, &str, &str) {
+fn name(row: &ResourceType) -> (&str, &str, &str) {
     (&row.plural, &row.group, &row.version)
 }
 
@@ -256,7 +267,7 @@ mod tests {
         assert!(!found.is_storage_version());
         assert!(matches!(
             catalog.by_resource("", "v1", "pods"),
-            Some(RowRef::BuiltIn(_))
+            Some(ResourceTypeRef::BuiltIn(_))
         ));
         assert!(catalog.by_resource("e.com", "v2", "xs").is_none());
         let lies = catalog.by_key(&found.key("a", "b")).unwrap();
@@ -278,8 +289,8 @@ mod tests {
             None,
         );
         let row = |catalog: &Catalog| match catalog.by_resource("e.com", "v1", "xs").unwrap() {
-            RowRef::Made(row) => row.clone(),
-            RowRef::BuiltIn(_) => unreachable!("a definition made it"),
+            ResourceTypeRef::Made(row) => row.clone(),
+            ResourceTypeRef::BuiltIn(_) => unreachable!("a definition made it"),
         };
         let touched = catalog(
             &[("xs.e.com", definition("xs", "e.com", &["v1"], 1), 9)],
@@ -290,7 +301,7 @@ mod tests {
             &[("xs.e.com", definition("xs", "e.com", &["v1"], 2), 10)],
             Some(&touched),
         );
-        let since = |row: Arc<Row>| row.made.as_ref().unwrap().source.since;
+        let since = |row: Arc<ResourceType>| row.made.as_ref().unwrap().source.since;
         assert_eq!(
             (since(row(&touched)), since(row(&changed))),
             (Revision(7), Revision(10))

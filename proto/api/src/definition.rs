@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::jsonpath::JsonPath;
 use crate::key::{Revision, Uid};
-use crate::kinds::{Row, Scope, Storage, Subresource, Text, Words};
+use crate::kinds::{ResourceType, Scope, Storage, Subresource, Text, Words};
 use crate::printer;
 
 /// Group and plural of definitions themselves.
@@ -164,7 +164,7 @@ impl Definition {
     }
 
     /// The rows of the versions that are served, in the definition's order; none before its names are accepted.
-    pub(crate) fn rows(self: &Arc<Self>, source: &Source) -> Vec<Arc<Row>> {
+    pub(crate) fn rows(self: &Arc<Self>, source: &Source) -> Vec<Arc<ResourceType>> {
         if !self.has("Established") || !self.has_own_objects() {
             return Vec::new();
         }
@@ -179,12 +179,12 @@ impl Definition {
     /// that name are the built-in kind's, and deleting the CRD must not delete them.
     fn has_own_objects(&self) -> bool {
         let (group, plural) = (&self.spec.group, &self.status.accepted_names.plural);
-        let is_taken = |row: &&Row| row.group == **group && row.plural == **plural;
+        let is_taken = |row: &&ResourceType| row.group == **group && row.plural == **plural;
         !plural.is_empty() && !crate::kinds::KINDS.iter().any(is_taken)
     }
 
     /// A row for objects that nobody is served any more; none if there never were any.
-    pub(crate) fn hidden_row(self: &Arc<Self>, source: &Source) -> Option<Row> {
+    pub(crate) fn hidden_row(self: &Arc<Self>, source: &Source) -> Option<ResourceType> {
         let at = self
             .spec
             .versions
@@ -193,7 +193,7 @@ impl Definition {
         self.has_own_objects().then(|| self.row(at, source))
     }
 
-    fn row(self: &Arc<Self>, at: usize, source: &Source) -> Row {
+    fn row(self: &Arc<Self>, at: usize, source: &Source) -> ResourceType {
         let (names, version) = (&self.status.accepted_names, &self.spec.versions[at]);
         let words = |words: &Option<Vec<String>>| Words::Made(words.clone().unwrap_or_default());
         let text = |text: &str| Text::from(text.to_owned());
@@ -205,7 +205,7 @@ impl Definition {
             .subresources
             .as_ref()
             .is_some_and(|parts| parts.scale.is_some());
-        Row {
+        ResourceType {
             group: text(&self.spec.group),
             version: text(&version.name),
             kind: text(&names.kind),
@@ -373,7 +373,7 @@ impl Made {
     }
 }
 
-impl Row {
+impl ResourceType {
     /// The verbs that discovery shows.
     pub fn shown_verbs(&self) -> &'static [&'static str] {
         match &self.made {

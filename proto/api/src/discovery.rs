@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::catalog::Catalog;
-use crate::kinds::{Row, RowRef, Scope};
+use crate::kinds::{ResourceType, ResourceTypeRef, Scope};
 
 /// Media types of the aggregated form, newest first, by the version they name.
 pub const AGGREGATED: [(&str, &str); 2] = [
@@ -98,7 +98,7 @@ pub fn resource_list(catalog: &Catalog, group: &str, version: &str) -> Option<Va
     )
 }
 
-fn rows<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Vec<&'a RowRef> {
+fn rows<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Vec<&'a ResourceTypeRef> {
     let mut rows: Vec<_> = catalog
         .rows()
         .filter(|row| row.group == group && row.version == version)
@@ -107,7 +107,7 @@ fn rows<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Vec<&'a RowRef>
     rows
 }
 
-fn resources(row: &Row) -> Vec<Value> {
+fn resources(row: &ResourceType) -> Vec<Value> {
     let mut own = json!({
         "name": row.plural, "singularName": row.singular, "namespaced": row.is_namespaced(), "kind": row.kind, "verbs": row.shown_verbs(),
     });
@@ -138,7 +138,7 @@ fn resources(row: &Row) -> Vec<Value> {
 }
 
 /// Changes when the storage version does, which tells a migrator to rewrite the objects.
-fn storage_version_hash(row: &Row) -> String {
+fn storage_version_hash(row: &ResourceType) -> String {
     let stored = row.storage_row();
     let version = match &row.made {
         Some(made) => made.storage_version(),
@@ -175,7 +175,7 @@ pub fn aggregated(catalog: &Catalog, core: bool, version: &str) -> Value {
     json!({"kind": "APIGroupDiscoveryList", "apiVersion": format!("apidiscovery.k8s.io/{version}"), "metadata": {}, "items": items})
 }
 
-fn aggregated_resource(row: &Row) -> Value {
+fn aggregated_resource(row: &ResourceType) -> Value {
     let mut entry = json!({
         "resource": row.plural,
         "responseKind": {"group": row.group, "version": row.version, "kind": row.kind},

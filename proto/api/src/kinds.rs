@@ -26,11 +26,11 @@ mod storage;
 mod text;
 mod workload;
 
-pub use handle::RowRef;
+pub use handle::ResourceTypeRef;
 pub use text::{Text, Words};
 
 /// The neighbourhoods of the table, in discovery's order of groups.
-const PARTS: &[&[Row]] = &[
+const PARTS: &[&[ResourceType]] = &[
     core::ROWS,
     core::COMPONENT_STATUS,
     workload::ROWS,
@@ -45,9 +45,9 @@ const PARTS: &[&[Row]] = &[
 ];
 
 /// Every kind that is served, in every version. The first of the versions that one group has is the preferred one.
-pub static KINDS: &[&Row] = &joined::<{ count(PARTS) }>(PARTS);
+pub static KINDS: &[&ResourceType] = &joined::<{ count(PARTS) }>(PARTS);
 
-const fn count(parts: &[&[Row]]) -> usize {
+const fn count(parts: &[&[ResourceType]]) -> usize {
     let (mut part, mut count) = (0, 0);
     while part < parts.len() {
         count += parts[part].len();
@@ -56,7 +56,9 @@ const fn count(parts: &[&[Row]]) -> usize {
     count
 }
 
-const fn joined<const N: usize>(parts: &'static [&'static [Row]]) -> [&'static Row; N] {
+const fn joined<const N: usize>(
+    parts: &'static [&'static [ResourceType]],
+) -> [&'static ResourceType; N] {
     let mut rows = [&parts[0][0]; N];
     let (mut part, mut row, mut next) = (0, 0, 0);
     while part < parts.len() {
@@ -90,7 +92,7 @@ pub struct Subresource {
 
 impl Subresource {
     /// Group, version and kind of what is sent and received.
-    pub fn kind_in<'a>(&'a self, row: &'a Row) -> (&'a str, &'a str, &'a str) {
+    pub fn kind_in<'a>(&'a self, row: &'a ResourceType) -> (&'a str, &'a str, &'a str) {
         self.kind.unwrap_or((&row.group, &row.version, &row.kind))
     }
 }
@@ -118,9 +120,9 @@ impl PartialEq<(&str, &str)> for Storage {
     }
 }
 
-/// One kind in one version. Whoever keeps one keeps a [`RowRef`].
+/// One kind in one version. Whoever keeps one keeps a [`ResourceTypeRef`].
 #[derive(Debug)]
-pub struct Row {
+pub struct ResourceType {
     pub group: Text,
     pub version: Text,
     pub kind: Text,
@@ -140,16 +142,16 @@ pub struct Row {
     pub made: Option<Box<Made>>,
 }
 
-impl PartialEq for Row {
-    fn eq(&self, other: &Row) -> bool {
+impl PartialEq for ResourceType {
+    fn eq(&self, other: &ResourceType) -> bool {
         std::ptr::eq(self, other)
             || (&self.group, &self.version, &self.plural)
                 == (&other.group, &other.version, &other.plural)
     }
 }
-impl Eq for Row {}
+impl Eq for ResourceType {}
 
-impl Row {
+impl ResourceType {
     /// `apps/v1`, or `v1` for the core group.
     pub fn api_version(&self) -> String {
         if self.group.is_empty() {
@@ -195,7 +197,7 @@ impl Row {
     }
 
     /// The row of the version that objects of this kind are stored in: this row, for all but converted kinds.
-    pub fn storage_row(&self) -> &Row {
+    pub fn storage_row(&self) -> &ResourceType {
         if self.is_storage_version() || !self.is_stored() || self.made.is_some() {
             return self;
         }
@@ -207,7 +209,7 @@ impl Row {
     }
 
     /// The row whose rules stand for this version: this row, for all but those that are converted at the edge.
-    pub fn typed_row(&self) -> &Row {
+    pub fn typed_row(&self) -> &ResourceType {
         if self.conversion.is_some() {
             self.storage_row()
         } else {
@@ -265,11 +267,11 @@ pub trait Kind:
     + Sync
     + 'static
 {
-    fn row() -> &'static Row;
+    fn row() -> &'static ResourceType;
 }
 
 /// The row that serves `/apis/<group>/<version>/<plural>` (`/api/v1/<plural>` for the empty group).
-pub fn by_resource(group: &str, version: &str, plural: &str) -> Option<&'static Row> {
+pub fn by_resource(group: &str, version: &str, plural: &str) -> Option<&'static ResourceType> {
     KINDS
         .iter()
         .copied()
@@ -277,7 +279,7 @@ pub fn by_resource(group: &str, version: &str, plural: &str) -> Option<&'static 
 }
 
 /// The row of an object that says `apiVersion` and `kind`.
-pub fn by_kind(group: &str, version: &str, kind: &str) -> Option<&'static Row> {
+pub fn by_kind(group: &str, version: &str, kind: &str) -> Option<&'static ResourceType> {
     KINDS
         .iter()
         .copied()
@@ -285,13 +287,13 @@ pub fn by_kind(group: &str, version: &str, kind: &str) -> Option<&'static Row> {
 }
 
 /// As [`by_kind`], from an `apiVersion` such as `apps/v1` or `v1`.
-pub fn by_api_version(api_version: &str, kind: &str) -> Option<&'static Row> {
+pub fn by_api_version(api_version: &str, kind: &str) -> Option<&'static ResourceType> {
     let (group, version) = split_api_version(api_version);
     by_kind(group, version, kind)
 }
 
 /// The row whose objects lie under this key, in their storage version.
-pub fn by_key(key: &Key) -> Option<&'static Row> {
+pub fn by_key(key: &Key) -> Option<&'static ResourceType> {
     let (group, plural) = key
         .kind_prefix()
         .strip_prefix(ROOT)?

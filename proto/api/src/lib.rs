@@ -34,7 +34,7 @@ pub use caravel_codec::pod_preset;
 pub use catalog::Catalog;
 pub use field::{FieldError, FieldErrors, Path};
 pub use key::{Key, KeyRange, NodeName, ObjectName, Revision, Uid};
-pub use kinds::{KINDS, Kind, Row, RowRef, Scope, Subresource};
+pub use kinds::{KINDS, Kind, ResourceType, ResourceTypeRef, Scope, Subresource};
 pub use meta::{Encoded, Meta, MetaError, Owner};
 pub use quantity::Quantity;
 pub use selector::Selector;

@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
 };
 
 use crate::field::FieldErrors;
-use crate::kinds::Row;
+use crate::kinds::ResourceType;
 
 /// A refusal, before it is put on the wire.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -60,7 +60,7 @@ impl ApiError {
         self
     }
 
-    pub fn not_found(row: &Row, name: &str) -> Self {
+    pub fn not_found(row: &ResourceType, name: &str) -> Self {
         Self::not_found_in(&row.group, &row.plural, name)
     }
 
@@ -88,7 +88,7 @@ impl ApiError {
         self.code == 404 && self.details.is_none()
     }
 
-    pub fn already_exists(row: &Row, name: &str) -> Self {
+    pub fn already_exists(row: &ResourceType, name: &str) -> Self {
         Self::new(
             409,
             "AlreadyExists",
@@ -97,7 +97,7 @@ impl ApiError {
         .about(&row.group, &row.plural, name)
     }
 
-    pub fn conflict(row: &Row, name: &str, why: impl std::fmt::Display) -> Self {
+    pub fn conflict(row: &ResourceType, name: &str, why: impl std::fmt::Display) -> Self {
         Self::new(
             409,
             "Conflict",
@@ -110,7 +110,7 @@ impl ApiError {
     }
 
     /// The conflict of a write whose resourceVersion is no longer the newest.
-    pub fn stale(row: &Row, name: &str) -> Self {
+    pub fn stale(row: &ResourceType, name: &str) -> Self {
         Self::conflict(
             row,
             name,
@@ -129,7 +129,7 @@ impl ApiError {
         )
     }
 
-    pub fn invalid(row: &Row, name: &str, errors: &FieldErrors) -> Self {
+    pub fn invalid(row: &ResourceType, name: &str, errors: &FieldErrors) -> Self {
         Self::invalid_kind(&row.group, &row.kind, name, errors)
     }
 
@@ -238,7 +238,7 @@ impl ApiError {
         )
     }
 
-    pub fn server_timeout(row: &Row, verb: &str, retry_after_seconds: i32) -> Self {
+    pub fn server_timeout(row: &ResourceType, verb: &str, retry_after_seconds: i32) -> Self {
         let message = format!(
             "The {verb} operation against {} could not be completed at this time, please try again.",
             row.group_resource()
@@ -279,7 +279,7 @@ impl ApiError {
         )
     }
 
-    pub fn method_not_allowed(row: &Row, action: &str) -> Self {
+    pub fn method_not_allowed(row: &ResourceType, action: &str) -> Self {
         Self::new(
             405,
             "MethodNotAllowed",

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::columns::PRINTERS;
-use crate::kinds::Row;
+use crate::kinds::ResourceType;
 pub use crate::printer::Column;
 use crate::printer::{AGE, CREATED_AT, NAME, Printer, age, created_at, name, number};
 
@@ -16,7 +16,7 @@ const DEFAULT: Printer = Printer {
     cells: |object, _| vec![name(object), created_at(object)],
 };
 
-fn printer(row: &Row) -> &'static Printer {
+fn printer(row: &ResourceType) -> &'static Printer {
     PRINTERS
         .iter()
         .flat_map(|part| part.iter())
@@ -25,7 +25,7 @@ fn printer(row: &Row) -> &'static Printer {
 }
 
 /// The columns of a kind, as a Table's `columnDefinitions` has them.
-pub fn columns(row: &Row) -> Vec<Value> {
+pub fn columns(row: &ResourceType) -> Vec<Value> {
     match &row.made {
         Some(made) => made.columns(),
         None => printer(row)
@@ -37,7 +37,7 @@ pub fn columns(row: &Row) -> Vec<Value> {
 }
 
 /// What stands in the columns for `object`, in their order.
-pub fn cells(row: &Row, object: &Value, now: Timestamp) -> Vec<Value> {
+pub fn cells(row: &ResourceType, object: &Value, now: Timestamp) -> Vec<Value> {
     match &row.made {
         Some(made) => made.cells(object, now),
         None => (printer(row).cells)(object, now),

@@ -7,7 +7,7 @@
 use serde_json::{Map, Value};
 
 use crate::conversion::Conversion;
-use crate::kinds::Row;
+use crate::kinds::ResourceType;
 
 pub mod autoscaling;
 pub mod beta;
@@ -18,7 +18,7 @@ pub mod ingress;
 ///
 /// # Errors
 /// Why what the object keeps in an annotation is no part of an object.
-pub fn to_storage(row: &Row, object: &mut Value) -> Result<(), String> {
+pub fn to_storage(row: &ResourceType, object: &mut Value) -> Result<(), String> {
     let (Some(conversion), Value::Object(members)) = (conversion(row), object) else {
         return Ok(());
     };
@@ -28,7 +28,7 @@ pub fn to_storage(row: &Row, object: &mut Value) -> Result<(), String> {
 }
 
 /// A stored object, as `row`'s version shows it.
-pub fn from_storage(row: &Row, object: &mut Value) {
+pub fn from_storage(row: &ResourceType, object: &mut Value) {
     if let (Some(conversion), Value::Object(members)) = (conversion(row), object) {
         (conversion.from_storage)(members);
         name(row, members);
@@ -36,7 +36,7 @@ pub fn from_storage(row: &Row, object: &mut Value) {
 }
 
 /// What users of a deprecated version are told, as upstream words it.
-pub fn warning(row: &Row) -> Option<String> {
+pub fn warning(row: &ResourceType) -> Option<String> {
     if let Some(made) = &row.made {
         return made.warning();
     }
@@ -48,7 +48,7 @@ pub fn warning(row: &Row) -> Option<String> {
     ))
 }
 
-fn conversion(row: &Row) -> Option<&'static Conversion> {
+fn conversion(row: &ResourceType) -> Option<&'static Conversion> {
     match row.conversion {
         // What a definition makes converts by itself: only its version changes.
         None if row.is_stored() && !row.is_storage_version() && row.made.is_none() => {
@@ -58,7 +58,7 @@ fn conversion(row: &Row) -> Option<&'static Conversion> {
     }
 }
 
-fn name(row: &Row, members: &mut Map<String, Value>) {
+fn name(row: &ResourceType, members: &mut Map<String, Value>) {
     members.insert("apiVersion".to_owned(), Value::String(row.api_version()));
     members.insert("kind".to_owned(), Value::String(row.kind.to_owned()));
 }

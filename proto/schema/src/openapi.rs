@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use caravel_api::Catalog;
-use caravel_api::kinds::{self, KINDS, Row};
+use caravel_api::kinds::{self, KINDS, ResourceType};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
 
@@ -197,7 +197,7 @@ pub fn v2_document(catalog: &Catalog, more: Vec<Extension>, protobuf: bool) -> D
     if made.is_empty() && more.is_empty() {
         return built_in.clone();
     }
-    let rows: Vec<&Row> = made.into_iter().flat_map(|(_, _, rows)| rows).collect();
+    let rows: Vec<&ResourceType> = made.into_iter().flat_map(|(_, _, rows)| rows).collect();
     let others = more
         .iter()
         .fold(built_in.etag.clone(), |all, one| all + &one.hash);
@@ -245,8 +245,8 @@ fn built_in_definitions() -> &'static BTreeSet<String> {
 }
 
 /// The rows that definitions made, by group and version.
-fn made(catalog: &Catalog) -> Vec<(&str, &str, Vec<&Row>)> {
-    let mut groups: Vec<(&str, &str, Vec<&Row>)> = Vec::new();
+fn made(catalog: &Catalog) -> Vec<(&str, &str, Vec<&ResourceType>)> {
+    let mut groups: Vec<(&str, &str, Vec<&ResourceType>)> = Vec::new();
     for row in catalog.rows().filter(|row| row.made.is_some()) {
         let name = (row.group.as_str(), row.version.as_str());
         match groups.last_mut() {
@@ -258,7 +258,7 @@ fn made(catalog: &Catalog) -> Vec<(&str, &str, Vec<&Row>)> {
 }
 
 /// Differs whenever the document of these rows does, and is the same on every server.
-fn fingerprint(built_in: Option<&String>, rows: &[&Row]) -> String {
+fn fingerprint(built_in: Option<&String>, rows: &[&ResourceType]) -> String {
     let mut hash = Sha512::new();
     let mut add = |text: &str| {
         hash.update(text);
@@ -278,7 +278,7 @@ fn fingerprint(built_in: Option<&String>, rows: &[&Row]) -> String {
 }
 
 /// The rows of each group version.
-fn group_versions() -> Vec<(&'static str, &'static str, Vec<&'static Row>)> {
+fn group_versions() -> Vec<(&'static str, &'static str, Vec<&'static ResourceType>)> {
     kinds::group_versions()
         .into_iter()
         .map(|(group, version)| {
@@ -296,7 +296,7 @@ fn group_versions() -> Vec<(&'static str, &'static str, Vec<&'static Row>)> {
 }
 
 /// What the rows' subresources send and receive.
-fn subresource_definitions(rows: &[&Row]) -> Vec<String> {
+fn subresource_definitions(rows: &[&ResourceType]) -> Vec<String> {
     let kinds = rows
         .iter()
         .flat_map(|row| row.subresources.iter().map(|sub| sub.kind_in(row)));

@@ -1,12 +1,12 @@
 //! The `autoscaling/v1 Scale` view of a workload or a custom resource.
 
-use caravel_api::Row;
+use caravel_api::ResourceType;
 use caravel_api::selector::Selector;
 use serde_json::{Value, json};
 
 /// The scale of a workload, as `autoscaling/v1 Scale`. A custom resource that does not say how many replicas it wants has a null
 /// there.
-pub(crate) fn of(row: &Row, value: &Value) -> Result<Value, String> {
+pub(crate) fn of(row: &ResourceType, value: &Value) -> Result<Value, String> {
     let number = |pointer: &str| value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
     let (wanted, found, selector) = match caravel_registry::replicas(row) {
         Some(replicas) => {
@@ -48,7 +48,7 @@ pub(crate) fn of(row: &Row, value: &Value) -> Result<Value, String> {
     }))
 }
 
-pub(crate) fn set_replicas(row: &Row, object: &mut Value, replicas: i32) {
+pub(crate) fn set_replicas(row: &ResourceType, object: &mut Value, replicas: i32) {
     match caravel_registry::replicas(row) {
         Some(place) => place.set(object, replicas.into()),
         None => object["spec"]["replicas"] = replicas.into(),

@@ -3,7 +3,7 @@
 
 use crate::request::negotiate::Shape;
 use bytes::{BufMut, Bytes, BytesMut};
-use caravel_api::{ApiError, Revision, Row, table};
+use caravel_api::{ApiError, ResourceType, Revision, table};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
@@ -48,7 +48,7 @@ pub(crate) fn metadata(object: &[u8]) -> Result<Bytes, ApiError> {
 
 /// One row of a Table.
 fn row_of(
-    row: &Row,
+    row: &ResourceType,
     object: &Bytes,
     include: Include,
     now: jiff::Timestamp,
@@ -88,7 +88,7 @@ struct Table {
 
 /// A Table of objects. `list` is the list's metadata; `columns` is false for watch events after the first.
 pub(crate) fn table(
-    row: &Row,
+    row: &ResourceType,
     objects: &[Bytes],
     list: Value,
     include: Include,
@@ -113,7 +113,7 @@ pub(crate) fn table(
 
 /// One object in a shape. A list shape for one object is an error of the client (406), found earlier.
 pub(crate) fn one(
-    row: &Row,
+    row: &ResourceType,
     object: Bytes,
     shape: Shape,
     include: Include,
@@ -135,7 +135,7 @@ pub(crate) fn one(
 }
 
 /// Whether a stored object can be served byte for byte in the version of `row`.
-pub(crate) fn is_served_as_stored(row: &Row, json: &[u8], written: Revision) -> bool {
+pub(crate) fn is_served_as_stored(row: &ResourceType, json: &[u8], written: Revision) -> bool {
     row.shows_as_it_lies(written) && (row.made.is_some() || caravel_protobuf::is_complete(json))
 }
 
@@ -145,7 +145,11 @@ pub(crate) fn completed(json: Bytes) -> Bytes {
 }
 
 /// An object that was written at some revision, in the version of `row`.
-pub(crate) fn versioned(row: &Row, json: Bytes, written: Revision) -> Result<Bytes, ApiError> {
+pub(crate) fn versioned(
+    row: &ResourceType,
+    json: Bytes,
+    written: Revision,
+) -> Result<Bytes, ApiError> {
     if is_served_as_stored(row, &json, written) {
         return Ok(json);
     }

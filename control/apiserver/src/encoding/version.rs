@@ -2,13 +2,13 @@
 //!
 //! A version with a Rust type speaks for itself; the JSON of any other is converted here, on its way in and out.
 
-use caravel_api::{Row, versions};
+use caravel_api::{ResourceType, versions};
 use caravel_registry::{DecodeError, Object};
 use caravel_schema::patch::{PatchError, json};
 use serde_json::Value;
 
 /// A client's JSON as an object.
-pub(crate) fn decode(version: &Row, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
+pub(crate) fn decode(version: &ResourceType, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
     if version.conversion.is_none() {
         return caravel_registry::resource(version).decode(json);
     }
@@ -20,7 +20,10 @@ pub(crate) fn decode(version: &Row, json: &[u8]) -> Result<Box<dyn Object>, Deco
 }
 
 /// As [`decode`], from a value (a patch's result).
-pub(crate) fn from_value(version: &Row, value: Value) -> Result<Box<dyn Object>, DecodeError> {
+pub(crate) fn from_value(
+    version: &ResourceType,
+    value: Value,
+) -> Result<Box<dyn Object>, DecodeError> {
     let typed = typed(version, value)?;
     let decoded = caravel_registry::resource(version).from_value(typed);
     decoded.map_err(|error| match error {
@@ -35,7 +38,7 @@ pub(crate) fn from_value(version: &Row, value: Value) -> Result<Box<dyn Object>,
 }
 
 /// A client's JSON, which may be a part of an object, in the version that has a Rust type.
-pub(crate) fn typed(version: &Row, mut value: Value) -> Result<Value, DecodeError> {
+pub(crate) fn typed(version: &ResourceType, mut value: Value) -> Result<Value, DecodeError> {
     if version.conversion.is_none() {
         return Ok(value);
     }
@@ -67,7 +70,7 @@ pub(crate) fn typed(version: &Row, mut value: Value) -> Result<Value, DecodeErro
 }
 
 /// An object as a client's version has it.
-pub(crate) fn shown(version: &Row, object: &dyn Object) -> Value {
+pub(crate) fn shown(version: &ResourceType, object: &dyn Object) -> Value {
     let mut value = object.to_value();
     if version.conversion.is_some() {
         versions::from_storage(version, &mut value);

@@ -10,14 +10,14 @@ use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::server::ApiServer;
 use bytes::Bytes;
-use caravel_api::{ApiError, Row, Selector};
+use caravel_api::{ApiError, ResourceType, Selector};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
 pub(crate) fn answer(
     api: &ApiServer,
     context: &RequestContext,
-    row: &Row,
+    row: &ResourceType,
 ) -> Result<Response<Body>, ApiError> {
     let labels = Selector::parse(context.query.text("labelSelector").unwrap_or_default())
         .map_err(|bad| ApiError::bad_request(bad.to_string()))?;

@@ -2,7 +2,7 @@
 //!
 //! A snapshot shares everything with the live state that has not changed since, so keeping a few is cheap; their number is bounded all the same.
 
-use caravel_api::{Revision, Row, RowRef};
+use caravel_api::{ResourceType, ResourceTypeRef, Revision};
 use caravel_store::Snapshot;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -19,19 +19,19 @@ pub(crate) struct Pages(Mutex<VecDeque<Page>>);
 struct Page {
     asked: Instant,
     /// What it may be asked for: other kinds may be of another time ([`caravel_store::Store::past`]).
-    of: RowRef,
+    of: ResourceTypeRef,
     snapshot: Snapshot,
 }
 
 impl Page {
-    fn is(&self, row: &Row, revision: Revision) -> bool {
+    fn is(&self, row: &ResourceType, revision: Revision) -> bool {
         *self.of == *row && self.snapshot.revision() == revision
     }
 }
 
 impl Pages {
     /// Keeps a snapshot that a continue token will refer to.
-    pub(crate) fn keep(&self, of: &RowRef, snapshot: &Snapshot) {
+    pub(crate) fn keep(&self, of: &ResourceTypeRef, snapshot: &Snapshot) {
         let mut kept = self.0.lock();
         let asked = Instant::now();
         kept.retain(|page| page.asked.elapsed() < KEEP && !page.is(of, snapshot.revision()));
@@ -52,7 +52,7 @@ impl Pages {
     }
 
     /// The snapshot at exactly this revision, if it is still kept.
-    pub(crate) fn at(&self, row: &Row, revision: Revision) -> Option<Snapshot> {
+    pub(crate) fn at(&self, row: &ResourceType, revision: Revision) -> Option<Snapshot> {
         let kept = self.0.lock();
         let page = kept.iter().find(|page| page.is(row, revision))?;
         (page.asked.elapsed() < KEEP).then(|| page.snapshot.clone())

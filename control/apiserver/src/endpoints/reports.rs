@@ -8,12 +8,12 @@ use crate::endpoints::ui::Report;
 use crate::filters::rights;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
-use caravel_api::{ApiError, ObjectName, Row};
+use caravel_api::{ApiError, ObjectName, ResourceType};
 use caravel_auth::Attributes;
 use http::{Response, StatusCode, Uri};
 
 /// The report that a `get` asks for. Other values of the parameter are ignored, like any unknown parameter.
-pub(crate) fn requested(context: &RequestContext, row: &Row) -> Option<Report> {
+pub(crate) fn requested(context: &RequestContext, row: &ResourceType) -> Option<Report> {
     let report = match (context.query.text("report")?, &*row.group, &*row.plural) {
         ("scheduling", "", "pods") => Report::Scheduling,
         ("history", "autoscaling", "horizontalpodautoscalers") => Report::Autoscaler,

@@ -6,7 +6,7 @@ use crate::endpoints::subresource::{decoded, shown};
 use crate::filters::views::View;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
-use caravel_api::{ApiError, FieldError, FieldErrors, Path, Row, time};
+use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, time};
 use caravel_auth::{UserInfo, review};
 use http::{Response, StatusCode};
 use k8s_openapi::api::authentication::v1::{
@@ -36,7 +36,7 @@ fn subject(spec: &SubjectAccessReviewSpec) -> UserInfo {
     }
 }
 
-fn one_of(row: &Row, resource: bool, path: bool) -> Result<(), ApiError> {
+fn one_of(row: &ResourceType, resource: bool, path: bool) -> Result<(), ApiError> {
     let (at, why) = match (resource, path) {
         (true, true) => (
             "nonResourceAttributes",
@@ -56,7 +56,7 @@ fn one_of(row: &Row, resource: bool, path: bool) -> Result<(), ApiError> {
     Err(ApiError::invalid(row, "", &errors))
 }
 
-fn someone(row: &Row, user: &UserInfo) -> Result<(), ApiError> {
+fn someone(row: &ResourceType, user: &UserInfo) -> Result<(), ApiError> {
     if !user.name.is_empty() || !user.groups.is_empty() {
         return Ok(());
     }
@@ -72,7 +72,7 @@ fn someone(row: &Row, user: &UserInfo) -> Result<(), ApiError> {
 pub(crate) async fn answer(
     api: &ApiServer,
     context: &RequestContext,
-    row: &Row,
+    row: &ResourceType,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let snapshot = api.store.snapshot();

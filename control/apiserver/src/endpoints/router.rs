@@ -28,7 +28,7 @@ use crate::request::info::Route;
 use crate::request::offload;
 use crate::request::target::Target;
 use crate::server::ApiServer;
-use caravel_api::{ApiError, RowRef, Subresource, versions};
+use caravel_api::{ApiError, ResourceTypeRef, Subresource, versions};
 use http::{Method, Request, Response};
 use std::sync::Arc;
 
@@ -143,7 +143,7 @@ const DEPRECATED: &[(&str, &str, &str)] = &[
 async fn resource(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &RowRef,
+    row: &ResourceTypeRef,
     part: Option<&'static Subresource>,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
@@ -169,7 +169,7 @@ async fn resource(
 async fn api_service(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &RowRef,
+    row: &ResourceTypeRef,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     if context.info.verb != "create" {
@@ -188,7 +188,7 @@ async fn api_service(
 async fn asked(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &RowRef,
+    row: &ResourceTypeRef,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     match (context.info.verb.as_str(), row.plural.as_str()) {
@@ -213,7 +213,7 @@ async fn asked(
 async fn whole(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &RowRef,
+    row: &ResourceTypeRef,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let info = &context.info;
@@ -245,7 +245,7 @@ async fn whole(
 async fn part_of(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &RowRef,
+    row: &ResourceTypeRef,
     sub: &'static Subresource,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
@@ -302,7 +302,7 @@ async fn part_of(
     }
 }
 
-fn target(context: &RequestContext, row: &RowRef, subresource: &'static str) -> Target {
+fn target(context: &RequestContext, row: &ResourceTypeRef, subresource: &'static str) -> Target {
     let namespace = if row.is_namespaced() {
         context.info.namespace.as_str()
     } else {

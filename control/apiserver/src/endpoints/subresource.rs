@@ -16,7 +16,7 @@ use crate::request::negotiate::{self, Shape};
 use crate::server::ApiServer;
 use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
 use bytes::Bytes;
-use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path, Row, time};
+use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path, ResourceType, time};
 use caravel_codec::Codec;
 use http::{Response, StatusCode};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Pod, PodCondition};
@@ -319,7 +319,7 @@ pub(crate) async fn evict(
 }
 
 /// The row of pods.
-pub(crate) fn pods() -> &'static Row {
+pub(crate) fn pods() -> &'static ResourceType {
     <Pod as Kind>::row()
 }
 

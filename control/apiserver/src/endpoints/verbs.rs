@@ -17,7 +17,7 @@ use crate::request::options::{Validation, WriteOptions};
 use crate::server::ApiServer;
 use crate::write::{Target, Writer, Written};
 use bytes::Bytes;
-use caravel_api::{ApiError, Row};
+use caravel_api::{ApiError, ResourceType};
 use caravel_registry::Object;
 use caravel_schema::TypeRef;
 use http::{Response, StatusCode};
@@ -139,7 +139,7 @@ pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
 
 /// Decodes an object of a version, and finds fields nobody knows: the second value is what to warn about.
 pub(crate) fn decode(
-    row: &Row,
+    row: &ResourceType,
     json: &[u8],
     validation: Validation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {

@@ -5,7 +5,7 @@
 
 use crate::request::offload;
 use crate::server::ApiServer;
-use caravel_api::{ApiError, Revision, Row};
+use caravel_api::{ApiError, ResourceType, Revision};
 use caravel_store::{Gone, NoQuorum, Snapshot, Store};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -33,7 +33,7 @@ pub(crate) async fn at_least(store: &Store, revision: Revision) -> Result<Snapsh
 /// 504 if this server does not reach it in time; `gone` if nothing tells any more what was there.
 pub(crate) async fn exactly(
     api: &ApiServer,
-    row: &Row,
+    row: &ResourceType,
     revision: Revision,
     gone: impl FnOnce() -> ApiError,
 ) -> Result<Snapshot, ApiError> {

@@ -6,7 +6,7 @@
 use crate::request::query::{Query, unescape};
 use caravel_api::kinds::Subresource;
 use caravel_api::selector::{BadSelector, FieldRequirement, parse_fields};
-use caravel_api::{Catalog, RowRef};
+use caravel_api::{Catalog, ResourceTypeRef};
 use caravel_auth::{Attributes, UserInfo};
 use http::Method;
 
@@ -64,7 +64,7 @@ pub enum Route {
     #[default]
     Page,
     /// Objects of a kind, one of them, or a part of one.
-    Kind(RowRef, Option<&'static Subresource>),
+    Kind(ResourceTypeRef, Option<&'static Subresource>),
     /// A resource that the catalog of kinds does not have: of a group that is answered, or newer, if anything.
     Elsewhere,
     /// Something, but no request of this method.

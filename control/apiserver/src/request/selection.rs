@@ -5,7 +5,7 @@
 use crate::request::context::RequestContext;
 use crate::request::offload::{self, Meter};
 use caravel_api::selector::{FieldRequirement, Operator, Requirement, Selector};
-use caravel_api::{ApiError, KeyRange, Row, RowRef};
+use caravel_api::{ApiError, KeyRange, ResourceType, ResourceTypeRef};
 use caravel_registry::extension::custom;
 use caravel_store::{Entry, Field, Snapshot, WatchFilter, digest};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ type Entries<'a> = Box<dyn Iterator<Item = &'a Arc<Entry>> + Send + 'a>;
 
 /// Both selectors of a request.
 pub(crate) struct Selection {
-    row: RowRef,
+    row: ResourceTypeRef,
     labels: Selector,
     fields: Vec<Condition>,
 }
@@ -45,7 +45,7 @@ enum Source {
 }
 
 impl Condition {
-    fn new(row: &RowRef, converts: bool, requirement: FieldRequirement) -> Self {
+    fn new(row: &ResourceTypeRef, converts: bool, requirement: FieldRequirement) -> Self {
         let source = match requirement.path.as_str() {
             NAME => Source::Name,
             NAMESPACE => Source::Namespace,
@@ -79,7 +79,7 @@ fn node_of(entry: &Entry) -> &str {
     entry.meta.node.as_deref().unwrap_or_default()
 }
 
-fn decoded_field(row: &RowRef, path: &str) -> Field {
+fn decoded_field(row: &ResourceTypeRef, path: &str) -> Field {
     let definition = row.made.as_ref().map(|made| made.source.revision);
     let identity = (&*row.group, &*row.version, &*row.plural, definition, path);
     let row = row.clone();
@@ -111,7 +111,7 @@ fn breadth(path: &str) -> usize {
 
 impl Selection {
     /// What a collection's request selects; a field that cannot be selected by is 400. The fields are those that were authorized.
-    pub(crate) fn of(row: &RowRef, context: &RequestContext) -> Result<Self, ApiError> {
+    pub(crate) fn of(row: &ResourceTypeRef, context: &RequestContext) -> Result<Self, ApiError> {
         let resource = caravel_registry::resource(row);
         let labels = match context.query.text("labelSelector") {
             Some(text) => {
@@ -172,7 +172,7 @@ impl Selection {
 
     /// The keys that a request for the collection in `namespace` covers.
     pub(crate) fn range(&self, namespace: &str) -> KeyRange {
-        let row: &Row = &self.row;
+        let row: &ResourceType = &self.row;
         match self.required(NAME) {
             Some(name) if !row.is_namespaced() || !namespace.is_empty() => {
                 KeyRange::one(&row.key(namespace, name))

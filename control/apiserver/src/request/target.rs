@@ -1,15 +1,15 @@
 //! The object that a request is about.
 
-use caravel_api::{Key, RowRef};
+use caravel_api::{Key, ResourceTypeRef};
 use caravel_registry::Resource;
 
 /// Which object.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     /// The kind in the version that has rules: all is decided on this one.
-    pub row: RowRef,
+    pub row: ResourceTypeRef,
     /// The version in which the client speaks and is answered.
-    pub version: RowRef,
+    pub version: ResourceTypeRef,
     pub namespace: String,
     pub name: String,
     pub subresource: &'static str,
@@ -17,7 +17,7 @@ pub(crate) struct Target {
 
 impl Target {
     pub(crate) fn new(
-        version: &RowRef,
+        version: &ResourceTypeRef,
         namespace: impl Into<String>,
         name: impl Into<String>,
         subresource: &'static str,

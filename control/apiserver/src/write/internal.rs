@@ -10,7 +10,7 @@ use crate::request::options::{Validation, WriteOptions};
 use crate::server::ApiServer;
 use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
 use bytes::Bytes;
-use caravel_api::{ApiError, Row, RowRef};
+use caravel_api::{ApiError, ResourceType, ResourceTypeRef};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_store::Epoch;
@@ -74,7 +74,7 @@ impl Internal {
         }
     }
 
-    fn decode(row: &Row, object: Value) -> Result<Box<dyn Object>, ApiError> {
+    fn decode(row: &ResourceType, object: Value) -> Result<Box<dyn Object>, ApiError> {
         caravel_registry::resource(row)
             .from_value(object)
             .map_err(|error| ApiError::bad_request(error.to_string()))
@@ -149,7 +149,7 @@ impl Internal {
     /// Whatever the same request over HTTP would be refused with.
     pub async fn create(
         &self,
-        row: impl Into<RowRef>,
+        row: impl Into<ResourceTypeRef>,
         namespace: &str,
         object: Value,
     ) -> Result<Written, ApiError> {
@@ -174,7 +174,7 @@ impl Internal {
     /// As [`create`](Self::create); 409 on a stale revision.
     pub async fn update(
         &self,
-        row: impl Into<RowRef>,
+        row: impl Into<ResourceTypeRef>,
         namespace: &str,
         object: Value,
     ) -> Result<Written, ApiError> {
@@ -187,7 +187,7 @@ impl Internal {
     /// As [`update`](Self::update).
     pub async fn update_status(
         &self,
-        row: impl Into<RowRef>,
+        row: impl Into<ResourceTypeRef>,
         namespace: &str,
         object: Value,
     ) -> Result<Written, ApiError> {
@@ -196,7 +196,7 @@ impl Internal {
 
     async fn replace(
         &self,
-        row: impl Into<RowRef>,
+        row: impl Into<ResourceTypeRef>,
         namespace: &str,
         object: Value,
         subresource: &'static str,
@@ -262,7 +262,7 @@ impl Internal {
     /// As [`update`](Self::update).
     pub async fn merge(
         &self,
-        row: impl Into<RowRef>,
+        row: impl Into<ResourceTypeRef>,
         namespace: &str,
         name: &str,
         subresource: &str,
@@ -291,7 +291,7 @@ impl Internal {
     /// 404, or 409 where a precondition does not hold.
     pub async fn delete(
         &self,
-        row: impl Into<RowRef>,
+        row: impl Into<ResourceTypeRef>,
         namespace: &str,
         name: &str,
         options: &DeleteOptions,
@@ -365,7 +365,7 @@ fn refusal(code: u16, body: &[u8]) -> ApiError {
     error
 }
 
-fn target(row: RowRef, namespace: &str, name: &str, subresource: &'static str) -> Target {
+fn target(row: ResourceTypeRef, namespace: &str, name: &str, subresource: &'static str) -> Target {
     let namespace = if row.is_namespaced() { namespace } else { "" };
     Target::new(&row, namespace, name, subresource)
 }

@@ -3,7 +3,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use caravel_api::{Encoded, KINDS, Key, KeyRange, Revision, Row, Scope};
+use caravel_api::{Encoded, KINDS, Key, KeyRange, ResourceType, Revision, Scope};
 use caravel_apiserver::{ApiServer, full_body};
 use caravel_auth::{UserInfo, policy};
 use caravel_store::{Change, Expect, Txn};
@@ -20,7 +20,7 @@ const ELSEWHERE: &str = "said-only-elsewhere";
 /// Kinds whose objects the server makes itself, anywhere, for what is made in the namespace: a Service's address.
 const ALLOCATED: &str = "/registry/networking.k8s.io/ipaddresses/";
 
-async fn put(api: &ApiServer, row: &Row, namespace: &str, name: &str, mut object: Value) {
+async fn put(api: &ApiServer, row: &ResourceType, namespace: &str, name: &str, mut object: Value) {
     object["apiVersion"] = row.api_version().into();
     object["kind"] = (&row.kind).into();
     object["metadata"]["name"] = name.into();
@@ -36,7 +36,7 @@ async fn put(api: &ApiServer, row: &Row, namespace: &str, name: &str, mut object
     api.store().commit(Txn::new().with(put)).await.unwrap();
 }
 
-fn row(kind: &str) -> &'static Row {
+fn row(kind: &str) -> &'static ResourceType {
     KINDS.iter().copied().find(|row| row.kind == kind).unwrap()
 }
 
@@ -94,7 +94,7 @@ fn outside(api: &ApiServer) -> BTreeMap<Key, Revision> {
 }
 
 /// As they are meant, and as they might be misread.
-fn paths(row: &Row) -> Vec<String> {
+fn paths(row: &ResourceType) -> Vec<String> {
     let root = match row.group.as_str() {
         "" => format!("/api/{}", row.version),
         group => format!("/apis/{group}/{}", row.version),

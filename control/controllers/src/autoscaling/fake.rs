@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use caravel_api::{ApiError, Row, kinds};
+use caravel_api::{ApiError, ResourceType, kinds};
 use caravel_store::{Epoch, Store};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -60,7 +60,7 @@ impl FakeApi {
             ("apis", [group, version]) => (*group, *version),
             _ => return Err(ApiError::no_such_resource()),
         };
-        let scales = |row: &&'static Row| row.subresource("scale").is_some();
+        let scales = |row: &&'static ResourceType| row.subresource("scale").is_some();
         let row = kinds::by_resource(group, version, plural).filter(scales);
         let row = row.ok_or_else(ApiError::no_such_resource)?;
         let entry = self.store.snapshot().entry(&row.key(namespace, name));

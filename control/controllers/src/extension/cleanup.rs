@@ -4,7 +4,7 @@
 //! collector takes no owner for gone whose kind it does not know.
 
 use caravel_api::definition::Definition;
-use caravel_api::{Kind, ObjectName, RowRef, time};
+use caravel_api::{Kind, ObjectName, ResourceTypeRef, time};
 use caravel_store::{Entry, Undecodable};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::Value;
@@ -85,7 +85,7 @@ fn reconcile(
     Ok(plan)
 }
 
-fn delete(row: &RowRef, entry: &Entry) -> Action {
+fn delete(row: &ResourceTypeRef, entry: &Entry) -> Action {
     Action::Delete {
         row: row.clone(),
         name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),

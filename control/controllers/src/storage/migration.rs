@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use caravel_api::{ObjectName, RowRef, time};
+use caravel_api::{ObjectName, ResourceTypeRef, time};
 use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -89,7 +89,7 @@ fn reconcile(
     Ok(plan)
 }
 
-fn rewrites(cluster: &Cluster, row: &RowRef, version: &str) -> Vec<Action> {
+fn rewrites(cluster: &Cluster, row: &ResourceTypeRef, version: &str) -> Vec<Action> {
     let current = format!("{}/{version}", row.group);
     let index = format!("not stored as {current}");
     let terms = move |entry: &Arc<Entry>| {

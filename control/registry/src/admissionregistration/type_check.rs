@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use caravel_api::catalog::Catalog;
-use caravel_api::{Row, RowRef};
+use caravel_api::{ResourceType, ResourceTypeRef};
 use caravel_cel::Type;
 use caravel_schema::tree::{Scalar, Shape, TypeRef};
 use k8s_openapi::api::admissionregistration::v1::{
@@ -75,7 +75,7 @@ pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<
 }
 
 /// Wildcards name no kind.
-fn is_named(spec: &ValidatingAdmissionPolicySpec, row: &RowRef) -> bool {
+fn is_named(spec: &ValidatingAdmissionPolicySpec, row: &ResourceTypeRef) -> bool {
     let has =
         |list: &Option<Vec<String>>, value: &str| list.iter().flatten().any(|one| one == value);
     let rules = spec
@@ -89,7 +89,7 @@ fn is_named(spec: &ValidatingAdmissionPolicySpec, row: &RowRef) -> bool {
     })
 }
 
-fn of_kind(row: &Row) -> Type {
+fn of_kind(row: &ResourceType) -> Type {
     let Some(rules) = custom::rules(row) else {
         return of_shape(types(row), &mut Vec::new());
     };

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use caravel_api::Row;
+use caravel_api::ResourceType;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Map, Value};
 
@@ -82,7 +82,7 @@ impl Object for Custom {
 }
 
 /// The rules of a row that a definition made; built when they are first needed, kept as long as the row.
-pub fn rules(row: &Row) -> Option<&Rules> {
+pub fn rules(row: &ResourceType) -> Option<&Rules> {
     row.made
         .as_ref()?
         .rules(|| super::blocking::blocking(|| Rules::new(row)))

@@ -5,7 +5,7 @@
 use std::any::Any;
 
 use caravel_api::storage::claim_class;
-use caravel_api::{Quantity, Row, time};
+use caravel_api::{Quantity, ResourceType, time};
 use caravel_pod::resources::{self, ResourceList};
 use caravel_pod::{qos, status};
 use jiff::Timestamp;
@@ -179,7 +179,7 @@ fn crosses_namespaces(pod: &PodSpec) -> bool {
 }
 
 /// What so many objects of a kind use by their number alone.
-pub fn of_count(row: &Row, count: i64) -> ResourceList {
+pub fn of_count(row: &ResourceType, count: i64) -> ResourceList {
     let name = row.storage_row().group_resource();
     let count = Quantity::from_value(count);
     let mut used = ResourceList::from([(format!("count/{name}"), count)]);
@@ -198,7 +198,7 @@ pub fn counts_until(pod: &Pod) -> Option<Timestamp> {
     ))
 }
 
-pub fn of_object(row: &Row, object: &dyn Any, now: Timestamp) -> ResourceList {
+pub fn of_object(row: &ResourceType, object: &dyn Any, now: Timestamp) -> ResourceList {
     let mut used = of_count(row, 1);
     let one = Quantity::from_value(1);
     if let Some(pod) = object.downcast_ref::<Pod>()

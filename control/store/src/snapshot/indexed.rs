@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use caravel_api::selector::Selector;
-use caravel_api::{Key, KeyRange, Kind, Row};
+use caravel_api::{Key, KeyRange, Kind, ResourceType};
 
 use super::Snapshot;
 use crate::entry::Entry;
@@ -114,7 +114,7 @@ impl Snapshot {
     }
 
     /// How many objects of a kind are in `namespace`.
-    pub fn count_in(&self, row: &Row, namespace: &str) -> usize {
+    pub fn count_in(&self, row: &ResourceType, namespace: &str) -> usize {
         let update = || {
             view::update(|counts: &mut imbl::OrdMap<String, usize>, old, new| {
                 let (entry, step) = match (old, new) {

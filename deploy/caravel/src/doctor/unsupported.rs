@@ -1,7 +1,7 @@
 //! Lists the pods and workloads that use a field which Caravel does not honour yet.
 
 use super::findings::{Finding, Severity};
-use caravel_api::Row;
+use caravel_api::ResourceType;
 use caravel_api::kinds::KINDS;
 use caravel_client::{Kubeconfig, connect};
 use caravel_registry::support;
@@ -55,13 +55,13 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Vec<Finding>) -> anyhow::Re
 }
 
 /// What a built-in controller made from a template is reported at that template.
-fn of_object(row: &Row, object: &Value) -> Vec<Finding> {
+fn of_object(row: &ResourceType, object: &Value) -> Vec<Finding> {
     let mut owners = object["metadata"]["ownerReferences"]
         .as_array()
         .into_iter()
         .flatten();
     let from_template = owners.any(|owner| {
-        let is_it = |row: &&Row| {
+        let is_it = |row: &&ResourceType| {
             owner["kind"] == row.kind.as_str() && owner["apiVersion"] == row.api_version()
         };
         let row = KINDS.iter().copied().find(is_it);

@@ -2,7 +2,7 @@
 
 use super::report::{Report, Severity};
 use anyhow::Context as _;
-use caravel_api::{Row, kinds};
+use caravel_api::{ResourceType, kinds};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const WITHIN: Duration = Duration::from_secs(60);
 pub struct Served(BTreeSet<(String, String)>);
 
 impl Served {
-    pub fn has(&self, row: &Row) -> bool {
+    pub fn has(&self, row: &ResourceType) -> bool {
         self.0
             .contains(&(row.api_version(), row.plural.to_string()))
     }
@@ -53,7 +53,7 @@ fn root(api_version: &str) -> String {
 /// Visits every object of a kind, a page at a time.
 pub async fn each(
     client: &kube::Client,
-    row: &Row,
+    row: &ResourceType,
     mut visit: impl FnMut(Value),
 ) -> anyhow::Result<()> {
     let first = format!("{}/{}?limit={PAGE}", root(&row.api_version()), row.plural);

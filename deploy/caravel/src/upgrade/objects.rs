@@ -4,7 +4,7 @@ use super::discovery::{Served, each, items, text};
 use super::release::Version;
 use super::report::{Report, Severity};
 use caravel_api::kinds::{self, KINDS};
-use caravel_api::{ApiError, Kind as _, Row};
+use caravel_api::{ApiError, Kind as _, ResourceType};
 use caravel_registry::support::{self, NewlyEnforced};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::Value;
@@ -76,7 +76,7 @@ fn has_limit(pod: &Value, prefix: &str) -> bool {
     all.any(|container| has_key(&container["resources"]["limits"], prefix))
 }
 
-fn subject(row: &Row, object: &Value) -> String {
+fn subject(row: &ResourceType, object: &Value) -> String {
     let name = text(object, "/metadata/name");
     match text(object, "/metadata/namespace") {
         "" => format!("{} {name}", row.kind),
@@ -135,7 +135,12 @@ pub async fn check(
     Ok(())
 }
 
-fn changes(row: &Row, object: &Value, releases: &[&str], fields: &NewlyEnforced) -> Vec<String> {
+fn changes(
+    row: &ResourceType,
+    object: &Value,
+    releases: &[&str],
+    fields: &NewlyEnforced,
+) -> Vec<String> {
     if releases.is_empty() || is_from_template(object) {
         return Vec::new();
     }
@@ -163,7 +168,7 @@ fn is_from_template(object: &Value) -> bool {
 }
 
 /// As an update that changes nothing.
-fn validate(row: &'static Row, object: Value) -> Result<(), String> {
+fn validate(row: &'static ResourceType, object: Value) -> Result<(), String> {
     let rules = caravel_registry::resource(row);
     let mut object = rules.from_value(object).map_err(|it| it.to_string())?;
     rules.apply_defaults(&mut *object);

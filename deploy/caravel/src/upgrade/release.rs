@@ -1,6 +1,6 @@
 //! Versions, and which releases lie between a running cluster and this program.
 
-use caravel_api::Row;
+use caravel_api::ResourceType;
 use caravel_api::kinds::KINDS;
 
 /// The releases that changed how stored objects behave.
@@ -32,7 +32,7 @@ impl std::fmt::Display for Version {
 pub fn after(
     oldest: Option<Version>,
     lacks_calls: bool,
-    is_served: impl Fn(&Row) -> bool,
+    is_served: impl Fn(&ResourceType) -> bool,
 ) -> Vec<&'static str> {
     let has_whole_api = !lacks_calls && KINDS.iter().all(|row| is_served(row));
     let has_runtime_classes = KINDS

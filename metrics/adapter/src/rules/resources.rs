@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use caravel_api::{Catalog, Row, RowRef};
+use caravel_api::{Catalog, ResourceType, ResourceTypeRef};
 
 use super::template::Template;
 
@@ -18,7 +18,7 @@ pub(super) struct Resources {
 }
 
 /// The kind that `pods`, `pod` or `deployments.apps` means. Where several groups have it, the first in the catalog.
-pub fn resource<'a>(kinds: &'a Catalog, text: &str) -> Option<&'a RowRef> {
+pub fn resource<'a>(kinds: &'a Catalog, text: &str) -> Option<&'a ResourceTypeRef> {
     let (name, group) = match text.split_once('.') {
         Some((name, group)) => (name, Some(group)),
         None => (text, None),
@@ -52,7 +52,7 @@ impl Resources {
     }
 
     /// The kind that each label names.
-    pub fn labels<'a>(&self, kinds: &'a Catalog) -> BTreeMap<String, &'a RowRef> {
+    pub fn labels<'a>(&self, kinds: &'a Catalog) -> BTreeMap<String, &'a ResourceTypeRef> {
         let overrides: Vec<_> = self
             .overrides
             .iter()
@@ -74,14 +74,14 @@ impl Resources {
         labels
     }
 
-    pub fn label_of(&self, kinds: &Catalog, row: &Row) -> Option<String> {
+    pub fn label_of(&self, kinds: &Catalog, row: &ResourceType) -> Option<String> {
         let mut labels = self.labels(kinds).into_iter();
         labels.find_map(|(label, known)| same(known, row).then_some(label))
     }
 }
 
 /// Versions of a kind are one resource.
-fn same(one: &Row, other: &Row) -> bool {
+fn same(one: &ResourceType, other: &ResourceType) -> bool {
     (&one.group, &one.plural) == (&other.group, &other.plural)
 }
 

@@ -4,7 +4,7 @@ use super::line::*;
 use super::*;
 
 /// Computed on request, never stored.
-pub(super) const COMPONENT_STATUS: &[Row] = &[Row {
+pub(super) const COMPONENT_STATUS: &[ResourceType] = &[ResourceType {
     group: Text::new(""),
     version: Text::new("v1"),
     kind: Text::new("ComponentStatus"),

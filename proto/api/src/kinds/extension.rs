@@ -7,8 +7,8 @@ use super::line::*;
 use super::*;
 use crate::pod_preset::PodPreset;
 
-pub(super) const ROWS: &[Row] = &[
-    Row {
+pub(super) const ROWS: &[ResourceType] = &[
+    ResourceType {
         group: Text::new("apiextensions.k8s.io"),
         version: Text::new("v1"),
         kind: Text::new("CustomResourceDefinition"),
@@ -30,7 +30,7 @@ pub(super) const ROWS: &[Row] = &[
         conversion: None,
         made: None,
     },
-    Row {
+    ResourceType {
         group: Text::new("apiregistration.k8s.io"),
         version: Text::new("v1"),
         kind: Text::new("APIService"),
@@ -50,7 +50,7 @@ pub(super) const ROWS: &[Row] = &[
         conversion: None,
         made: None,
     },
-    Row {
+    ResourceType {
         group: Text::new("settings.k8s.io"),
         version: Text::new("v1alpha1"),
         kind: Text::new("PodPreset"),
@@ -71,9 +71,9 @@ pub(super) const ROWS: &[Row] = &[
 macro_rules! typed {
     ($($Type:ident)*) => {$(
         impl Kind for $Type {
-            fn row() -> &'static Row {
+            fn row() -> &'static ResourceType {
                 use k8s_openapi::Resource;
-                static ROW: std::sync::OnceLock<&'static Row> = std::sync::OnceLock::new();
+                static ROW: std::sync::OnceLock<&'static ResourceType> = std::sync::OnceLock::new();
                 ROW.get_or_init(|| by_kind(Self::GROUP, Self::VERSION, Self::KIND).expect("the table above has it"))
             }
         }

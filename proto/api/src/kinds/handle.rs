@@ -4,49 +4,49 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::Row;
+use super::ResourceType;
 
-/// A row, built in or made at run time. Cheap to clone; reads as the [`Row`] that it stands for.
+/// A row, built in or made at run time. Cheap to clone; reads as the [`ResourceType`] that it stands for.
 #[derive(Clone)]
-pub enum RowRef {
-    BuiltIn(&'static Row),
-    Made(Arc<Row>),
+pub enum ResourceTypeRef {
+    BuiltIn(&'static ResourceType),
+    Made(Arc<ResourceType>),
 }
 
-impl RowRef {
-    /// As [`Row::typed_row`], to be kept.
-    pub fn typed(&self) -> RowRef {
+impl ResourceTypeRef {
+    /// As [`ResourceType::typed_row`], to be kept.
+    pub fn typed(&self) -> ResourceTypeRef {
         match self {
-            RowRef::BuiltIn(row) => RowRef::BuiltIn(row.typed_row()),
-            RowRef::Made(_) => self.clone(),
+            ResourceTypeRef::BuiltIn(row) => ResourceTypeRef::BuiltIn(row.typed_row()),
+            ResourceTypeRef::Made(_) => self.clone(),
         }
     }
 }
 
-impl Deref for RowRef {
-    type Target = Row;
-    fn deref(&self) -> &Row {
+impl Deref for ResourceTypeRef {
+    type Target = ResourceType;
+    fn deref(&self) -> &ResourceType {
         match self {
-            RowRef::BuiltIn(row) => row,
-            RowRef::Made(row) => row,
+            ResourceTypeRef::BuiltIn(row) => row,
+            ResourceTypeRef::Made(row) => row,
         }
     }
 }
 
-impl From<&'static Row> for RowRef {
-    fn from(row: &'static Row) -> RowRef {
-        RowRef::BuiltIn(row)
+impl From<&'static ResourceType> for ResourceTypeRef {
+    fn from(row: &'static ResourceType) -> ResourceTypeRef {
+        ResourceTypeRef::BuiltIn(row)
     }
 }
 
-impl PartialEq for RowRef {
-    fn eq(&self, other: &RowRef) -> bool {
+impl PartialEq for ResourceTypeRef {
+    fn eq(&self, other: &ResourceTypeRef) -> bool {
         **self == **other
     }
 }
-impl Eq for RowRef {}
+impl Eq for ResourceTypeRef {}
 
-impl fmt::Debug for RowRef {
+impl fmt::Debug for ResourceTypeRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&**self, f)
     }

@@ -31,8 +31,8 @@ macro_rules! kinds {
            { $( own $own:literal $own_verbs:ident )* $( other $other:literal $other_verbs:ident $other_kind:expr ;)* } )*
         $( review $Review:ident $rplural:literal $rsingular:literal $rscope:ident )*
     } )*) => {
-        pub(super) const ROWS: &[Row] = &[$(
-            $( Row {
+        pub(super) const ROWS: &[ResourceType] = &[$(
+            $( ResourceType {
                 group: Text::new($group),
                 version: Text::new(stringify!($version)),
                 kind: Text::new(stringify!($Kind)),
@@ -51,7 +51,7 @@ macro_rules! kinds {
                 conversion: None,
                 made: None,
             }, )*
-            $( Row {
+            $( ResourceType {
                 group: Text::new($group),
                 version: Text::new(stringify!($version)),
                 kind: Text::new(stringify!($Review)),
@@ -70,8 +70,8 @@ macro_rules! kinds {
         )*];
 
         $($( impl Kind for k8s_openapi::api::$module::$version::$Kind {
-            fn row() -> &'static Row {
-                static ROW: std::sync::OnceLock<&'static Row> = std::sync::OnceLock::new();
+            fn row() -> &'static ResourceType {
+                static ROW: std::sync::OnceLock<&'static ResourceType> = std::sync::OnceLock::new();
                 ROW.get_or_init(|| {
                     by_kind($group, stringify!($version), stringify!($Kind)).expect("the same line of the table wrote the row")
                 })

@@ -4,14 +4,14 @@
 //! (`versions/`). Their types are in `caravel_schema`'s `data/older.tsv`, unless `k8s-openapi` knows them. Everything
 //! else is as the stored kind's row has it. Other groups' lines come after the groups that people mean.
 
-use super::{Row, Storage, Text, Words};
+use super::{ResourceType, Storage, Text, Words};
 use crate::conversion::Conversion;
 use crate::versions::{autoscaling as hpa, beta, ingress};
 
 /// Writes rows of the lines of each stored kind.
 macro_rules! older {
     ($( $stored:ident $kind:literal { $( $module:literal $version:literal $group:literal $conversion:path; )* } )*) => {
-        pub(super) const ROWS: &[Row] = &[$($(
+        pub(super) const ROWS: &[ResourceType] = &[$($(
             named(super::$stored::ROWS, $kind).older(
                 $group,
                 $version,
@@ -82,21 +82,21 @@ older! {
     }
 }
 
-impl Row {
+impl ResourceType {
     const fn older(
         &self,
         group: &'static str,
         version: &'static str,
         definition: &'static str,
         conversion: &'static Conversion,
-    ) -> Row {
+    ) -> ResourceType {
         // In another group they would name, and list, everything twice.
         let (short_names, categories): (&[_], &[_]) = if same(group, self.group.fixed()) {
             (self.short_names.fixed(), self.categories.fixed())
         } else {
             (&[], &[])
         };
-        Row {
+        ResourceType {
             group: Text::new(group),
             version: Text::new(version),
             kind: Text::new(self.kind.fixed()),
@@ -115,7 +115,7 @@ impl Row {
     }
 }
 
-const fn named(rows: &'static [Row], kind: &str) -> &'static Row {
+const fn named(rows: &'static [ResourceType], kind: &str) -> &'static ResourceType {
     let mut at = 0;
     while at < rows.len() {
         if same(rows[at].kind.fixed(), kind) {

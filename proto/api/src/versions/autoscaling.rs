@@ -360,10 +360,10 @@ fn sources<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kinds::{Row, by_kind};
+    use crate::kinds::{ResourceType, by_kind};
     use crate::versions::{from_storage, to_storage};
 
-    fn row(version: &str) -> &'static Row {
+    fn row(version: &str) -> &'static ResourceType {
         by_kind("autoscaling", version, "HorizontalPodAutoscaler").unwrap()
     }
 

@@ -5,7 +5,7 @@
 use std::sync::OnceLock;
 
 use caravel_api::definition::Made;
-use caravel_api::kinds::Row;
+use caravel_api::kinds::ResourceType;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -24,7 +24,7 @@ pub(super) fn base(dialect: Dialect) -> &'static Map<String, Value> {
 }
 
 /// The schemas of a kind and of its list, by their names.
-pub(super) fn definitions(row: &Row, dialect: Dialect) -> [(String, Value); 2] {
+pub(super) fn definitions(row: &ResourceType, dialect: Dialect) -> [(String, Value); 2] {
     let mut kind = kind(row, dialect);
     let mut list = list(row, dialect);
     kind["x-kubernetes-group-version-kind"] = json!([gvk(&row.group, &row.version, &row.kind)]);
@@ -44,7 +44,7 @@ pub(super) fn definitions(row: &Row, dialect: Dialect) -> [(String, Value); 2] {
     ]
 }
 
-fn kind(row: &Row, dialect: Dialect) -> Value {
+fn kind(row: &ResourceType, dialect: Dialect) -> Value {
     let schema = row.made.as_ref().and_then(|made| stored(made));
     let whole = || json!({"type": "object"});
     let Some(Value::Object(mut schema)) = schema else {

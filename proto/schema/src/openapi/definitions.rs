@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use caravel_api::definition::schema_name;
-use caravel_api::kinds::Row;
+use caravel_api::kinds::ResourceType;
 use serde_json::{Map, Value, json};
 
 use crate::facts::{Fact, Facts};
@@ -53,7 +53,7 @@ impl Source {
     /// The definitions of some kinds and all that they refer to.
     pub(super) fn definitions(
         &self,
-        rows: &[&Row],
+        rows: &[&ResourceType],
         others: &[String],
         dialect: Dialect,
     ) -> Map<String, Value> {
@@ -233,14 +233,14 @@ fn references(value: &Value, found: &mut Vec<String>) {
 }
 
 /// The name of the schema of a kind's lists.
-pub(super) fn list_definition(row: &Row) -> String {
+pub(super) fn list_definition(row: &ResourceType) -> String {
     match &row.made {
         Some(_) => schema_name(&row.group, &row.version, &row.list_kind()),
         None => format!("{}List", row.definition),
     }
 }
 
-pub(super) fn list(row: &Row, dialect: Dialect) -> Value {
+pub(super) fn list(row: &ResourceType, dialect: Dialect) -> Value {
     let string = |description: &str| json!({"type": "string", "description": description});
     let item = match dialect {
         Dialect::V2 => dialect.reference(&row.definition),

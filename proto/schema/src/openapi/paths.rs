@@ -3,7 +3,7 @@
 //! Clients look for little here: kubectl finds a kind by the operations' `x-kubernetes-group-version-kind`, and asks
 //! whether its patch takes `fieldValidation` and `dryRun`, and strategic merge. Upstream: `apiserver/pkg/endpoints/installer.go`.
 
-use caravel_api::kinds::{Row, Subresource};
+use caravel_api::kinds::{ResourceType, Subresource};
 use serde_json::{Map, Value, json};
 
 use super::definitions::{Dialect, META, definition_of, gvk, list_definition};
@@ -126,7 +126,7 @@ pub(super) fn root(group: &str, version: &str) -> String {
 pub(super) fn paths(
     group: &str,
     version: &str,
-    rows: &[&Row],
+    rows: &[&ResourceType],
     knows: &dyn Fn(&str) -> bool,
 ) -> Map<String, Value> {
     let root = root(group, version);
@@ -237,7 +237,7 @@ pub(super) fn paths(
 }
 
 fn subresource(
-    row: &Row,
+    row: &ResourceType,
     sub: &Subresource,
     name: &(String, String),
     scope: &str,
@@ -322,7 +322,7 @@ fn one(
     operations
 }
 
-fn patches(row: &Row) -> &'static [&'static str] {
+fn patches(row: &ResourceType) -> &'static [&'static str] {
     let known = PATCHES.len() - usize::from(row.made.is_some());
     &PATCHES[..known]
 }
@@ -434,7 +434,7 @@ fn item(mut operations: Value, namespaced: bool, named: bool) -> Value {
 }
 
 /// (`AppsV1`, `Deployment`): the parts of an operation's id around the scope.
-fn operation_name(row: &Row) -> (String, String) {
+fn operation_name(row: &ResourceType) -> (String, String) {
     let group = if row.group.is_empty() {
         "core"
     } else {

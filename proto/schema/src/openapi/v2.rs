@@ -1,13 +1,13 @@
 //! The one document of OpenAPI v2: all group versions, v3's paths said in v2's words.
 
-use caravel_api::kinds::{KINDS, Row};
+use caravel_api::kinds::{KINDS, ResourceType};
 use serde_json::{Map, Value, json};
 
 use super::definitions::{Dialect, Source};
 use super::{custom, paths};
 
 pub(super) fn document(source: &Source) -> Value {
-    let rows: Vec<&Row> = KINDS.to_vec();
+    let rows: Vec<&ResourceType> = KINDS.to_vec();
     let groups = super::group_versions();
     let knows = |definition: &str| source.knows(definition);
     let others = super::subresource_definitions(&rows);
@@ -20,7 +20,7 @@ pub(super) fn document(source: &Source) -> Value {
 }
 
 /// What kinds that definitions made add to the document.
-pub(super) fn addition(groups: &[(&str, &str, Vec<&Row>)]) -> Value {
+pub(super) fn addition(groups: &[(&str, &str, Vec<&ResourceType>)]) -> Value {
     let rows = groups.iter().flat_map(|(_, _, rows)| rows);
     let definitions: Map<String, Value> = rows
         .flat_map(|row| custom::definitions(row, Dialect::V2))
@@ -30,7 +30,10 @@ pub(super) fn addition(groups: &[(&str, &str, Vec<&Row>)]) -> Value {
     json!({"paths": paths(groups, &knows), "definitions": definitions})
 }
 
-fn paths(groups: &[(&str, &str, Vec<&Row>)], knows: &dyn Fn(&str) -> bool) -> Map<String, Value> {
+fn paths(
+    groups: &[(&str, &str, Vec<&ResourceType>)],
+    knows: &dyn Fn(&str) -> bool,
+) -> Map<String, Value> {
     let items = groups
         .iter()
         .flat_map(|(group, version, rows)| paths::paths(group, version, rows, knows));

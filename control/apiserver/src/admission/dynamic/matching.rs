@@ -2,14 +2,14 @@
 //! Follows `apiserver/pkg/admission/plugin/webhook/predicates`.
 
 use caravel_api::selector::Selector;
-use caravel_api::{Row, RowRef};
+use caravel_api::{ResourceType, ResourceTypeRef};
 use k8s_openapi::api::admissionregistration::v1::{MatchResources, NamedRuleWithOperations};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 /// What rules match on.
 pub(super) struct Subject<'a, 'n> {
     /// The version of the request first, then the other versions of the same resource.
-    pub versions: &'a [RowRef],
+    pub versions: &'a [ResourceTypeRef],
     pub subresource: &'a str,
     pub operation: &'a str,
     /// None while it is not known: the result is then whether any name can match.
@@ -52,7 +52,7 @@ impl Matcher {
     }
 
     /// The version in which the rules want to see the request.
-    pub(super) fn version<'a>(&self, subject: &Subject<'a, '_>) -> Option<&'a RowRef> {
+    pub(super) fn version<'a>(&self, subject: &Subject<'a, '_>) -> Option<&'a ResourceTypeRef> {
         if self.first(&self.excluded, subject, false).is_some() {
             return None;
         }
@@ -67,7 +67,7 @@ impl Matcher {
         rules: &[NamedRuleWithOperations],
         subject: &Subject<'a, '_>,
         unknown_name: bool,
-    ) -> Option<&'a RowRef> {
+    ) -> Option<&'a ResourceTypeRef> {
         let count = if self.equivalent {
             subject.versions.len()
         } else {
@@ -92,7 +92,7 @@ impl Matcher {
     }
 }
 
-fn matches(rule: &NamedRuleWithOperations, row: &Row, subject: &Subject<'_, '_>) -> bool {
+fn matches(rule: &NamedRuleWithOperations, row: &ResourceType, subject: &Subject<'_, '_>) -> bool {
     let covers = |pattern: &str, value: &str| pattern == "*" || pattern == value;
     let lists = |list: &Option<Vec<String>>, value: &str| {
         list.iter().flatten().any(|one| covers(one, value))
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn rules_select_a_version() {
         let versions = ["", "events.k8s.io"]
-            .map(|group| RowRef::from(by_resource(group, "v1", "events").unwrap()));
+            .map(|group| ResourceTypeRef::from(by_resource(group, "v1", "events").unwrap()));
         // Group, resource, scope and match policy of the rule; the request's subresource; the group that is chosen.
         for (group, resource, scope, policy, subresource, expected) in [
             ("", "events", "*", "Exact", "", Some("")),

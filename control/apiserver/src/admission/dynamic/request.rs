@@ -7,7 +7,7 @@ use crate::request::context::Annotations;
 use crate::request::target::Target;
 use crate::server::ApiServer;
 use bytes::Bytes;
-use caravel_api::{ApiError, Kind, Row, RowRef};
+use caravel_api::{ApiError, Kind, ResourceType, ResourceTypeRef};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_store::{Entry, Snapshot};
@@ -36,14 +36,14 @@ pub(super) struct Request<'a> {
     pub operation: &'static str,
     pub responses: Mutex<Responses>,
     options: Value,
-    versions: Vec<RowRef>,
+    versions: Vec<ResourceTypeRef>,
     /// Group, version and kind of a subresource whose body is not the object itself.
     body_kind: Option<(&'static str, &'static str, &'static str)>,
 }
 
 /// The object as it is to be and as it is, in one version. An absent one is null.
 pub(super) struct Objects {
-    pub row: RowRef,
+    pub row: ResourceTypeRef,
     pub new: Value,
     pub old: Arc<Value>,
     /// `object`, `oldObject`, `request` and `namespaceObject` in CEL, each made on first use.
@@ -51,7 +51,7 @@ pub(super) struct Objects {
 }
 
 impl Objects {
-    pub(super) fn new(row: RowRef, new: Value, old: Arc<Value>) -> Arc<Self> {
+    pub(super) fn new(row: ResourceTypeRef, new: Value, old: Arc<Value>) -> Arc<Self> {
         Arc::new(Self {
             row,
             new,
@@ -192,7 +192,7 @@ impl<'a> Request<'a> {
         &self,
         matcher: &Matcher,
         identity: &Identity,
-    ) -> Result<Option<&RowRef>, ApiError> {
+    ) -> Result<Option<&ResourceTypeRef>, ApiError> {
         let Some(row) = matcher.version(&self.subject(Some(&identity.name))) else {
             return Ok(None);
         };
@@ -220,7 +220,7 @@ impl<'a> Request<'a> {
         Ok(selected.then_some(row))
     }
 
-    fn kind<'s>(&self, row: &'s Row) -> (&'s str, &'s str, &'s str) {
+    fn kind<'s>(&self, row: &'s ResourceType) -> (&'s str, &'s str, &'s str) {
         self.body_kind
             .unwrap_or((&row.group, &row.version, &row.kind))
     }
@@ -234,7 +234,7 @@ impl<'a> Request<'a> {
         )
     }
 
-    pub(super) fn types<'s>(&self, row: &'s Row) -> caravel_schema::TypeRef<'s> {
+    pub(super) fn types<'s>(&self, row: &'s ResourceType) -> caravel_schema::TypeRef<'s> {
         match self.body_kind {
             Some(_) => caravel_schema::Schema::untyped(),
             None => caravel_registry::types(row),
@@ -243,11 +243,11 @@ impl<'a> Request<'a> {
 
     /// An AdmissionRequest without its uid and its objects.
     pub(super) fn attributes(&self, objects: &Objects) -> Value {
-        let kind = |row: &Row| {
+        let kind = |row: &ResourceType| {
             let (group, version, kind) = self.kind(row);
             json!({"group": group, "version": version, "kind": kind})
         };
-        let resource = |row: &Row| json!({"group": row.group.as_str(), "version": row.version.as_str(), "resource": row.plural.as_str()});
+        let resource = |row: &ResourceType| json!({"group": row.group.as_str(), "version": row.version.as_str(), "resource": row.plural.as_str()});
         let mut attributes = json!({
             "kind": kind(&objects.row),
             "resource": resource(&objects.row),
@@ -341,7 +341,7 @@ impl<'a> Request<'a> {
     }
 
     /// Decodes and defaults the result of a mutation.
-    pub(super) fn defaulted(&self, row: &Row, mutated: Value) -> Result<Value, String> {
+    pub(super) fn defaulted(&self, row: &ResourceType, mutated: Value) -> Result<Value, String> {
         if mutated.to_string().len() > crate::connection::body::MAX_BODY {
             return Err("the mutated object is too large".to_owned());
         }
@@ -358,7 +358,7 @@ impl<'a> Request<'a> {
     pub(super) async fn in_version(
         &self,
         objects: &Arc<Objects>,
-        row: &RowRef,
+        row: &ResourceTypeRef,
     ) -> Result<Arc<Objects>, ApiError> {
         if objects.row == *row {
             return Ok(objects.clone());
@@ -370,7 +370,12 @@ impl<'a> Request<'a> {
         Ok(Objects::new(row.clone(), new, Arc::new(old)))
     }
 
-    async fn convert(&self, mut object: Value, from: &Row, to: &Row) -> Result<Value, ApiError> {
+    async fn convert(
+        &self,
+        mut object: Value,
+        from: &ResourceType,
+        to: &ResourceType,
+    ) -> Result<Value, ApiError> {
         if object.is_null() || self.body_kind.is_some() {
             return Ok(object);
         }

@@ -7,7 +7,7 @@ use crate::filters::rights;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use crate::write::DeleteOptions;
-use caravel_api::{ApiError, Kind, ObjectName, Row};
+use caravel_api::{ApiError, Kind, ObjectName, ResourceType};
 use caravel_auth::UserInfo;
 use caravel_registry::aggregation::{group_version, is_managed};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
@@ -26,7 +26,7 @@ fn built_in(api: &ApiServer, name: &str) -> Option<Arc<APIService>> {
 pub(crate) async fn hide_from_helm(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &Row,
+    row: &ResourceType,
 ) -> Result<(), ApiError> {
     let is_helm = context
         .user_agent()

@@ -11,12 +11,12 @@ use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::server::ApiServer;
 use crate::write::{Current, Edited, Part, Target};
-use caravel_api::{ApiError, FieldError, FieldErrors, Path, Row, table, time};
+use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, table, time};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
 /// The path at which a custom resource should say how many replicas it wants.
-fn replicas_path(row: &Row) -> &str {
+fn replicas_path(row: &ResourceType) -> &str {
     caravel_registry::replicas(row).map_or("", |replicas| replicas.path())
 }
 

@@ -17,7 +17,7 @@ use crate::request::selection::Selection;
 use crate::server::ApiServer;
 use crate::write::{Current, DeleteOptions, Part, Target, Written};
 use bytes::Bytes;
-use caravel_api::{ApiError, FieldError, FieldErrors, Path, RowRef};
+use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceTypeRef};
 use caravel_registry::Object;
 use futures::{StreamExt, TryStreamExt};
 use http::{Response, StatusCode};
@@ -29,7 +29,7 @@ const PARALLEL: usize = 64;
 /// The object in a request's body, and the warnings about its fields.
 async fn object(
     context: &RequestContext,
-    row: &RowRef,
+    row: &ResourceTypeRef,
     body: Body,
     validation: Validation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
@@ -172,7 +172,7 @@ pub(crate) async fn delete(
 async fn after_deletion(
     api: &ApiServer,
     context: &RequestContext,
-    row: &RowRef,
+    row: &ResourceTypeRef,
     json: Bytes,
 ) -> Result<Bytes, ApiError> {
     conversion::read(api, row, json.clone()).await.or_else(|error| {
@@ -216,7 +216,7 @@ fn uid_of(json: &[u8]) -> String {
 pub(crate) async fn delete_collection(
     api: &ApiServer,
     context: &RequestContext,
-    row: &RowRef,
+    row: &ResourceTypeRef,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let options = delete_options(context, body).await?;

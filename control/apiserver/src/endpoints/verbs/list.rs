@@ -17,7 +17,9 @@ use crate::server::ApiServer;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use caravel_api::{ApiError, FieldError, Key, KeyRange, Path, Revision, Row, RowRef};
+use caravel_api::{
+    ApiError, FieldError, Key, KeyRange, Path, ResourceType, ResourceTypeRef, Revision,
+};
 use caravel_store::{Entry, Snapshot};
 use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -79,7 +81,7 @@ impl Token {
 pub(crate) async fn list(
     api: &ApiServer,
     context: &RequestContext,
-    row: &RowRef,
+    row: &ResourceTypeRef,
 ) -> Result<Response<Body>, ApiError> {
     api.outbox.room()?;
     let selection = Selection::of(row, context)?;
@@ -140,7 +142,7 @@ pub(crate) async fn list(
 }
 
 /// The cost of showing a stored object in the form that a client accepts, as [`offload`] counts.
-pub(super) fn encoding_cost(row: &Row, accepted: Accepted, entry: &Entry) -> usize {
+pub(super) fn encoding_cost(row: &ResourceType, accepted: Accepted, entry: &Entry) -> usize {
     let bytes = entry.json.len();
     let is_decoded = accepted.shape == Shape::Table
         || accepted.encoding == Encoding::Yaml
@@ -159,7 +161,7 @@ pub(super) fn encoding_cost(row: &Row, accepted: Accepted, entry: &Entry) -> usi
 
 fn answer(
     context: &RequestContext,
-    row: &Row,
+    row: &ResourceType,
     items: Vec<Bytes>,
     meta: Value,
 ) -> Result<Response<Body>, ApiError> {
@@ -221,7 +223,7 @@ struct Start {
 async fn start(
     api: &ApiServer,
     context: &RequestContext,
-    row: &Row,
+    row: &ResourceType,
     whole: &KeyRange,
 ) -> Result<Start, ApiError> {
     let query = &context.query;
@@ -345,7 +347,7 @@ fn expired(start: &str) -> ApiError {
 /// The response that lists what was deleted.
 pub(crate) fn deleted(
     context: &RequestContext,
-    row: &Row,
+    row: &ResourceType,
     revision: Revision,
     objects: Vec<Bytes>,
 ) -> Result<Response<Body>, ApiError> {

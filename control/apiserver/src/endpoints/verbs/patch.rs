@@ -11,7 +11,7 @@ use crate::request::options::{Validation, WriteOptions, refuse};
 use crate::server::ApiServer;
 use crate::write::{Current, Part, Target, Writer};
 use bytes::Bytes;
-use caravel_api::{ApiError, FieldError, FieldErrors, Path, Row};
+use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType};
 use caravel_registry::Object;
 use caravel_schema::managed::{self, ApplyError};
 use caravel_schema::patch::{PatchError, merge, strategic};
@@ -35,14 +35,14 @@ const FORMS: &[(&str, Form)] = &[
 ];
 
 /// The forms that a kind takes: for what a definition made nobody says how lists merge.
-fn forms(row: &Row) -> impl Iterator<Item = &'static (&'static str, Form)> {
+fn forms(row: &ResourceType) -> impl Iterator<Item = &'static (&'static str, Form)> {
     let made = row.made.is_some();
     FORMS
         .iter()
         .filter(move |(_, form)| !made || *form != Form::Strategic)
 }
 
-pub(crate) fn form(context: &RequestContext, row: &Row) -> Result<Form, ApiError> {
+pub(crate) fn form(context: &RequestContext, row: &ResourceType) -> Result<Form, ApiError> {
     let kind = context
         .headers
         .get(header::CONTENT_TYPE)
@@ -68,7 +68,7 @@ pub(crate) struct Patch {
 impl Patch {
     pub(crate) async fn read(
         context: &RequestContext,
-        row: &Row,
+        row: &ResourceType,
         body: Body,
     ) -> Result<Self, ApiError> {
         let form = form(context, row)?;
@@ -223,7 +223,11 @@ fn go(value: &Value) -> String {
 }
 
 /// Unknown fields of a patch's result: an error, or what to warn about.
-fn strict(row: &Row, patched: &Value, validation: Validation) -> Result<Vec<String>, ApiError> {
+fn strict(
+    row: &ResourceType,
+    patched: &Value,
+    validation: Validation,
+) -> Result<Vec<String>, ApiError> {
     if validation == Validation::Ignore {
         return Ok(Vec::new());
     }
@@ -238,7 +242,7 @@ fn strict(row: &Row, patched: &Value, validation: Validation) -> Result<Vec<Stri
     Ok(unknown)
 }
 
-fn from_patched(row: &Row, patched: Value) -> Result<Box<dyn Object>, ApiError> {
+fn from_patched(row: &ResourceType, patched: Value) -> Result<Box<dyn Object>, ApiError> {
     caravel_registry::resource(row)
         .from_value(patched.clone())
         .map_err(|error| invalid_patch(&patched, error.to_string()))

@@ -16,7 +16,7 @@ use crate::request::query::Query;
 use crate::request::selection::Selection;
 use crate::server::ApiServer;
 use bytes::{BufMut, Bytes, BytesMut};
-use caravel_api::{ApiError, FieldError, Path, Revision, Row, RowRef};
+use caravel_api::{ApiError, FieldError, Path, ResourceType, ResourceTypeRef, Revision};
 use caravel_exporter::prometheus::IntCounter;
 use caravel_exporter::{Guard, Observation};
 use caravel_store::{Entry, Event, EventKind, Snapshot, Watch, WatchError, WatchItem};
@@ -55,7 +55,7 @@ struct Start {
 pub(crate) async fn watch(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &RowRef,
+    row: &ResourceTypeRef,
 ) -> Result<Response<Body>, ApiError> {
     api.outbox.room()?;
     let selection = Selection::of(row, context)?;
@@ -126,7 +126,7 @@ pub(crate) fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()
     .boxed()
 }
 
-fn counted(api: &ApiServer, row: &Row, context: &RequestContext) -> Guard {
+fn counted(api: &ApiServer, row: &ResourceType, context: &RequestContext) -> Guard {
     api.metrics.long_running(&Observation {
         verb: "WATCH",
         group: &row.group,

@@ -4,7 +4,7 @@
 
 use caravel_api::definition::Made;
 use caravel_api::jsonpath::JsonPath;
-use caravel_api::{FieldError, FieldErrors, Path, Row};
+use caravel_api::{FieldError, FieldErrors, Path, ResourceType};
 use caravel_cel::{Budget, with_stack};
 use caravel_schema::structural::TooManyDefaults;
 use caravel_schema::tree::{Schema, TypeRef};
@@ -43,7 +43,7 @@ pub struct Rules {
 }
 
 impl Rules {
-    pub(super) fn new(row: &Row) -> Rules {
+    pub(super) fn new(row: &ResourceType) -> Rules {
         let made = row.made.as_deref();
         let version = made.map(Made::version);
         let schema = made
@@ -273,7 +273,7 @@ fn of_mut(object: &mut dyn Object) -> &mut Custom {
 }
 
 impl Resource for Rules {
-    fn serves(&self, row: &Row) -> bool {
+    fn serves(&self, row: &ResourceType) -> bool {
         row.kind == self.identity.kind && row.api_version() == self.identity.api_version
     }
 

@@ -1,7 +1,7 @@
 //! A custom resource from request to store, as the schema of a definition has it.
 
 use caravel_api::catalog::{Catalog, Stored};
-use caravel_api::{Revision, RowRef};
+use caravel_api::{ResourceTypeRef, Revision};
 use serde_json::{Value, json};
 
 use crate::{Resource, resource};
@@ -32,7 +32,7 @@ fn rows() -> Catalog {
     Catalog::with(std::iter::once(stored), None)
 }
 
-fn row(catalog: &Catalog, version: &str) -> RowRef {
+fn row(catalog: &Catalog, version: &str) -> ResourceTypeRef {
     catalog.by_resource("e.com", version, "xs").unwrap().clone()
 }
 

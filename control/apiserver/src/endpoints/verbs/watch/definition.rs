@@ -4,20 +4,20 @@
 
 use caravel_api::definition::{DEFINITIONS, Made};
 use caravel_api::kinds::by_resource;
-use caravel_api::{KeyRange, RowRef};
+use caravel_api::{KeyRange, ResourceTypeRef};
 use caravel_store::{Store, Watch, WatchItem};
 use futures::FutureExt;
 
 /// The definition behind a row.
 pub(super) struct Definition {
     store: Store,
-    row: RowRef,
+    row: ResourceTypeRef,
     changes: Watch,
 }
 
 impl Definition {
     /// Of a built-in kind there is none.
-    pub(super) async fn behind(row: &RowRef, store: &Store) -> Option<Definition> {
+    pub(super) async fn behind(row: &ResourceTypeRef, store: &Store) -> Option<Definition> {
         let made = row.made.as_ref()?;
         let definitions = by_resource(DEFINITIONS.0, "v1", DEFINITIONS.1)?;
         let range = KeyRange::one(&definitions.key("", &made.definition.metadata.name));

@@ -6,13 +6,13 @@ use crate::endpoints::verbs::list;
 use crate::request::context::RequestContext;
 use crate::request::negotiate::{Accepted, Encoding, Shape};
 use bytes::Bytes;
-use caravel_api::{ApiError, Revision, RowRef};
+use caravel_api::{ApiError, ResourceTypeRef, Revision};
 use caravel_store::{Entry, Event, EventKind};
 use serde_json::{Value, json};
 
 /// How events of this watch look.
 pub(super) struct Form {
-    pub row: RowRef,
+    pub row: ResourceTypeRef,
     pub encoding: Encoding,
     shape: Shape,
     include: Include,
@@ -20,7 +20,7 @@ pub(super) struct Form {
 }
 
 impl Form {
-    pub(super) fn new(row: &RowRef, context: &RequestContext) -> Result<Self, ApiError> {
+    pub(super) fn new(row: &ResourceTypeRef, context: &RequestContext) -> Result<Self, ApiError> {
         Ok(Self {
             row: row.clone(),
             encoding: context.accepted.encoding,
