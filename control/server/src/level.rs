@@ -1,4 +1,4 @@
-//! Raising the level of log entries (`control/store/src/level.rs`): whoever leads asks every member what it supports, and has
+//! Raising the level of log entries (`control/store/src/replication/level.rs`): whoever leads asks every member what it supports, and has
 //! the level raised once all of them support more.
 //!
 //! The roster says who may be ready, by what each server wrote down at its last start; each is asked again before it

@@ -14,17 +14,17 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::config::Limits;
 use crate::config::StoreConfig;
-use crate::disk_space::Alarm;
-use crate::encryption::Encryptor;
-use crate::io::simulated::{self, Latency};
-use crate::io::{self as disk, IoHandle, Writer};
-use crate::members::Members;
-use crate::open::{OpenError, Recovered, open, open_with_received};
-use crate::peer::LastHeard;
-use crate::propose::{self, Route, Waiting};
+use crate::disk::disk_space::Alarm;
+use crate::disk::encryption::Encryptor;
+use crate::disk::io::simulated::{self, Latency};
+use crate::disk::io::{self as disk, IoHandle, Writer};
+use crate::disk::open::{OpenError, Recovered, open, open_with_received};
+use crate::disk::repair::Received;
 use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, Served};
-use crate::repair::Received;
+use crate::replication::members::Members;
+use crate::replication::peer::LastHeard;
+use crate::replication::propose::{self, Route, Waiting};
 use crate::snapshot::Snapshot;
 use crate::txn::Epoch;
 

@@ -16,15 +16,15 @@ use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 
 use crate::config::StoreConfig;
-use crate::encryption::{EncryptionError, Encryptor};
-use crate::io::Job;
+use crate::disk::encryption::{EncryptionError, Encryptor};
+use crate::disk::io::Job;
+use crate::disk::open::{OpenError, is_begun, open};
+use crate::disk::record::Applied;
 use crate::keys::{KeyError, KeyRing};
-use crate::level::{self, LevelError};
-use crate::open::{OpenError, is_begun, open};
 use crate::raft::{LogId, Membership, Vote};
-use crate::record::Applied;
+use crate::replication::level::{self, LevelError};
+use crate::replication::transfer::{Assembly, TransferError};
 use crate::state::Image;
-use crate::transfer::{Assembly, TransferError};
 
 const MAGIC: &[u8; 8] = b"CRVBACK\x01";
 const TREE: &str = "backup";

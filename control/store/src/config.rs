@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::digests::Digests;
-use crate::level::Level;
+use crate::replication::digests::Digests;
+use crate::replication::level::Level;
 use crate::watch::RingLimits;
 
 /// Where a store keeps what must survive a restart.

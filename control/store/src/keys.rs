@@ -15,7 +15,7 @@ use chacha20poly1305::aead::KeyInit;
 use rand::RngCore;
 use sha2::{Digest, Sha256};
 
-use crate::durable;
+use crate::disk::durable;
 
 /// Bytes of a key.
 pub const KEY: usize = 32;

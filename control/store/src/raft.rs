@@ -16,7 +16,7 @@ use caravel_api::{Key, Revision};
 use openraft::alias::{LogIdOf, StoredMembershipOf};
 use serde::{Deserialize, Serialize};
 
-use crate::level::Raise;
+use crate::replication::level::Raise;
 use crate::txn::{Committed, Epoch, Txn};
 
 openraft::declare_raft_types!(

@@ -12,12 +12,12 @@ use openraft::alias::EntryPayloadOf;
 
 pub use self::disk::Disk;
 use crate::config::StoreConfig;
-pub use crate::digests::Digests;
-use crate::encryption::KeyRing;
-pub use crate::io::simulated::Latency;
-use crate::open::{OpenError, open_disk};
+use crate::disk::encryption::KeyRing;
+pub use crate::disk::io::simulated::Latency;
+use crate::disk::open::{OpenError, open_disk};
 use crate::raft::transport::Transport;
 use crate::raft::{LogId, TypeConfig, Vote};
+pub use crate::replication::digests::Digests;
 use crate::store::{Owner, Store};
 
 /// What an entry of the log carries.

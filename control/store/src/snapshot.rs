@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::entry::{Entry, Undecodable};
 use crate::state::{State, single_kind};
 use crate::txn::Txn;
-use crate::{view, visits};
+use crate::{query::view, query::visits};
 
 mod indexed;
 

@@ -14,10 +14,10 @@ use imbl::{OrdMap, OrdSet};
 use crate::catalog::Catalogs;
 use crate::entry::{Entry, Objects};
 use crate::event::Event;
-use crate::level::Level;
-use crate::splice::Splice;
+use crate::query::view::Views;
+use crate::replication::level::Level;
+use crate::replication::splice::Splice;
 use crate::txn::{Change, Committed, Conflict, Expect, Txn};
-use crate::view::Views;
 
 pub(crate) mod redo;
 

@@ -6,7 +6,7 @@
 use caravel_api::{Encoded, Key, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::splice::Splice;
+use crate::replication::splice::Splice;
 
 /// The largest object kept, in bytes of JSON (as etcd's default request limit).
 pub const MAX_OBJECT: usize = 3 << 19;

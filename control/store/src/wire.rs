@@ -11,9 +11,9 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 
-use crate::needs;
+use crate::disk::record::{self, In, Out, RecordError};
 use crate::raft::{Batch, LogId, Outcomes, Refusal, TypeConfig};
-use crate::record::{self, In, Out, RecordError};
+use crate::replication::required_level;
 use crate::txn::Committed;
 
 /// A message between replicas.
@@ -251,7 +251,7 @@ impl Wire for Batch {
     const NEWEST: u8 = record::VERSION_2;
 
     fn version(&self) -> u8 {
-        record::version(needs::of_batch(self))
+        record::version(required_level::of_batch(self))
     }
 
     fn put(&self, out: &mut Out) {
@@ -329,7 +329,7 @@ impl Wire for Option<LogId> {
 mod tests {
     use super::*;
     use crate::raft::{Command, Proposal};
-    use crate::splice::Splice;
+    use crate::replication::splice::Splice;
     use crate::txn::{Change, Epoch, Expect, Txn};
     use openraft::impls::leader_id_adv::LeaderId;
     use openraft::{Entry, EntryPayload, Membership};

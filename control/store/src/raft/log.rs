@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{Command, LogEntry, LogId, TypeConfig, Vote};
-use crate::io::{IoHandle, Job};
-use crate::level::Level;
-use crate::needs;
+use crate::disk::io::{IoHandle, Job};
+use crate::replication::level::Level;
+use crate::replication::required_level;
 use crate::sabotage::{self, Sabotage};
 
 /// Bytes of entries handed out at once for replication, at least one entry.
@@ -278,7 +278,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         for entry in &entries {
-            needs::readable(entry, self.supports)?;
+            required_level::readable(entry, self.supports)?;
         }
         {
             let mut tail = self.tail.lock();

@@ -18,14 +18,14 @@ use tokio::time::Instant;
 
 use super::{Batch, Command, LogId, Membership, Outcomes, Proposal, Refusal, TypeConfig};
 use crate::config::StoreConfig;
-use crate::digests::Digests;
+use crate::disk::io::{IoHandle, Job};
+use crate::disk::record::Applied;
 use crate::entry::Entry;
 use crate::event::{Event, EventKind};
-use crate::forwarded::Forwarded;
-use crate::io::{IoHandle, Job};
-use crate::level::{self, Level};
-use crate::needs;
-use crate::record::Applied;
+use crate::replication::digests::Digests;
+use crate::replication::forwarded::Forwarded;
+use crate::replication::level::{self, Level};
+use crate::replication::required_level;
 use crate::state::redo::Skipped;
 use crate::state::{Changed, Image, NotDone, State};
 use crate::txn::{Change, Committed, Epoch};
@@ -121,7 +121,7 @@ impl Machine {
         let mut answers = Vec::with_capacity(chunk.len());
         for (entry, responder) in chunk {
             let under = epoch(&entry.log_id);
-            needs::applicable(&entry, state.level(), self.supports)?;
+            required_level::applicable(&entry, state.level(), self.supports)?;
             let outcomes = match &entry.payload {
                 EntryPayload::Blank => Outcomes::default(),
                 EntryPayload::Normal(Command::Batch(batch)) => {

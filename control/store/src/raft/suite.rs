@@ -9,17 +9,17 @@ use tokio::sync::oneshot;
 use super::TypeConfig;
 use super::log::LogStore;
 use super::machine::{Machine, Served};
-use crate::backend::memory::MemoryDisk;
 use crate::background;
 use crate::config::StoreConfig;
-use crate::encryption::KeyRing;
-use crate::io::IoHandle;
-use crate::open::{Recovered, open, open_memory};
+use crate::disk::backend::memory::MemoryDisk;
+use crate::disk::encryption::KeyRing;
+use crate::disk::io::IoHandle;
+use crate::disk::open::{Recovered, open, open_memory};
 use crate::watch::Hub;
 
 type Parts = (LogStore, Machine);
 
-fn parts(found: Recovered, disk: impl FnOnce(crate::io::Writer) -> IoHandle) -> Parts {
+fn parts(found: Recovered, disk: impl FnOnce(crate::disk::io::Writer) -> IoHandle) -> Parts {
     let Recovered {
         writer,
         tail,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use caravel_api::Key;
 use parking_lot::Mutex;
 
-use crate::backend::{Backend, StateOp};
+use crate::disk::backend::{Backend, StateOp};
 
 type Bytes = Arc<[u8]>;
 

@@ -10,9 +10,9 @@ use caravel_api::{Key, KeyRange, Kind, ResourceType};
 
 use super::Snapshot;
 use crate::entry::Entry;
-use crate::index::{Index, Postings, label_terms, required_terms};
+use crate::query::index::{Index, Postings, label_terms, required_terms};
+use crate::query::view::{self, Id, Update, View};
 use crate::state::single_kind;
-use crate::view::{self, Id, Update, View};
 
 type OldAndNew = (Option<Arc<Entry>>, Option<Arc<Entry>>);
 

@@ -14,13 +14,13 @@ use tokio::time::{sleep, timeout};
 
 use super::Store;
 use crate::config::{Limits, StoreConfig, WriteBehind};
-use crate::digests::Digests;
-use crate::encryption::KeyRing;
-use crate::io::{COMMITTED_AFTER, Job, Wait};
-use crate::open::open_disk;
+use crate::disk::encryption::KeyRing;
+use crate::disk::io::{COMMITTED_AFTER, Job, Wait};
+use crate::disk::open::open_disk;
+use crate::disk::record::Applied;
 use crate::raft::transport::Alone;
 use crate::raft::{Batch, Command, LogEntry, LogId, Proposal, Vote};
-use crate::record::Applied;
+use crate::replication::digests::Digests;
 use crate::simulation::Disk;
 use crate::state::State;
 use crate::txn::{Change, Expect, Txn};

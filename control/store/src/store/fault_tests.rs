@@ -10,16 +10,16 @@ use openraft::EntryPayload;
 use tokio::time::timeout;
 
 use super::{Owner, Store};
-use crate::backend::Backend as _;
-use crate::backend::memory::MemoryDisk;
 use crate::config::{Limits, StoreConfig};
-use crate::encryption::{Encryptor, KeyRing};
-use crate::level::Level;
-use crate::open::{OpenError, open_memory};
+use crate::disk::backend::Backend as _;
+use crate::disk::backend::memory::MemoryDisk;
+use crate::disk::encryption::{Encryptor, KeyRing};
+use crate::disk::open::{OpenError, open_memory};
+use crate::disk::record;
 use crate::raft::transport::Alone;
 use crate::raft::{Batch, Command, LogEntry, LogId, Proposal};
-use crate::record;
-use crate::splice::Splice;
+use crate::replication::level::Level;
+use crate::replication::splice::Splice;
 use crate::txn::{Change, CommitError, Expect, Txn};
 
 fn put(name: &str) -> Txn {

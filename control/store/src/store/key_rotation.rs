@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::Store;
-use crate::encryption::EncryptionStatus;
-use crate::io::Job;
+use crate::disk::encryption::EncryptionStatus;
+use crate::disk::io::Job;
 use crate::keys::{KEY, KeyError};
 
 impl Store {

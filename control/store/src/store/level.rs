@@ -6,9 +6,9 @@ use openraft::errors::{ClientWriteError, RaftError};
 use tokio::time::timeout;
 
 use super::Store;
-use crate::level::{self, Level, Raise, RaiseError};
-use crate::members::MemberError;
 use crate::raft::Command;
+use crate::replication::level::{self, Level, Raise, RaiseError};
+use crate::replication::members::MemberError;
 use crate::txn::{Epoch, Txn};
 
 impl Store {

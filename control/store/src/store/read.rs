@@ -4,8 +4,8 @@
 //! etcd's `linearizableReadLoop` does.
 
 use super::{Inner, Store};
-use crate::propose::{succeeded, target};
 use crate::raft::LogId;
+use crate::replication::propose::{succeeded, target};
 use crate::sabotage::{self, Sabotage};
 use crate::snapshot::Snapshot;
 use caravel_api::Revision;

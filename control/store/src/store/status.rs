@@ -8,10 +8,10 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Store;
-use crate::disk_space::Alarm;
+use crate::disk::disk_space::Alarm;
 use crate::entry;
 use crate::latency::Counted;
-use crate::level::Level;
+use crate::replication::level::Level;
 
 /// What a person or a metric wants to know of a replica.
 #[derive(Clone, Debug, Default, PartialEq)]

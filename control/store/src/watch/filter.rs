@@ -4,7 +4,7 @@ use caravel_api::{Key, KeyRange};
 
 use crate::entry::Entry;
 use crate::event::Event;
-use crate::field::{Field, digest, keyed_hash};
+use crate::query::field::{Field, digest, keyed_hash};
 
 /// Conditions beyond these limits are not used for routing.
 const MAX_CONDITIONS: usize = 8;

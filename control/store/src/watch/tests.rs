@@ -9,7 +9,7 @@ use futures::FutureExt;
 use super::*;
 use crate::entry::Entry;
 use crate::event::EventKind;
-use crate::field::{Field, digest};
+use crate::query::field::{Field, digest};
 
 const PODS: &str = "/registry/core/pods/";
 

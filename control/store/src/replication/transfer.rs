@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use caravel_api::{Encoded, Key, Revision};
 
 use crate::entry::Entry;
-use crate::level::Level;
+use crate::replication::level::Level;
 use crate::state::{Image, State};
 
 /// First in the first frame, with the version of the layout.

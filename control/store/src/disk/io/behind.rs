@@ -15,12 +15,12 @@ use caravel_api::Key;
 use tokio::time::Instant;
 
 use super::Writer;
-use crate::backend::StateOp;
 use crate::config::WriteBehind;
-use crate::disk_space::DiskSpace;
+use crate::disk::backend::StateOp;
+use crate::disk::disk_space::DiskSpace;
+use crate::disk::record::{self, Applied, Redo, names};
 use crate::entry::Entry;
 use crate::raft::LogId;
-use crate::record::{self, Applied, Redo, names};
 use crate::state::redo::Skipped;
 
 /// So many steps at most to write what waits: they grow with it, lest it grows without end.

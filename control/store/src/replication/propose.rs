@@ -2,7 +2,7 @@
 //!
 //! What waits goes together into one entry, so that under load many writers share an entry, a flush and a round
 //! trip; nobody waits for company. An answer says exactly what is known: nothing happened, or it may have. What was forwarded
-//! to a leader that fell silent is looked up in the log first ([`crate::forwarded`]).
+//! to a leader that fell silent is looked up in the log first ([`crate::replication::forwarded`]).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use caravel_api::Key;
 
 use super::{Done, Reply, Writer};
-use crate::encryption::{EncryptionError, Encryptor};
+use crate::disk::encryption::{EncryptionError, Encryptor};
 use crate::keys::KeyError;
 
 /// Bytes of objects encrypted again between two turns.

@@ -9,9 +9,9 @@ use caravel_api::{Encoded, Key, Revision};
 use openraft::impls::leader_id_adv::LeaderId;
 
 use super::{RecordError, VERSION};
-use crate::level::{Level, Raise};
 use crate::raft::{Batch, LogId, Proposal, Vote};
-use crate::splice::Splice;
+use crate::replication::level::{Level, Raise};
+use crate::replication::splice::Splice;
 use crate::txn::{Change, Epoch, Expect, Txn};
 
 /// A record being written.

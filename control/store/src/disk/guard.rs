@@ -15,8 +15,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::disk::record::{self, Identity};
 use crate::raft::Vote;
-use crate::record::{self, Identity};
 
 const MAGIC: &[u8; 8] = b"CRVGUARD";
 const SLOT: usize = 4096;

@@ -9,9 +9,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::collections::BTreeMap;
 
 use crate::entry::Entry;
-use crate::level::Level;
-use crate::needs;
 use crate::raft::{Command, LogEntry, LogId, Membership, Vote};
+use crate::replication::level::Level;
+use crate::replication::required_level;
 use crate::state::redo::Skipped;
 
 mod bytes;
@@ -74,7 +74,7 @@ pub struct Identity {
 }
 
 pub(crate) fn log_entry(entry: &LogEntry) -> Vec<u8> {
-    let mut out = Out::of(version(needs::of_entry(entry)));
+    let mut out = Out::of(version(required_level::of_entry(entry)));
     out.log_id(&entry.log_id);
     match &entry.payload {
         EntryPayload::Blank => out.u8(0),
@@ -131,7 +131,7 @@ fn take_command(input: &mut In<'_>, kind: u8) -> Result<Command, RecordError> {
 }
 
 pub(crate) fn command(command: &Command) -> Vec<u8> {
-    let mut out = Out::of(version(needs::of_command(command)));
+    let mut out = Out::of(version(required_level::of_command(command)));
     put_command(&mut out, command);
     out.0
 }
@@ -333,9 +333,9 @@ impl<'de> Deserialize<'de> for Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::level::Raise;
     use crate::raft::{Batch, Proposal};
-    use crate::splice::Splice;
+    use crate::replication::level::Raise;
+    use crate::replication::splice::Splice;
     use crate::txn::{Change, Epoch, Expect, Txn};
     use openraft::impls::leader_id_adv::LeaderId;
     use std::sync::Arc;

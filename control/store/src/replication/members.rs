@@ -13,11 +13,11 @@ use openraft::raft::ClientWriteResponse;
 use openraft::{BasicNode, ChangeMembers, RaftMetrics};
 use tokio::time::{Instant, timeout_at};
 
-use crate::level::Level;
-use crate::propose::target;
 use crate::raft::machine::Raft;
 use crate::raft::transport::Target;
 use crate::raft::{LogId, TypeConfig};
+use crate::replication::level::Level;
+use crate::replication::propose::target;
 
 /// Log entries that a learner may lack when it becomes a voter: it gets them within a heartbeat or two.
 const NEARLY: u64 = 256;

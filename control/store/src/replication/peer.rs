@@ -21,11 +21,11 @@ use openraft::{AnyError, ReadPolicy};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::disk_space::Alarm;
-use crate::level::Halt;
+use crate::disk::disk_space::Alarm;
 use crate::raft::machine::Raft;
 use crate::raft::transport::{ForwardError, Target, Transport};
 use crate::raft::{Batch, Command, LogId, Outcomes, TypeConfig};
+use crate::replication::level::Halt;
 use crate::state::Image;
 use crate::wire::SnapshotHead;
 

@@ -13,12 +13,12 @@ use openraft::alias::SnapshotMetaOf;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::sync::oneshot;
 
-use crate::backend::Backend as _;
-use crate::backend::sled::SledBackend;
-use crate::io::{Job, Resume, Writer};
+use crate::disk::backend::Backend as _;
+use crate::disk::backend::sled::SledBackend;
+use crate::disk::io::{Job, Resume, Writer};
+use crate::disk::record::{Applied, Identity, names};
 use crate::raft::transport::Target;
 use crate::raft::{LogId, TypeConfig};
-use crate::record::{Applied, Identity, names};
 use crate::state::Image;
 
 /// Log records written at once.
@@ -135,8 +135,8 @@ fn install(writer: &mut Writer, received: Received) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::config::{BackendKind, Limits, StoreConfig};
-    use crate::open::OpenError;
-    use crate::peer::Links;
+    use crate::disk::open::OpenError;
+    use crate::replication::peer::Links;
     use crate::store::Store;
     use crate::txn::{Change, Expect, Txn};
     use caravel_api::{Encoded, Key, Revision};

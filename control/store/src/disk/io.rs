@@ -16,15 +16,15 @@ use caravel_api::Key;
 use openraft::storage::IOFlushed;
 use tokio::time::Instant;
 
-use crate::backend::{Backend, StateOp};
-use crate::disk_space::{Alarm, DiskSpace};
-use crate::encryption::Encryptor;
+use crate::disk::backend::{Backend, StateOp};
+use crate::disk::disk_space::{Alarm, DiskSpace};
+use crate::disk::encryption::Encryptor;
+use crate::disk::guard::Guard;
+use crate::disk::record::{self, Applied, names};
 use crate::entry::Entry;
-use crate::guard::Guard;
 use crate::keys::KeyError;
 use crate::latency::Durations;
 use crate::raft::{LogEntry, TypeConfig, Vote};
-use crate::record::{self, Applied, names};
 use crate::sabotage::{self, Sabotage};
 use crate::state::State;
 

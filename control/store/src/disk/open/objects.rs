@@ -8,13 +8,13 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 
 use super::invalid;
-use crate::backend::Backend;
-use crate::encryption::Encryptor;
-use crate::io::reencrypt::OldRecords;
-use crate::io::{Redone, open_log_entry};
-use crate::level::{self, Level};
+use crate::disk::backend::Backend;
+use crate::disk::encryption::Encryptor;
+use crate::disk::io::reencrypt::OldRecords;
+use crate::disk::io::{Redone, open_log_entry};
+use crate::disk::record::{self, Redo};
 use crate::raft::{Command, LogId};
-use crate::record::{self, Redo};
+use crate::replication::level::{self, Level};
 use crate::state::State;
 use crate::state::redo::Skipped;
 

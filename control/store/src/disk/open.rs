@@ -11,22 +11,22 @@ use std::sync::Arc;
 
 use rand::RngCore;
 
-use crate::backend::Backend;
-use crate::backend::memory::MemoryDisk;
-use crate::backend::sled::SledBackend;
 use crate::config::{BackendKind, StoreConfig};
-use crate::durable::make_dir;
-use crate::encryption::{EncryptionError, Encryptor};
-use crate::guard::Guard;
-use crate::io::reencrypt::OldRecords;
-use crate::io::{Behind, Redone, Resume, Writer, open_log_entry};
+use crate::disk::backend::Backend;
+use crate::disk::backend::memory::MemoryDisk;
+use crate::disk::backend::sled::SledBackend;
+use crate::disk::durable::make_dir;
+use crate::disk::encryption::{EncryptionError, Encryptor};
+use crate::disk::guard::Guard;
+use crate::disk::io::reencrypt::OldRecords;
+use crate::disk::io::{Behind, Redone, Resume, Writer, open_log_entry};
+use crate::disk::record::{self, Identity, MetaRecords, RecordError, names};
+use crate::disk::repair::{self, Lost, Received};
 use crate::keys::KeyRing;
-use crate::level;
-use crate::needs;
 use crate::raft::log::Tail;
 use crate::raft::{LogId, Membership, Vote};
-use crate::record::{self, Identity, MetaRecords, RecordError, names};
-use crate::repair::{self, Lost, Received};
+use crate::replication::level;
+use crate::replication::required_level;
 use crate::state::State;
 use objects::{load_applied, load_state};
 
@@ -500,7 +500,7 @@ fn load_log(
             old.log_below = index + 1;
         }
         let entry = open_log_entry(encryptor, index, encrypted)?;
-        needs::readable(&entry, config.supports)?;
+        required_level::readable(&entry, config.supports)?;
         tail.push(entry);
         Ok(())
     })?;

@@ -19,8 +19,8 @@ use rustix::io::Errno;
 use sled::{Batch, Config, Db, Tree};
 
 use super::{Backend, StateOp};
-use crate::disk_space::{self, DiskSpace, RUNWAY};
-use crate::durable::make_dir;
+use crate::disk::disk_space::{self, DiskSpace, RUNWAY};
+use crate::disk::durable::make_dir;
 use disk::Disk;
 use log::Log;
 use pieces::{Joiner, damaged, first, pieces};

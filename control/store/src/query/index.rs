@@ -1,6 +1,6 @@
 //! Secondary indexes: from a term, such as a label or a claim's name, to the objects of one kind that have it.
 //!
-//! An index is a [view](crate::view). Its user declares it as a `static` beside the code that reads it.
+//! An index is a [view](crate::query::view). Its user declares it as a `static` beside the code that reads it.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,7 +12,7 @@ use caravel_api::{Key, KeyRange, Kind, Meta};
 use imbl::OrdSet;
 
 use crate::entry::Entry;
-use crate::visits;
+use crate::query::visits;
 
 /// Of a selector's requirements, at most this many are looked up. The others only filter.
 const MAX_INDEXED_REQUIREMENTS: usize = 8;

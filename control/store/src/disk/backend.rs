@@ -13,7 +13,7 @@ use std::io;
 
 use caravel_api::Key;
 
-use crate::disk_space::DiskSpace;
+use crate::disk::disk_space::DiskSpace;
 
 /// One object's record, or none to remove it.
 pub(crate) type StateOp = (Key, Option<Vec<u8>>);

@@ -2,8 +2,8 @@
 
 use openraft::EntryPayload;
 
-use crate::level::{Level, LevelError};
 use crate::raft::{Batch, Command, LogEntry};
+use crate::replication::level::{Level, LevelError};
 use crate::txn::Change;
 
 /// What whoever reads or applies `command` must support.

@@ -312,7 +312,7 @@ mod tests {
     use super::super::SledBackend;
     use super::super::pieces::PIECE;
     use super::*;
-    use crate::backend::Backend;
+    use crate::disk::backend::Backend;
 
     #[test]
     fn entries_taken_back_from_both_journals_leave_no_hole_when_interrupted() {

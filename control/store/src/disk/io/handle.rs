@@ -11,10 +11,10 @@ use tokio::sync::oneshot;
 
 use super::Writer;
 use super::queue::{Receiver, Sender};
+use crate::disk::record::Applied;
 use crate::entry::Entry;
 use crate::keys::KeyError;
 use crate::raft::{LogEntry, LogId, TypeConfig, Vote};
-use crate::record::Applied;
 use crate::state::State;
 use crate::state::redo::Skipped;
 

@@ -1,0 +1,11 @@
+//! Replication between servers: proposals, membership, feature levels, snapshot transfer and the wire format.
+
+pub(crate) mod digests;
+pub(crate) mod forwarded;
+pub(crate) mod level;
+pub(crate) mod members;
+pub(crate) mod peer;
+pub(crate) mod propose;
+pub(crate) mod required_level;
+pub(crate) mod splice;
+pub(crate) mod transfer;
