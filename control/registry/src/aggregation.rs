@@ -5,10 +5,10 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
     APIService, APIServiceCondition, ServiceReference,
 };
 
-use crate::error_list::{At, ErrorList, drop_zero, text};
-use crate::names;
 use crate::resource::{Resource, Typed};
 use crate::strategy::{NameRule, Strategy};
+use crate::validation::error_list::{At, ErrorList, drop_zero, text};
+use crate::validation::names;
 
 /// The kinds that have rules here.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<APIService>::NEW];

@@ -7,23 +7,15 @@
 
 pub mod admissionregistration;
 pub mod aggregation;
-mod conditions;
-mod decode;
-mod difference;
-mod error_list;
-mod fields;
-mod footprint;
-mod labels;
-pub mod lenient;
-mod names;
+pub mod decoding;
 mod object;
-mod quantities;
 mod resource;
 mod strategy;
 pub mod support;
 mod table;
 #[cfg(test)]
 mod testing;
+mod validation;
 
 pub mod apps;
 pub mod autoscaling;
@@ -42,8 +34,8 @@ pub mod policy;
 pub mod rbac;
 pub mod storage;
 
-pub use decode::{DecodeError, stored_api_version};
-pub use fields::{is_string, replicas, types, unknown_fields};
+pub use decoding::decode::{DecodeError, stored_api_version};
+pub use decoding::fields::{is_string, replicas, types, unknown_fields};
 pub use object::Object;
 pub use resource::{Resource, Typed};
 pub use strategy::{Grace, NameRule, Strategy};

@@ -9,9 +9,9 @@ use caravel_api::FieldErrors;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::json;
 
-use crate::error_list::{At, ErrorList, text};
-use crate::labels;
-use crate::names;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::labels;
+use crate::validation::names;
 
 /// All annotations of an object together, keys and values.
 pub const ANNOTATIONS_MAX: usize = 256 * 1024;

@@ -9,7 +9,7 @@ use caravel_api::{FieldErrors, ResourceType};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
-use crate::decode::{self, DecodeError};
+use crate::decoding::decode::{self, DecodeError};
 use crate::meta;
 use crate::object::Object;
 use crate::strategy::{Grace, Strategy};

@@ -8,7 +8,7 @@ use caravel_api::ResourceType;
 use caravel_schema::{Schema, TypeRef};
 use serde_json::Value;
 
-use crate::error_list::At;
+use crate::validation::error_list::At;
 
 /// Fields that are reported for one object.
 const MAX_FOUND: usize = 20;
@@ -87,7 +87,7 @@ impl NewlyEnforced {
         walk(
             &self.0,
             object,
-            crate::fields::types(row),
+            crate::decoding::fields::types(row),
             &At::Root,
             &mut found,
         );
@@ -117,7 +117,7 @@ pub fn unsupported(row: &ResourceType, object: &Value) -> Vec<Unsupported> {
         walk(
             &RULES,
             object,
-            crate::fields::types(row),
+            crate::decoding::fields::types(row),
             &At::Root,
             &mut found,
         );

@@ -45,7 +45,7 @@ pub(crate) async fn untyped(
     check_depth(&bytes)?;
     let members = serde_json::from_slice(&bytes).map_err(|error| unrecognized(kind, &error))?;
     let mut value = Value::Object(members);
-    caravel_registry::lenient::fill(&mut value, ty);
+    caravel_registry::decoding::lenient::fill(&mut value, ty);
     Ok(value)
 }
 

@@ -6,9 +6,9 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::matching;
-use crate::error_list::{At, ErrorList, text};
 use crate::strategy::Strategy;
-use crate::{labels, names};
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::{validation::labels, validation::names};
 
 const SPEC: At<'static> = At::Member(&At::Root, "spec");
 

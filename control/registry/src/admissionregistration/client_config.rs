@@ -3,8 +3,8 @@
 use k8s_openapi::api::admissionregistration::v1::{ServiceReference, WebhookClientConfig};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as apiextensions;
 
-use crate::error_list::{At, ErrorList};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 /// The versions of AdmissionReview and of ConversionReview that the server sends.
 pub const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use caravel_cel::{AUTHORIZER, Patterns, Program, Type};
 use k8s_openapi::api::admissionregistration::v1::Variable;
 
-use crate::error_list::{At, ErrorList};
+use crate::validation::error_list::{At, ErrorList};
 
 const STRING: Type = Type::named("string");
 

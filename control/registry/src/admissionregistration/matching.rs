@@ -7,8 +7,8 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::expression::{Environment, Purpose};
-use crate::error_list::{At, ErrorList, default_text};
-use crate::{labels, names};
+use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::{validation::labels, validation::names};
 
 pub(super) const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 /// A deletion has no object to mutate.

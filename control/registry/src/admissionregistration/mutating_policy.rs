@@ -8,9 +8,9 @@ use k8s_openapi::api::admissionregistration::v1::{
 use super::expression::{Environment, Purpose};
 use super::matching;
 use super::policy::Shared;
-use crate::error_list::{At, ErrorList, default_text};
 use crate::extension::blocking::blocking;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text};
 
 impl Strategy for MutatingAdmissionPolicy {
     const GENERATION: bool = true;

@@ -9,8 +9,8 @@ use k8s_openapi::api::admissionregistration::v1::{
 
 use super::expression::Environment;
 use super::matching;
-use crate::error_list::{At, ErrorList, text};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
 
 pub(super) struct Shared<'a> {
     pub failure_policy: Option<&'a str>,

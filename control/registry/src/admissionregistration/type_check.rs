@@ -12,9 +12,9 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::expression::{Environment, Purpose};
+use crate::decoding::fields::types;
 use crate::extension::blocking::blocking;
 use crate::extension::custom;
-use crate::fields::types;
 
 /// Kinds that are checked for one policy.
 const MAX_KINDS: usize = 10;

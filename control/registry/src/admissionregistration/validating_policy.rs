@@ -10,10 +10,10 @@ use k8s_openapi::api::admissionregistration::v1::{
 use super::expression::{Environment, Purpose};
 use super::matching;
 use super::policy::Shared;
-use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::extension::blocking::blocking;
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::names;
 
 const MAX_ANNOTATIONS: usize = 20;
 const MAX_ANNOTATION_BYTES: usize = 5 * 1024;

@@ -9,10 +9,10 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::{client_config, matching};
-use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::extension::blocking::blocking;
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
+use crate::validation::names;
 
 /// The defaults of the fields that both types of webhook have.
 macro_rules! apply_defaults {

@@ -5,7 +5,7 @@
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
-use crate::error_list::{At, ErrorList};
+use crate::validation::error_list::{At, ErrorList};
 
 /// The number, whether of pods or per cent.
 pub fn amount(value: &IntOrString) -> Option<i32> {

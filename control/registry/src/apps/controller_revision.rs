@@ -5,8 +5,8 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 
-use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
 
 impl Strategy for ControllerRevision {
     fn normalise(&mut self) {

@@ -12,9 +12,9 @@ use serde_json::json;
 
 use super::amount::{amount, count_or_percent, is_too_much};
 use crate::core::pod;
-use crate::error_list::{At, ErrorList, default_text, drop_zero};
-use crate::labels;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
+use crate::validation::labels;
 
 /// Counts the changes of the template, for readers that know nothing of revisions.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";

@@ -14,8 +14,8 @@ use serde_json::json;
 use super::amount::{amount, count_or_percent, is_too_much};
 use super::template;
 use crate::core::pod;
-use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 
 impl Strategy for Deployment {
     const GENERATION: bool = true;

@@ -9,8 +9,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::template;
 use crate::core::pod;
-use crate::error_list::{At, ErrorList, drop_zero};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, drop_zero};
 
 impl Strategy for ReplicaSet {
     const GENERATION: bool = true;

@@ -13,11 +13,11 @@ use serde_json::json;
 
 use super::amount::{amount, count_or_percent, is_too_much};
 use crate::core::pod;
-use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
-use crate::labels;
-use crate::names;
 use crate::storage::claim;
 use crate::strategy::{NameRule, Strategy};
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::labels;
+use crate::validation::names;
 
 impl Strategy for StatefulSet {
     // Its pods are hosts of this name and a number.

@@ -7,8 +7,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::json;
 
 use crate::core::pod::spec;
-use crate::error_list::{At, ErrorList};
-use crate::labels;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::labels;
 
 /// What is wrong with a selector and a template. `at` is where the specification stands.
 pub fn validate(

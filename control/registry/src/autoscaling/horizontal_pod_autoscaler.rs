@@ -11,9 +11,9 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::metric;
-use crate::error_list::{At, ErrorList, NOT_NEGATIVE, drop_zero};
-use crate::quantities;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, NOT_NEGATIVE, drop_zero};
+use crate::validation::quantities;
 
 /// Of the CPU that is requested, where nothing else is asked for.
 const UTILIZATION: i32 = 80;

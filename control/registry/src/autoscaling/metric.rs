@@ -6,8 +6,8 @@ use caravel_api::names;
 use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec, MetricTarget};
 
 use super::horizontal_pod_autoscaler::{Group, reference};
-use crate::error_list::{At, ErrorList};
-use crate::quantities;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::quantities;
 
 const TYPES: [&str; 5] = [
     "ContainerResource",

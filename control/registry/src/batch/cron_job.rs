@@ -10,8 +10,8 @@ use serde_json::json;
 
 use super::job_spec;
 use crate::core::pod;
-use crate::error_list::{At, ErrorList, default_text, text};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, text};
 
 /// 63 characters of a Job's name, less what a time adds to it.
 const NAME_MAX: usize = 52;

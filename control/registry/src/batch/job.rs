@@ -11,9 +11,9 @@ use serde_json::json;
 
 use super::{job_spec, job_status};
 use crate::core::pod;
-use crate::error_list::{At, ErrorList, text};
 use crate::strategy::Strategy;
-use crate::{labels, names};
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::{validation::labels, validation::names};
 
 const JOB_NAME: &str = "batch.kubernetes.io/job-name";
 const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";

@@ -6,8 +6,8 @@ use k8s_openapi::api::batch::v1::JobSpec;
 
 use super::policies;
 use crate::core::pod;
-use crate::error_list::{At, ErrorList, default_text};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::validation::names;
 
 /// Pods that an Indexed Job may run at once, and indexes that may fail.
 const INDEXED_MAX: i32 = 100_000;

@@ -7,7 +7,7 @@ use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use serde_json::json;
 
 use super::{indexes, job_spec};
-use crate::error_list::{At, ErrorList, drop_zero, text};
+use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 
 /// Has the Job this condition?
 pub fn is(status: &JobStatus, kind: &str) -> bool {

@@ -9,8 +9,8 @@ use k8s_openapi::api::batch::v1::{
 use serde_json::json;
 
 use super::indexes;
-use crate::error_list::{At, ErrorList};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 const RULES_MAX: usize = 20;
 const PATTERNS_MAX: usize = 20;

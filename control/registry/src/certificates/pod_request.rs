@@ -6,9 +6,9 @@ use k8s_openapi::api::certificates::v1::{
 };
 
 use super::{signers, x509};
-use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
-use crate::{conditions, meta, names};
+use crate::validation::error_list::{At, ErrorList};
+use crate::{meta, validation::conditions, validation::names};
 
 const HOUR: i32 = 3600;
 const REQUEST_MAX: usize = 10 * 1024;

@@ -4,8 +4,8 @@
 //! request may name those identities, whoever approves it.
 
 use super::x509::Request;
-use crate::error_list::{At, ErrorList};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 pub const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";

@@ -6,8 +6,8 @@ use k8s_openapi::api::certificates::v1::{
 };
 
 use super::{signers, x509};
-use crate::error_list::{At, ErrorList, drop_zero};
 use crate::strategy::{NameRule, Strategy};
+use crate::validation::error_list::{At, ErrorList, drop_zero};
 
 const USAGES: &[&str] = &[
     "any",

@@ -6,9 +6,9 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 
 use super::{signers, x509};
-use crate::error_list::{At, ErrorList, drop_zero};
-use crate::names;
 use crate::strategy::{NameRule, Strategy};
+use crate::validation::error_list::{At, ErrorList, drop_zero};
+use crate::validation::names;
 
 const BUNDLE_MAX: usize = 1024 * 1024;
 

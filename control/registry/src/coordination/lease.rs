@@ -5,9 +5,9 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::coordination::v1::Lease;
 
-use crate::error_list::{At, ErrorList};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 impl Strategy for Lease {
     const CREATED_BY_PUT: bool = true;

@@ -5,9 +5,9 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::ConfigMap;
 
-use crate::error_list::{At, ErrorList};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 /// All values of a ConfigMap (or Secret) together, in bytes.
 pub const DATA_MAX: usize = 1024 * 1024;

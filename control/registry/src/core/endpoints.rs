@@ -6,9 +6,9 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints};
 
 use super::pod::container::PROTOCOLS;
-use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::names;
 
 impl Strategy for Endpoints {
     const CREATED_BY_PUT: bool = true;

@@ -5,9 +5,9 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::Event;
 
-use crate::error_list::{At, ErrorList, drop_zero, text};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, drop_zero, text};
+use crate::validation::names;
 
 const TEXT_MAX: usize = 128;
 const NOTE_MAX: usize = 1024;

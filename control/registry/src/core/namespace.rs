@@ -5,9 +5,9 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 
-use crate::error_list::{At, ErrorList};
 use crate::meta::{self, NameRule};
 use crate::strategy::{Grace, Strategy};
+use crate::validation::error_list::{At, ErrorList};
 
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 const FINALIZER: &str = "kubernetes";

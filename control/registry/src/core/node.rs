@@ -9,11 +9,11 @@ use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus, Taint};
 use serde_json::json;
 
 use super::pod::placement::EFFECTS;
-use crate::error_list::{At, ErrorList, drop_zero, text};
-use crate::labels;
-use crate::names;
-use crate::quantities;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, drop_zero, text};
+use crate::validation::labels;
+use crate::validation::names;
+use crate::validation::quantities;
 
 impl Strategy for Node {
     const FIELDS: &'static [&'static str] = &["spec.unschedulable"];

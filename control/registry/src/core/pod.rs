@@ -26,8 +26,8 @@ use caravel_pod::qos;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::error_list::{At, ErrorList, text};
 use crate::strategy::{Grace, Strategy};
+use crate::validation::error_list::{At, ErrorList, text};
 
 impl Strategy for Pod {
     const GENERATION: bool = true;

@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::PodTemplate;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::pod;
-use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
 
 impl Strategy for PodTemplate {
     const GENERATION: bool = true;

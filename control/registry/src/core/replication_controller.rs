@@ -12,8 +12,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 
 use super::pod;
-use crate::error_list::{At, ErrorList, drop_zero};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, drop_zero};
 
 fn spec_of(controller: &ReplicationController) -> &ReplicationControllerSpec {
     static NONE: std::sync::LazyLock<ReplicationControllerSpec> =

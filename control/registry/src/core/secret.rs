@@ -7,9 +7,9 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
 use super::config_map::{DATA_MAX, SEALED};
-use crate::error_list::{At, ErrorList, default_text};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::validation::names;
 
 const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 

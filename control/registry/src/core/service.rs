@@ -18,11 +18,11 @@ use serde_json::json;
 use super::endpoints::non_special_ip;
 use super::pod::container::PROTOCOLS;
 use super::pod::probe;
-use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
-use crate::labels;
 use crate::meta::NameRule;
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::labels;
+use crate::validation::names;
 
 /// Three hours.
 const AFFINITY_SECONDS: i32 = 10_800;

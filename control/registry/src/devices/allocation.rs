@@ -9,8 +9,8 @@ use k8s_openapi::api::resource::v1::{
 
 use super::fields::{self, LIST_MAX};
 use crate::core::pod::placement::validate_node_selector;
-use crate::error_list::{At, ErrorList};
-use crate::{conditions, names};
+use crate::validation::error_list::{At, ErrorList};
+use crate::{validation::conditions, validation::names};
 
 /// Driver, pool, device and share.
 type DeviceId<'a> = (&'a str, &'a str, &'a str, Option<&'a str>);

@@ -3,8 +3,8 @@
 use k8s_openapi::api::resource::v1::DeviceCapacity;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::error_list::{At, ErrorList};
-use crate::quantities::parsed;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::quantities::parsed;
 
 pub fn validate(errors: &mut ErrorList, capacity: &DeviceCapacity, shared: bool, at: &At) {
     let (Some(policy), at) = (&capacity.request_policy, at.child("requestPolicy")) else {

@@ -10,9 +10,9 @@ use k8s_openapi::api::resource::v1::{
 
 use super::fields::{self, LIST_MAX};
 use super::{allocation, taint};
-use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::strategy::Strategy;
-use crate::{labels, meta, names};
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
+use crate::{meta, validation::labels, validation::names};
 
 const ONE_FORM: &str = "exactly one of `exactly` or `firstAvailable` is required";
 

@@ -4,9 +4,9 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::resource::v1::DeviceClass;
 
 use super::fields::{self, LIST_MAX};
-use crate::error_list::{At, ErrorList};
-use crate::quantities;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::quantities;
 
 impl Strategy for DeviceClass {
     const GENERATION: bool = true;

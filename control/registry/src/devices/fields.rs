@@ -5,8 +5,8 @@ use caravel_cel::Program;
 use k8s_openapi::api::resource::v1::{DeviceSelector, OpaqueDeviceConfiguration};
 use serde_json::Value;
 
-use crate::error_list::{At, ErrorList};
-use crate::{labels, names};
+use crate::validation::error_list::{At, ErrorList};
+use crate::{validation::labels, validation::names};
 
 /// The limit of most lists: requests, selectors, constraints, configurations.
 pub const LIST_MAX: usize = 32;

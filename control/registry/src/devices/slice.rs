@@ -9,9 +9,9 @@ use k8s_openapi::api::resource::v1::{Counter, Device, DeviceAttribute, ResourceS
 use super::fields::{self, LIST_MAX};
 use super::{capacity, taint};
 use crate::core::pod::placement::validate_node_selector;
-use crate::error_list::{At, ErrorList};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 impl Strategy for ResourceSlice {
     const GENERATION: bool = true;

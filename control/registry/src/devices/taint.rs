@@ -4,9 +4,9 @@ use caravel_api::{FieldErrors, time};
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, DeviceToleration};
 
 use super::fields;
-use crate::error_list::{At, ErrorList, text};
 use crate::strategy::Strategy;
-use crate::{conditions, labels, names};
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::{validation::conditions, validation::labels, validation::names};
 
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 

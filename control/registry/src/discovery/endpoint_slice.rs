@@ -9,9 +9,9 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 
 use crate::core::endpoints::non_special_ip;
 use crate::core::pod::container::PROTOCOLS;
-use crate::error_list::{At, ErrorList, default_text, text};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, text};
+use crate::validation::names;
 
 const ENDPOINTS_MAX: usize = 1000;
 const PORTS_MAX: usize = 20_000;

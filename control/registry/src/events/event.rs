@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::events::v1::{Event, EventSeries};
 
 use crate::core::event::{self, Names};
-use crate::error_list::{At, ErrorList, drop_zero, text};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 
 impl Strategy for Event {
     const CREATED_BY_PUT: bool = true;

@@ -8,8 +8,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinitionSpec, CustomResourceDefinitionStatus, JSONSchemaProps,
 };
 
-use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 
 mod approval;
 mod defaults;

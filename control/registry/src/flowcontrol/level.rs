@@ -6,9 +6,9 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use super::defaults::{CATCH_ALL, EXEMPT, LEVELS};
-use crate::error_list::{At, ErrorList, drop_zero};
-use crate::names::inclusive_range;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, drop_zero};
+use crate::validation::names::inclusive_range;
 
 const QUEUES_MAX: i32 = 10_000_000;
 /// The bits of a flow's hash that a hand of queues is dealt from.

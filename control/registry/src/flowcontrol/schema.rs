@@ -6,9 +6,9 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use super::defaults::{CATCH_ALL, EXEMPT, SCHEMAS};
-use crate::error_list::{At, ErrorList, drop_zero};
-use crate::names::{self, Problems};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, drop_zero};
+use crate::validation::names::{self, Problems};
 
 const VERBS: &[&str] = &[
     "create",

@@ -7,8 +7,8 @@ use k8s_openapi::api::networking::v1::{
     HTTPIngressPath, Ingress, IngressBackend, IngressLoadBalancerStatus, IngressStatus,
 };
 
-use crate::error_list::{At, ErrorList, drop_zero, text};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 
 const PATH_TYPES: &[&str] = &["Exact", "ImplementationSpecific", "Prefix"];
 const NOT_AN_ADDRESS: &str = "must be a DNS name, not an IP address";

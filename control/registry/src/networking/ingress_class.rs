@@ -3,8 +3,8 @@
 use caravel_api::{FieldErrors, names};
 use k8s_openapi::api::networking::v1::IngressClass;
 
-use crate::error_list::{At, ErrorList, default_text, text};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, text};
 
 const LONGEST_CONTROLLER: usize = 250;
 

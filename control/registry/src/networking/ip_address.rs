@@ -5,10 +5,10 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::networking::v1::IPAddress;
 
-use crate::error_list::{At, ErrorList, text};
 use crate::meta::NameRule;
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
 
 impl Strategy for IPAddress {
     const NAME: NameRule = NameRule::Ip;

@@ -7,9 +7,9 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
-use crate::{labels, names};
+use crate::validation::error_list::{At, ErrorList};
+use crate::{validation::labels, validation::names};
 
 const TYPES: &[&str] = &["Ingress", "Egress"];
 

@@ -6,9 +6,9 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::networking::v1::{ServiceCIDR, ServiceCIDRStatus};
 use serde_json::json;
 
-use crate::error_list::{At, ErrorList};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 impl Strategy for ServiceCIDR {
     const GENERATION: bool = true;

@@ -4,9 +4,9 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 
 use crate::apps::amount::{count_or_percent, is_too_much};
-use crate::error_list::{At, ErrorList};
-use crate::labels;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::labels;
 
 impl Strategy for PodDisruptionBudget {
     const GENERATION: bool = true;

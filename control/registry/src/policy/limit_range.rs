@@ -7,9 +7,9 @@ use caravel_pod::resources::read;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::error_list::{At, ErrorList};
-use crate::quantities::{self, Amounts};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::quantities::{self, Amounts};
 
 impl Strategy for LimitRange {
     const CREATED_BY_PUT: bool = true;

@@ -5,9 +5,9 @@ use caravel_api::pod_preset::PodPreset;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 use crate::core::pod::{env, volume};
-use crate::error_list::{At, ErrorList};
-use crate::labels;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::labels;
 
 impl Strategy for PodPreset {
     const GENERATION: bool = true;

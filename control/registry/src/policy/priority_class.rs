@@ -4,8 +4,8 @@ use caravel_api::FieldErrors;
 use caravel_pod::spec::CRITICAL;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
-use crate::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 
 /// The classes that every cluster has.
 pub const SYSTEM: [(&str, i32); 2] = [

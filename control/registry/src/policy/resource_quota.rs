@@ -5,9 +5,9 @@ use k8s_openapi::api::core::v1::{ResourceQuota, ScopedResourceSelectorRequiremen
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::usage::{COMPUTE, COUNTED, scopes};
-use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
-use crate::{names, quantities};
+use crate::validation::error_list::{At, ErrorList};
+use crate::{validation::names, validation::quantities};
 
 const SCOPES: &[&str] = &[
     "BestEffort",

@@ -5,9 +5,9 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use crate::core::pod::placement;
-use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
-use crate::{labels, quantities};
+use crate::validation::error_list::{At, ErrorList};
+use crate::{validation::labels, validation::quantities};
 
 impl Strategy for RuntimeClass {
     fn normalise(&mut self) {

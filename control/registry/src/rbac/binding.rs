@@ -6,10 +6,10 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding, RoleRef, Subject};
 use serde_json::json;
 
-use crate::error_list::{At, ErrorList, text};
 use crate::meta::NameRule;
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 

@@ -6,10 +6,10 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule, Role};
 use serde_json::json;
 
-use crate::error_list::{At, ErrorList};
-use crate::labels;
 use crate::meta::NameRule;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::labels;
 
 impl Strategy for Role {
     const NAME: NameRule = NameRule::PathSegment;

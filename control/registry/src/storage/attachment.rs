@@ -5,9 +5,9 @@ use k8s_openapi::api::core::v1::PersistentVolumeSpec;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 
 use super::{claim, volume};
-use crate::error_list::{At, ErrorList};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
 const METADATA_MAX: usize = 256 * 1024;
@@ -109,7 +109,7 @@ fn inline_volume(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
         ("nodeAffinity", spec.node_affinity.is_some()),
         (
             "storageClassName",
-            crate::error_list::text(&spec.storage_class_name).is_some(),
+            crate::validation::error_list::text(&spec.storage_class_name).is_some(),
         ),
     ] {
         if set {

@@ -4,8 +4,8 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 
 use super::class;
-use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
 
 impl Strategy for VolumeAttributesClass {
     fn validate(&self) -> FieldErrors {

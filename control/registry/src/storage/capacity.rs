@@ -3,9 +3,9 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 
-use crate::error_list::{At, ErrorList};
 use crate::strategy::Strategy;
-use crate::{labels, names, quantities};
+use crate::validation::error_list::{At, ErrorList};
+use crate::{validation::labels, validation::names, validation::quantities};
 
 impl Strategy for CSIStorageCapacity {
     const UNCONDITIONAL: bool = false;

@@ -12,12 +12,12 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 
-use crate::difference::difference;
-use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
-use crate::labels;
-use crate::names;
-use crate::quantities;
 use crate::strategy::Strategy;
+use crate::validation::difference::difference;
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::labels;
+use crate::validation::names;
+use crate::validation::quantities;
 
 pub const ACCESS_MODES: &[&str] = &[
     "ReadOnlyMany",

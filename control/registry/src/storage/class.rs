@@ -8,10 +8,10 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::TopologySelectorTerm;
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use crate::error_list::{At, ErrorList, default_text};
-use crate::labels;
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::validation::labels;
+use crate::validation::names;
 
 const POLICIES: &[&str] = &["Delete", "Retain"];
 const BINDING: &[&str] = &["Immediate", "WaitForFirstConsumer"];

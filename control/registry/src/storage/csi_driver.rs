@@ -3,8 +3,8 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::CSIDriver;
 
-use crate::error_list::{At, ErrorList, default_text};
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList, default_text};
 
 const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver};
 
-use crate::error_list::{At, ErrorList};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 impl Strategy for CSINode {
     const UNCONDITIONAL: bool = false;

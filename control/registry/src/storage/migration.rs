@@ -3,10 +3,10 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 
-use crate::conditions::{self, is_true};
-use crate::error_list::{At, ErrorList, text};
-use crate::names;
 use crate::strategy::Strategy;
+use crate::validation::conditions::{self, is_true};
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
 
 impl Strategy for StorageVersionMigration {
     const UNCONDITIONAL: bool = false;

@@ -13,11 +13,11 @@ use serde_json::json;
 
 use super::claim::{self, VOLUME_MODES};
 use crate::core::pod::{placement, volume as pod_volume};
-use crate::difference::difference;
-use crate::error_list::{At, ErrorList, default_text, drop_zero, text};
-use crate::names;
-use crate::quantities;
 use crate::strategy::Strategy;
+use crate::validation::difference::difference;
+use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::names;
+use crate::validation::quantities;
 
 const POLICIES: &[&str] = &["Delete", "Recycle", "Retain"];
 

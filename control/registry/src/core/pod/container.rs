@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1::{
 use serde_json::json;
 
 use super::{env, probe, security, volume};
-use crate::error_list::{At, ErrorList, text};
-use crate::names;
-use crate::quantities;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
+use crate::validation::quantities;
 
 pub const PULL_POLICIES: &[&str] = &["Always", "IfNotPresent", "Never"];
 pub const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];

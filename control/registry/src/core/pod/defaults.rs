@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::image;
-use crate::error_list::default_text;
-use crate::quantities;
+use crate::validation::error_list::default_text;
+use crate::validation::quantities;
 
 /// Files of mounted configuration: rw-r--r--.
 const FILE_MODE: i32 = 0o644;

@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::{
     EnvFromSource, EnvVar, ObjectFieldSelector, ResourceFieldSelector,
 };
 
-use crate::error_list::{At, ErrorList, text};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
 
 /// Fields that an environment variable may take its value from.
 pub const ENV_FIELDS: &[&str] = &[

@@ -7,7 +7,7 @@ use caravel_api::storage::annotation;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{spec_of, whole};
-use crate::error_list::{At, ErrorList};
+use crate::validation::error_list::{At, ErrorList};
 
 /// Makes `new` the old pod with the new list.
 pub fn prepare(new: &mut Pod, old: &Pod) {

@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1::{
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::error_list::{drop_zero, text};
-use crate::quantities;
 use crate::storage::claim;
+use crate::validation::error_list::{drop_zero, text};
+use crate::validation::quantities;
 
 pub fn pod(pod: &mut Pod) {
     spec(pod.spec.get_or_insert_default());

@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::error_list::{At, ErrorList, text};
-use crate::labels;
-use crate::names;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::labels;
+use crate::validation::names;
 
 pub const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "PreferNoSchedule"];
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";

@@ -3,7 +3,7 @@
 use caravel_pod::spec::BIND_MOUNT_OPTIONS;
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
-use crate::error_list::{At, ErrorList};
+use crate::validation::error_list::{At, ErrorList};
 
 pub(super) fn validate(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     let inits = spec.init_containers.as_deref().unwrap_or_default();

@@ -11,7 +11,7 @@ use caravel_pod::spec::{containers, containers_mut, is_sidecar};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 
 use super::{spec_of, whole};
-use crate::error_list::{At, ErrorList};
+use crate::validation::error_list::{At, ErrorList};
 
 fn lists(spec: &PodSpec) -> [(&'static str, &[Container]); 2] {
     let init = spec.init_containers.as_deref().unwrap_or_default();

@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::{AppArmorProfile, PodSpec, SeccompProfile, Secur
 use serde_json::json;
 
 use super::volume;
-use crate::error_list::{At, ErrorList};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 const PROFILES: &[&str] = &["Localhost", "RuntimeDefault", "Unconfined"];
 

@@ -12,11 +12,11 @@ use serde_json::json;
 
 use super::container::{self, Around};
 use super::{placement, security, volume};
-use crate::error_list::{At, ErrorList, text};
-use crate::labels;
 use crate::meta;
-use crate::names;
-use crate::quantities;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::labels;
+use crate::validation::names;
+use crate::validation::quantities;
 
 const DNS_POLICIES: &[&str] = &["ClusterFirst", "ClusterFirstWithHostNet", "Default", "None"];
 pub const RESTART_POLICIES: &[&str] = &["Always", "Never", "OnFailure"];

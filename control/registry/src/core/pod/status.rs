@@ -10,8 +10,8 @@ use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 use serde_json::json;
 
-use crate::error_list::{At, ErrorList, text};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
 
 pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     let at = At::Root.child("status");

@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::{Container, NodeSelectorRequirement, Pod, PodSpe
 use serde_json::{Value, json};
 
 use super::placement;
-use crate::difference::difference;
-use crate::error_list::{At, ErrorList, text};
-use crate::names;
+use crate::validation::difference::difference;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
 
 const CHANGEABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 const MIRROR: &str = "kubernetes.io/config.mirror";

@@ -13,10 +13,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
 use super::env;
-use crate::error_list::{At, ErrorList, text};
-use crate::names;
-use crate::quantities;
 use crate::storage::claim;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
+use crate::validation::quantities;
 
 const HOST_PATH_TYPES: &[&str] = &[
     "",
@@ -203,7 +203,7 @@ fn claim_template(errors: &mut ErrorList, template: &PersistentVolumeClaimTempla
         crate::meta::annotations(errors, set, &meta_at.child("annotations"));
     }
     if let Some(set) = &meta.labels {
-        crate::labels::validate(errors, set, &meta_at.child("labels"));
+        crate::validation::labels::validate(errors, set, &meta_at.child("labels"));
     }
     let rest = ObjectMeta {
         annotations: None,

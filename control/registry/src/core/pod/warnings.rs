@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{ContainerPort, PodSpec};
 
-use crate::error_list::At;
+use crate::validation::error_list::At;
 
 /// Labels of nodes that have a newer name.
 const OLD_LABELS: &[(&str, &str)] = &[

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::ServiceSpec;
 use serde_json::json;
 
-use crate::error_list::{At, ErrorList, text};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
 
 pub fn is_headless(spec: &ServiceSpec) -> bool {
     spec.cluster_ip.as_deref() == Some("None")

@@ -73,7 +73,9 @@ fn object(value: &Value, path: &Path, found: &mut Vec<FieldError>) {
         return;
     };
     let path = path.child("metadata");
-    match caravel_codec::from_value::<ObjectMeta>(&crate::lenient::metadata(given.clone())) {
+    match caravel_codec::from_value::<ObjectMeta>(&crate::decoding::lenient::metadata(
+        given.clone(),
+    )) {
         Err(why) => found.push(FieldError::invalid(&path, given.clone(), why.to_string())),
         Ok(mut given) => {
             given.name.get_or_insert_with(|| "fakename".to_owned());

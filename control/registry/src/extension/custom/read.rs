@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Map, Value, json};
 
 use super::Custom;
-use crate::decode::DecodeError;
+use crate::decoding::decode::DecodeError;
 
 /// Who an object must say that it is.
 #[derive(Clone, Debug, PartialEq)]
@@ -57,8 +57,10 @@ impl Identity {
         }
         let meta = match members.remove("metadata") {
             None | Some(Value::Null) => ObjectMeta::default(),
-            Some(meta) => caravel_codec::from_value::<ObjectMeta>(&crate::lenient::metadata(meta))
-                .map_err(|cause| self.refuse(format!("metadata: {cause}")))?,
+            Some(meta) => {
+                caravel_codec::from_value::<ObjectMeta>(&crate::decoding::lenient::metadata(meta))
+                    .map_err(|cause| self.refuse(format!("metadata: {cause}")))?
+            }
         };
         Ok(Custom {
             meta,
@@ -88,7 +90,7 @@ impl Identity {
             serde_json::from_slice(json).map_err(|cause| wrong(cause.to_string()))?;
         let meta = members
             .remove("metadata")
-            .map_or(json!({}), crate::lenient::metadata);
+            .map_or(json!({}), crate::decoding::lenient::metadata);
         let mut meta = match caravel_codec::from_value::<ObjectMeta>(&meta) {
             Ok(meta) => meta,
             Err(_) => salvaged(meta),

@@ -18,13 +18,13 @@ use serde_json::Value;
 use super::embedded;
 use super::read::Identity;
 use super::{Custom, Replicas};
-use crate::decode::DecodeError;
-use crate::error_list::ErrorList;
+use crate::decoding::decode::DecodeError;
 use crate::extension::blocking::blocking;
 use crate::meta::{self, NameRule};
 use crate::object::Object;
 use crate::resource::Resource;
 use crate::strategy::Grace;
+use crate::validation::error_list::ErrorList;
 
 /// What a definition's version says, ready for use.
 pub struct Rules {

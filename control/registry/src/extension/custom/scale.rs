@@ -5,7 +5,7 @@
 use caravel_api::definition::Scale;
 use serde_json::{Map, Value};
 
-use crate::error_list::{At, ErrorList};
+use crate::validation::error_list::{At, ErrorList};
 
 /// The paths of the scale subresource, read once.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 use caravel_api::approval::{ANNOTATION, Approval, is_protected};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
-use crate::error_list::{At, ErrorList};
+use crate::validation::error_list::{At, ErrorList};
 
 pub(super) fn validate(
     errors: &mut ErrorList,

@@ -6,7 +6,7 @@ use caravel_cel::Budget;
 use caravel_schema::Structural;
 use caravel_schema::structural::{MAX_DEFAULTED, META_FIELDS};
 
-use crate::error_list::{At, ErrorList};
+use crate::validation::error_list::{At, ErrorList};
 
 /// What all defaults of a schema share. Each is gone after its first error.
 struct Allowance {

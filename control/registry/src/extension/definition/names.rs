@@ -3,8 +3,8 @@
 use caravel_api::names::Problems;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionNames;
 
-use crate::error_list::{At, ErrorList, text};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
 
 /// Names that are there must be good; which must be there is said elsewhere.
 pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionNames, at: &At) {

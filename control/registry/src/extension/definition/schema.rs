@@ -11,7 +11,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use serde_json::json;
 
 use super::{defaults, structure, validations};
-use crate::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{At, ErrorList, text};
 
 type Schema = JSONSchemaProps;
 

@@ -15,9 +15,9 @@ use serde_json::json;
 
 use super::{names, schema};
 use crate::admissionregistration::client_config;
-use crate::error_list::{At, ErrorList, text};
 use crate::extension::blocking::blocking;
-use crate::names as rules;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names as rules;
 
 const COLUMN_TYPES: &str = "boolean,date,integer,number,string";
 const COLUMN_FORMATS: &[&str] = &[

@@ -9,7 +9,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 
 use super::schema::items;
-use crate::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{At, ErrorList, text};
 
 type Schema = JSONSchemaProps;
 

@@ -7,7 +7,7 @@ use caravel_cel::{Patterns, Program, Type};
 use caravel_schema::Structural;
 use caravel_schema::structural::{Additional, List, Rule};
 
-use crate::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{At, ErrorList, text};
 
 const MAX_RULE_COST: u64 = 10_000_000;
 const MAX_SCHEMA_COST: u64 = 100_000_000;

@@ -8,7 +8,7 @@ use serde_json::Value;
 use thiserror::Error;
 
 use crate::strategy::Strategy;
-use crate::{footprint, lenient};
+use crate::{decoding::footprint, decoding::lenient};
 
 /// Why a body is no object of the kind; becomes 400.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -99,10 +99,12 @@ pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
     })?;
     lenient::fill(&mut value, ty);
     if K::QUANTITIES_BY_SCHEMA {
-        crate::quantities::canonicalise(&mut value, ty).map_err(|cause| DecodeError::Type {
-            kind: K::row().kind.to_string(),
-            version: K::row().version.to_string(),
-            cause: cause.to_string(),
+        crate::validation::quantities::canonicalise(&mut value, ty).map_err(|cause| {
+            DecodeError::Type {
+                kind: K::row().kind.to_string(),
+                version: K::row().version.to_string(),
+                cause: cause.to_string(),
+            }
         })?;
     }
     if !K::KEEPS_EMPTIES {

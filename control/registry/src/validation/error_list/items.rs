@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{At, ErrorList};
-use crate::names::{self, Problems};
+use crate::validation::names::{self, Problems};
 
 impl ErrorList {
     /// Checks each item of a list. A list of more than `max` is refused unread.

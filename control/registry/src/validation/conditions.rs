@@ -2,8 +2,8 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use crate::error_list::{At, ErrorList};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 /// Go's zero time, which the decoder puts in place of a missing one.
 const ZERO_TIME: i64 = -62_135_596_800;

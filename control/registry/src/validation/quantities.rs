@@ -9,8 +9,8 @@ use caravel_schema::tree::{Scalar, Shape, TypeRef};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::Value;
 
-use crate::error_list::{At, ErrorList, NOT_NEGATIVE};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList, NOT_NEGATIVE};
+use crate::validation::names;
 
 pub type Amounts = BTreeMap<String, Amount>;
 

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use caravel_api::selector::Selector;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::error_list::{At, ErrorList};
-use crate::names;
+use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 
 /// What is wrong with a set of labels.
 pub fn validate(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &At) {

@@ -1,0 +1,6 @@
+//! Decodes a request's JSON into a typed object as Go does, within a memory budget.
+
+pub(crate) mod decode;
+pub(crate) mod fields;
+pub(crate) mod footprint;
+pub mod lenient;
