@@ -13,9 +13,9 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec};
 
-use crate::action::{Action, Deletion, Plan, name_of};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::action::{Action, Deletion, Plan, name_of};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "autoregister",

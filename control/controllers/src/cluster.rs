@@ -52,12 +52,12 @@ impl Cluster {
         self.0.get(name)
     }
 
-    /// Of any kind and namespace. For owners, use [`crate::ownership`].
+    /// Of any kind and namespace. For owners, use [`crate::query::ownership`].
     pub fn by_uid(&self, uid: &str) -> Option<Arc<Entry>> {
         self.0.by_uid(uid)
     }
 
-    /// Of any kind and namespace. For an owner that exists, use [`crate::ownership`].
+    /// Of any kind and namespace. For an owner that exists, use [`crate::query::ownership`].
     pub fn owned_by(&self, uid: &str) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
         self.0.owned_by(uid)
     }

@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::{Value, json};
 
-use crate::action::Action;
 use crate::cluster::Cluster;
+use crate::engine::action::Action;
 
 pub mod cleanup;
 pub mod names;

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-use crate::action::{Action, Deletion, Propagation};
-use crate::executor::{Applied, Executor};
+use crate::engine::action::{Action, Deletion, Propagation};
+use crate::engine::executor::{Applied, Executor};
 
 pub struct FakeExecutor {
     store: Store,

@@ -11,9 +11,9 @@ use k8s_openapi::api::flowcontrol::v1::{
     FlowSchema, FlowSchemaCondition, PriorityLevelConfiguration,
 };
 
-use crate::action::{Action, Plan, name_of};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::action::{Action, Plan, name_of};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "priority-and-fairness-config",

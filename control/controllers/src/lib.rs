@@ -5,66 +5,48 @@
 //! `reconcile(&Cluster, key, context) -> Plan` and a row in [`CONTROLLERS`]. Behaviour, messages and reasons are
 //! those of upstream's kube-controller-manager.
 
-pub mod action;
 pub mod api_service;
 pub mod autoscaling;
 pub mod batch;
 pub mod certificates;
+pub mod cleanup;
 pub mod cluster;
-pub mod controller;
-pub mod deferred;
 pub mod devices;
-pub mod event_expiry;
-pub mod events;
-mod execution;
-pub mod executor;
+pub mod engine;
 pub mod extension;
-pub mod extension_servers;
 pub mod fake;
 pub mod flow_control;
-pub mod garbage;
 pub mod identity;
-pub mod namespace;
 pub mod network;
 pub mod node;
-mod offload;
-pub mod outcomes;
-pub mod ownership;
 pub mod policy;
 #[cfg(test)]
 mod property_tests;
-mod queue;
-pub mod recorder;
-mod revision_clock;
-pub mod runner;
+pub mod query;
 #[cfg(test)]
 mod scale_tests;
-pub mod selectors;
 pub mod settings;
 pub mod storage;
-pub mod summary;
 #[cfg(test)]
 mod tenant_tests;
 #[cfg(test)]
 mod testing;
-mod time_index;
-mod wakes;
 pub mod workload;
 
-pub use action::{Action, Deletion, Note, Operation, Plan, Propagation};
 pub use cluster::Cluster;
-pub use controller::{Controller, ReconcileContext};
-pub use events::EventRecord;
-pub use executor::{Applied, Executor};
+pub use engine::action::{Action, Deletion, Note, Operation, Plan, Propagation};
+pub use engine::controller::{Controller, ReconcileContext};
+pub use engine::events::EventRecord;
+pub use engine::executor::{Applied, Executor};
+pub use engine::outcomes::{Attempt, Outcomes, Verb};
+pub use engine::runner::run;
 pub use identity::account_token::Signer;
 pub use network::kubernetes::{ApiService, Server};
-pub use outcomes::{Attempt, Outcomes, Verb};
-pub use runner::run;
 pub use settings::Settings;
 
 /// Every controller, in the order in which they start.
 pub static CONTROLLERS: &[Controller] = &[
-    namespace::CONTROLLER,
+    cleanup::namespace::CONTROLLER,
     extension::names::CONTROLLER,
     extension::cleanup::CONTROLLER,
     identity::service_account::CONTROLLER,
@@ -112,7 +94,7 @@ pub static CONTROLLERS: &[Controller] = &[
     storage::migration::CONTROLLER,
     policy::type_checking::CONTROLLER,
     api_service::CONTROLLER,
-    garbage::CONTROLLER,
-    extension_servers::CONTROLLER,
-    event_expiry::CONTROLLER,
+    cleanup::garbage::CONTROLLER,
+    cleanup::extension_servers::CONTROLLER,
+    cleanup::event_expiry::CONTROLLER,
 ];

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::node::taint_eviction;
 use crate::testing::{cluster, decide, plan_waited};
-use crate::{Action, Settings, garbage};
+use crate::{Action, Settings, cleanup::garbage};
 
 #[tokio::test]
 async fn garbage_is_exactly_what_has_no_living_or_unknowable_owner() {

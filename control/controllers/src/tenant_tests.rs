@@ -5,7 +5,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::deferred::BURST;
+use crate::engine::deferred::BURST;
 use crate::testing::{cluster, decide, decide_deferred};
 use crate::{Action, CONTROLLERS, Controller, Executor, Outcomes, Settings};
 

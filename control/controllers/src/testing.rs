@@ -9,10 +9,10 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::action::{Action, Plan};
-use crate::controller::{Controller, ReconcileContext};
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Controller, ReconcileContext};
+use crate::engine::outcomes::Outcomes;
 use crate::fake::FakeExecutor;
-use crate::outcomes::Outcomes;
 use crate::settings::Settings;
 
 /// The time in all plans of tests.

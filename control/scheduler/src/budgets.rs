@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use caravel_api::{Meta, ObjectName};
 use caravel_controllers::cluster::Cluster;
-use caravel_controllers::selectors::selecting;
+use caravel_controllers::query::selectors::selecting;
 use caravel_store::Snapshot;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 

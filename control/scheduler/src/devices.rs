@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{ObjectName, time};
-use caravel_controllers::action::name_of;
 use caravel_controllers::devices::claims::{self, MAX_CLAIMS, MAX_CONSUMERS};
+use caravel_controllers::engine::action::name_of;
 use caravel_pod::placement::NodeTerm;
 use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use caravel_api::meta::MetaError;
 use caravel_api::{Encoded, Key, Kind};
-use caravel_controllers::action::name_of;
+use caravel_controllers::engine::action::name_of;
 use caravel_store::Snapshot;
 
 #[derive(Default)]

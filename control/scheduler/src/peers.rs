@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use caravel_api::selector::Selector;
 use caravel_api::{Kind, Meta, ObjectName};
-use caravel_controllers::selectors::selecting;
+use caravel_controllers::query::selectors::selecting;
 use caravel_store::Snapshot;
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Namespace, Pod, ReplicationController, Service};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::Kind;
-use caravel_controllers::{Executor, recorder};
+use caravel_controllers::{Executor, engine::recorder};
 use caravel_store::{EventKind, Gone, Store, Watch, WatchError, WatchItem};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};

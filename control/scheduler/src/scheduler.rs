@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use caravel_api::{ObjectName, time};
 use caravel_controllers::Action;
-use caravel_controllers::action::name_of;
+use caravel_controllers::engine::action::name_of;
 use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;

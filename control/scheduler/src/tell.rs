@@ -4,7 +4,7 @@
 
 use caravel_api::time;
 use caravel_controllers::EventRecord;
-use caravel_controllers::action::reference;
+use caravel_controllers::engine::action::reference;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 

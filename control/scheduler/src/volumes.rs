@@ -12,8 +12,8 @@ use caravel_api::storage::{
     SELECTED_NODE, annotation, claim_class, claim_of, volume_class, waits_for_consumer,
 };
 use caravel_controllers::Action;
-use caravel_controllers::action::name_of;
 use caravel_controllers::cluster::Cluster;
+use caravel_controllers::engine::action::name_of;
 use caravel_controllers::storage::local_path::{Fit, Ledger, Request};
 use caravel_controllers::storage::{binding, indexes, local_path, matching};
 use caravel_pod::placement::NodeTerm;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use caravel_api::{ApiError, Kind, NodeName, Revision, time};
-use caravel_controllers::action::name_of;
+use caravel_controllers::engine::action::name_of;
 use caravel_controllers::{Action, Applied, Deletion, EventRecord, Executor};
 use caravel_store::{Epoch, Store};
 use k8s_openapi::api::core::v1::Pod;

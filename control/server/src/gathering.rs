@@ -10,7 +10,7 @@ use caravel_adapter::{Adapter, PodSeries, Prometheus, Rules, Source};
 use caravel_api::{Kind, Revision};
 use caravel_apiserver::{AnsweredApi, endpoint};
 use caravel_controllers::autoscaling::Timelines;
-use caravel_controllers::{Executor, recorder};
+use caravel_controllers::{Executor, engine::recorder};
 use caravel_exporter::warnings::Warning;
 use caravel_gather::{Gatherer, Node, Progress, Reading};
 use caravel_metrics_api::{CustomMetrics, ExternalMetrics, ResourceMetrics};

@@ -26,11 +26,11 @@ use super::memory::{LONGEST, Memory};
 use super::observe::observe;
 use super::selection::Selectors;
 use super::{IDENTITY, Timelines, Tuning, status};
-use crate::action::{Action, name_of, reference};
-use crate::events::EventRecord;
-use crate::executor::Executor;
-use crate::queue::Queue;
-use crate::recorder;
+use crate::engine::action::{Action, name_of, reference};
+use crate::engine::events::EventRecord;
+use crate::engine::executor::Executor;
+use crate::engine::queue::Queue;
+use crate::engine::recorder;
 
 /// Autoscalers looked at together.
 const TOGETHER: usize = 16;

@@ -4,7 +4,7 @@
 //! `pkg/controller/podautoscaler/horizontal.go`.
 
 use crate::cluster::Cluster;
-use crate::selectors::SelectorTrie;
+use crate::query::selectors::SelectorTrie;
 use caravel_store::Index;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

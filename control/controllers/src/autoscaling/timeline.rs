@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::decide::Decision;
 use super::plotted;
-use crate::action::name_of;
+use crate::engine::action::name_of;
 
 /// One point is kept for each step, in seconds.
 const STEP: u32 = 15;

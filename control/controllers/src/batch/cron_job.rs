@@ -14,12 +14,12 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::job::conditions;
-use crate::action::{Action, Deletion, Note, Plan, Propagation, name_of, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, its_controller, itself, on};
-use crate::events::EventRecord;
+use crate::engine::action::{Action, Deletion, Note, Plan, Propagation, name_of, reference};
+use crate::engine::controller::{Controller, ReconcileContext, its_controller, itself, on};
+use crate::engine::events::EventRecord;
 use crate::identity::service_account::is_active;
-use crate::ownership::OwnerId;
+use crate::query::ownership::OwnerId;
 use crate::workload::adoption;
 use daylight_saving::Timetable;
 

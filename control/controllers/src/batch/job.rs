@@ -11,12 +11,12 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::batch::v1::{Job, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::action::{Action, Note, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, itself, on};
-use crate::events::EventRecord;
+use crate::engine::action::{Action, Note, Plan, reference};
+use crate::engine::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::events::EventRecord;
 use crate::identity::service_account::is_active;
-use crate::selectors::Selects;
+use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::{adoption, pods};
 

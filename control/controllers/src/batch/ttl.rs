@@ -7,9 +7,9 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::batch::v1::Job;
 
 use super::job::conditions;
-use crate::action::{Action, Deletion, Plan, Propagation};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::action::{Action, Deletion, Plan, Propagation};
+use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "ttl-after-finished",

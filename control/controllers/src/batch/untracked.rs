@@ -8,10 +8,10 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::job::{self, conditions, member};
-use crate::action::Plan;
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::ownership::OwnerId;
+use crate::engine::action::Plan;
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::query::ownership::OwnerId;
 use crate::workload::adoption::controller_of;
 
 pub const CONTROLLER: Controller = Controller {

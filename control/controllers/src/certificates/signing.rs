@@ -15,9 +15,9 @@ use k8s_openapi::api::certificates::v1::{
 };
 
 use super::Issuer;
-use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "certificatesigningrequest-signing",

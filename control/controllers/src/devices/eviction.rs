@@ -15,10 +15,10 @@ use k8s_openapi::api::resource::v1::{
 };
 
 use super::{claims, taints};
-use crate::action::{Action, Note, Plan, reference};
 use crate::cluster::{Cluster, decoded};
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::summary::versions;
+use crate::engine::action::{Action, Note, Plan, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::query::summary::versions;
 use crate::workload::pods;
 
 pub const CONTROLLER: Controller = Controller {

@@ -11,10 +11,12 @@ use k8s_openapi::api::core::v1::{Pod, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 
 use super::claims::{self, MAX_CONSUMERS};
-use crate::action::{Action, Note, Plan, name_of, reference};
 use crate::cluster::{Cluster, decoded};
-use crate::controller::{Changed, Controller, ReconcileContext, its_controller, itself, on};
-use crate::events::EventRecord;
+use crate::engine::action::{Action, Note, Plan, name_of, reference};
+use crate::engine::controller::{
+    Changed, Controller, ReconcileContext, its_controller, itself, on,
+};
+use crate::engine::events::EventRecord;
 
 pub const CONTROLLER: Controller = Controller {
     name: "resource-claim",

@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
 use super::claims::{self, FINALIZER};
-use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 use crate::workload::adoption::controller_of;
 
 pub const CONTROLLER: Controller = Controller {

@@ -10,9 +10,9 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use serde_json::Value;
 
 use super::{CrdCondition, with_status};
-use crate::action::{Action, Deletion, Plan, Propagation};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
+use crate::engine::action::{Action, Deletion, Plan, Propagation};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
 
 pub const CONTROLLER: Controller = Controller {
     name: "definition-cleanup",

@@ -13,9 +13,9 @@ use caravel_store::Undecodable;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
 use super::{CrdCondition, with_status};
-use crate::action::Plan;
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::action::Plan;
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "definition-names",

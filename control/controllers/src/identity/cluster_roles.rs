@@ -9,10 +9,10 @@ use caravel_auth::policy::aggregate;
 use caravel_store::{Index, Undecodable};
 use k8s_openapi::api::rbac::v1::ClusterRole;
 
-use crate::action::{Action, Plan, name_of};
 use crate::cluster::{Cluster, decoded};
-use crate::controller::{Changed, Controller, ReconcileContext, on};
-use crate::summary::entries;
+use crate::engine::action::{Action, Plan, name_of};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::query::summary::entries;
 
 pub const CONTROLLER: Controller = Controller {
     name: "clusterrole-aggregation",

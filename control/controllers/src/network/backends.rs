@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodSpec, Service, Service
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::cluster::Cluster;
-use crate::controller::Changed;
+use crate::engine::controller::Changed;
 use crate::network::cluster_dns::{self, DnsServer};
-use crate::selectors;
-use crate::summary::{entries, versions};
+use crate::query::selectors;
+use crate::query::summary::{entries, versions};
 use crate::workload::pods;
 
 pub const HEADLESS: &str = "service.kubernetes.io/headless";

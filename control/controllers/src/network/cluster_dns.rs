@@ -11,8 +11,8 @@ use caravel_store::Index;
 use k8s_openapi::api::core::v1::{Node, Service};
 
 use crate::cluster::Cluster;
-use crate::controller::Changed;
-use crate::summary::{Summaries, Summary};
+use crate::engine::controller::Changed;
+use crate::query::summary::{Summaries, Summary};
 
 const NAMESPACE: &str = "kube-system";
 const LABEL: &str = "k8s-app";

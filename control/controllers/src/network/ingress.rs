@@ -17,10 +17,10 @@ use k8s_openapi::api::networking::v1::{
     Ingress, IngressClass, IngressClassSpec, IngressLoadBalancerIngress, IngressLoadBalancerStatus,
 };
 
-use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::summary::{Summaries, Summary};
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::query::summary::{Summaries, Summary};
 
 pub const CONTROLLER: Controller = Controller {
     name: "ingress",

@@ -19,11 +19,11 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 
 use super::ingress::{PORTS, built_in};
-use crate::action::{Action, Plan, name_of, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, on};
-use crate::events::EventRecord;
-use crate::summary::{differs, versions};
+use crate::engine::action::{Action, Plan, name_of, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::events::EventRecord;
+use crate::query::summary::{differs, versions};
 use secret_limits::NamedSecrets;
 
 pub const CONTROLLER: Controller = Controller {

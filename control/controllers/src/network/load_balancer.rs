@@ -20,11 +20,11 @@ use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
 use super::{ingress, service_slices};
-use crate::action::{Plan, Tried, name_of};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, on};
-use crate::outcomes::Verb;
-use crate::summary::{Summaries, Summary, versions};
+use crate::engine::action::{Plan, Tried, name_of};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::outcomes::Verb;
+use crate::query::summary::{Summaries, Summary, versions};
 use nodes::NodeNetwork;
 use request::Request;
 

@@ -14,12 +14,12 @@ use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Ser
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, on};
-use crate::deferred::BURST;
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::deferred::BURST;
 use crate::network::service_slices::{self, MANAGED_BY};
-use crate::summary::versions;
+use crate::query::summary::versions;
 use crate::workload::adoption;
 
 pub const CONTROLLER: Controller = Controller {

@@ -11,9 +11,9 @@ use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use crate::action::{Action, Plan, name_of};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::action::{Action, Plan, name_of};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "service-cidr",

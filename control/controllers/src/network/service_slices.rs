@@ -8,8 +8,8 @@ use caravel_store::{Entry, Index};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::cluster::Cluster;
-use crate::controller::Changed;
-use crate::summary::entries;
+use crate::engine::controller::Changed;
+use crate::query::summary::entries;
 
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 

@@ -15,12 +15,12 @@ use k8s_openapi::api::discovery::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::network::backends::{self, Backend, Port};
 use crate::network::service_slices::{self, MANAGED_BY};
-use crate::summary::entries;
+use crate::query::summary::entries;
 use crate::workload::adoption;
 
 pub const CONTROLLER: Controller = Controller {
@@ -247,7 +247,7 @@ fn slice(
 
 #[cfg(test)]
 mod tests {
-    use crate::controller::ReconcileContext;
+    use crate::engine::controller::ReconcileContext;
     use crate::network::endpoints;
     use crate::settings::Settings;
     use crate::testing::{cluster, decide, name, now, plan};

@@ -11,11 +11,11 @@ use caravel_store::{Index, Undecodable};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 
-use crate::action::{Action, Plan, reference};
 use crate::cluster::{Cluster, decoded};
-use crate::controller::{Changed, Controller, ReconcileContext, on};
-use crate::events::EventRecord;
-use crate::summary::versions;
+use crate::engine::action::{Action, Plan, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::events::EventRecord;
+use crate::query::summary::versions;
 use allocated::Allocated;
 
 pub const CONTROLLER: Controller = Controller {

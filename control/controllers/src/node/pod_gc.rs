@@ -6,9 +6,9 @@ use caravel_api::{Kind, ObjectName, time};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use crate::action::{Action, Deletion, Plan, name_of};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::action::{Action, Deletion, Plan, name_of};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::workload::pods;
 use caravel_pod::status::disrupted;
 

@@ -14,11 +14,11 @@ use caravel_store::Undecodable;
 
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Taint, Toleration};
 
-use crate::action::{Action, Note, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::events::EventRecord;
-use crate::summary::{Summaries, Summary};
+use crate::engine::action::{Action, Note, Plan, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::events::EventRecord;
+use crate::query::summary::{Summaries, Summary};
 use crate::workload::pods;
 
 mod timers;

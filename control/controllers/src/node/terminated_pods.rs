@@ -14,9 +14,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 
 use super::pod_status::PodStatus;
-use crate::action::{Action, Deletion, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, on};
+use crate::engine::action::{Action, Deletion, Plan};
+use crate::engine::controller::{Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "terminated-pod-gc",

@@ -17,12 +17,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
-use crate::action::{Action, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
-use crate::events::EventRecord;
-use crate::ownership::{self, OwnerId};
-use crate::selectors::{Selects, selecting};
+use crate::engine::action::{Action, Plan, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
+use crate::engine::events::EventRecord;
+use crate::query::ownership::{self, OwnerId};
+use crate::query::selectors::{Selects, selecting};
 use crate::workload::scaling::resolve;
 
 pub const CONTROLLER: Controller = Controller {

@@ -15,10 +15,10 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 
-use crate::action::{Action, Plan, name_of};
 use crate::cluster::{Cluster, decoded};
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
-use crate::time_index;
+use crate::engine::action::{Action, Plan, name_of};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
+use crate::query::time_index;
 
 mod totals;
 

@@ -8,9 +8,9 @@ use caravel_pod::status::{condition, is_active};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
-use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "stale-disruption",

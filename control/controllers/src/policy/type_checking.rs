@@ -7,9 +7,9 @@ use caravel_registry::admissionregistration::type_check;
 use caravel_store::Undecodable;
 use k8s_openapi::api::admissionregistration::v1::{TypeChecking, ValidatingAdmissionPolicy};
 
-use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "validatingadmissionpolicy-status",

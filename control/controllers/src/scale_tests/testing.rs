@@ -7,7 +7,7 @@ use caravel_api::{Key, KeyRange, ObjectName, kinds};
 use caravel_store::{Change, Entry, Expect, Snapshot, Store, Txn, visits};
 use serde_json::Value;
 
-use crate::controller::Changed;
+use crate::engine::controller::Changed;
 use crate::fake::FakeExecutor;
 use crate::identity::account_token::Signer;
 use crate::settings::LoadBalancer;

@@ -20,10 +20,10 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
 use super::binding;
-use crate::action::{Action, Plan, reference};
 use crate::cluster::{Cluster, decoded};
-use crate::controller::{Controller, ReconcileContext};
-use crate::events::EventRecord;
+use crate::engine::action::{Action, Plan, reference};
+use crate::engine::controller::{Controller, ReconcileContext};
+use crate::engine::events::EventRecord;
 
 const IDENTITY: &str = "attachdetach-controller";
 /// A volume that no pod needs and a NotReady node still reports in use is detached after this long, as upstream does.

@@ -12,13 +12,13 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use crate::action::{Action, Plan, name_of, reference};
 use crate::cluster::{Cluster, decoded};
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::events::EventRecord;
+use crate::engine::action::{Action, Plan, name_of, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::events::EventRecord;
+use crate::query::summary::versions;
 use crate::storage::binding::{self, annotate};
 use crate::storage::{indexes, local_path, matching};
-use crate::summary::versions;
 use crate::workload::pods;
 
 pub const CONTROLLER: Controller = Controller {

@@ -8,9 +8,9 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::action::{Action, Note, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::action::{Action, Note, Plan, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::workload::{adoption, pods};
 
 pub const CONTROLLER: Controller = Controller {

@@ -21,14 +21,14 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::action::{Action, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::ReconcileContext;
-use crate::outcomes::Verb;
+use crate::engine::action::{Action, Plan, reference};
+use crate::engine::controller::ReconcileContext;
+use crate::engine::outcomes::Verb;
+use crate::query::summary::{Summaries, Summary};
 use crate::storage::binding::{annotate, unannotate};
 use crate::storage::claim::{event, warning};
 use crate::storage::matching::{self, claim_spec};
-use crate::summary::{Summaries, Summary};
 
 pub use ledger::{Fit, Ledger, ON_NODE, Request};
 

@@ -11,10 +11,10 @@ use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, itself, on};
-use crate::outcomes::Verb;
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::outcomes::Verb;
 
 pub const CONTROLLER: Controller = Controller {
     name: "storage-version-migrator",

@@ -9,9 +9,9 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
 use super::indexes::pods_of;
-use crate::action::{Action, Plan};
 use crate::cluster::{Cluster, decoded};
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 
 pub const CLAIMS: Controller = Controller {
     name: "persistentvolumeclaim-protection",

@@ -8,11 +8,11 @@ use caravel_api::{Kind, NodeName};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 
-use crate::action::{Action, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::ReconcileContext;
-use crate::events::EventRecord;
-use crate::outcomes::Verb;
+use crate::engine::action::{Action, Plan, reference};
+use crate::engine::controller::ReconcileContext;
+use crate::engine::events::EventRecord;
+use crate::engine::outcomes::Verb;
 use crate::storage::claim::COMPONENT;
 use crate::storage::local_path::{FINALIZER, ON_NODE};
 use crate::storage::{binding, recycler};

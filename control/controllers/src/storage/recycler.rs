@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::action::{Action, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, ReconcileContext};
-use crate::events::EventRecord;
+use crate::engine::action::{Action, Plan, reference};
+use crate::engine::controller::{Changed, ReconcileContext};
+use crate::engine::events::EventRecord;
 use crate::storage::claim::COMPONENT;
 use crate::storage::{binding, reclaim};
 use crate::workload::{adoption, pods};

@@ -12,7 +12,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::json;
 
 use super::{binding, claim, matching, protection, volume};
-use crate::controller::Controller;
+use crate::engine::controller::Controller;
 use crate::fake::FakeExecutor;
 use crate::testing::{cluster, decide, plan};
 use crate::{Action, Executor, Settings};

@@ -11,10 +11,10 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use crate::action::{Action, Plan, name_of, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::events::EventRecord;
+use crate::engine::action::{Action, Plan, name_of, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::events::EventRecord;
 use crate::storage::claim::{COMPONENT, warning};
 use crate::storage::indexes::{claim_name, unbound_claims, volumes_of};
 use crate::storage::{binding, matching, reclaim, recycler};

@@ -9,12 +9,12 @@ use caravel_api::{Kind, ObjectName, Selector};
 use caravel_store::Entry;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
-use crate::action::Action;
 use crate::cluster::{Cluster, decoded};
-use crate::controller::{Changed, its_controller};
-use crate::deferred::BURST;
-use crate::ownership::OwnerId;
-use crate::selectors::{Selects, selecting};
+use crate::engine::action::Action;
+use crate::engine::controller::{Changed, its_controller};
+use crate::engine::deferred::BURST;
+use crate::query::ownership::OwnerId;
+use crate::query::selectors::{Selects, selecting};
 
 /// What an owner has, and what must first be done about the rest.
 pub struct Claimed<K> {

@@ -11,12 +11,12 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use crate::action::{Action, Note, Plan, name_of, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::events::EventRecord;
+use crate::engine::action::{Action, Note, Plan, name_of, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::events::EventRecord;
 use crate::identity::service_account::is_active;
-use crate::selectors::Selects;
+use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::revision::{self, RevisionSpec, Revisions, SetChange};
 use crate::workload::{adoption, pods};

@@ -10,14 +10,14 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::action::{Action, Note, Plan, name_of, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::events::EventRecord;
+use crate::engine::action::{Action, Note, Plan, name_of, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::engine::events::EventRecord;
+use crate::engine::outcomes::Verb;
 use crate::identity::service_account::is_active;
-use crate::outcomes::Verb;
-use crate::ownership::OwnerId;
-use crate::selectors::Selects;
+use crate::query::ownership::OwnerId;
+use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::{adoption, history, pods, progress, scaling};
 

@@ -6,8 +6,8 @@ use caravel_api::time;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus};
 
-use crate::action::{Action, Plan};
-use crate::controller::ReconcileContext;
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::ReconcileContext;
 use crate::workload::deployment::Rollout;
 use crate::workload::scaling;
 

@@ -10,14 +10,14 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::action::{Action, Note, Plan, reference};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, itself, on};
-use crate::deferred::BURST;
+use crate::engine::action::{Action, Note, Plan, reference};
+use crate::engine::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::deferred::BURST;
+use crate::engine::outcomes::Verb;
 use crate::identity::service_account::is_active;
-use crate::outcomes::Verb;
-use crate::ownership::OwnerId;
-use crate::selectors::Selects;
+use crate::query::ownership::OwnerId;
+use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::{adoption, pods, ranking, template};
 

@@ -12,9 +12,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::action::{Action, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::replica_set;
 

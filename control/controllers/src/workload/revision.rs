@@ -12,8 +12,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use serde_json::{Value, json};
 
-use crate::action::Action;
 use crate::cluster::Cluster;
+use crate::engine::action::Action;
 use crate::workload::{adoption, history};
 
 /// The label by which a pod tells its revision.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use caravel_controllers::action::name_of;
 use caravel_controllers::devices::claims::{allocation, results};
+use caravel_controllers::engine::action::name_of;
 use jiff::Timestamp;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 

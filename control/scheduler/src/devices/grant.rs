@@ -1,10 +1,10 @@
 //! The writes that give a pod its claims, or take them back. Pure.
 
 use caravel_controllers::Action;
-use caravel_controllers::action::name_of;
 use caravel_controllers::devices::claims::{
     FINALIZER, allocation, consumers, has_finalizer, is_reserved_for, reserved_for, results,
 };
+use caravel_controllers::engine::action::name_of;
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 

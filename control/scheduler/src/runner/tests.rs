@@ -1,7 +1,7 @@
 //! The loop over a memory store and a fake hand: pods and nodes in, places and words out.
 
 use caravel_controllers::fake::FakeExecutor;
-use caravel_controllers::{Controller, Settings, runner::run_controllers, storage};
+use caravel_controllers::{Controller, Settings, engine::runner::run_controllers, storage};
 use serde_json::{Value, json};
 
 use super::*;

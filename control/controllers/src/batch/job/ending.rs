@@ -10,7 +10,7 @@ use super::failure_policy::{self, Verdict};
 use super::success_policy;
 use super::tally::Tally;
 use super::work::Work;
-use crate::action::Plan;
+use crate::engine::action::Plan;
 use crate::workload::pods;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,8 +12,8 @@ use super::member::Indexed;
 use super::tally::Tally;
 use super::work::Work;
 use super::{active, backoff, member, note};
-use crate::action::{Action, Plan};
-use crate::deferred::BURST;
+use crate::engine::action::{Action, Plan};
+use crate::engine::deferred::BURST;
 use crate::workload::{pods, ranking};
 
 #[derive(Default)]

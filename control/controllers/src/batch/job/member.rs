@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSel
 
 use super::failure_policy::{self, Verdict};
 use super::work::Work;
-use crate::action::Action;
+use crate::engine::action::Action;
 use crate::workload::{pods, template};
 
 /// Keeps a pod until its end is counted.

@@ -10,8 +10,8 @@ use caravel_store::{Entry, Index};
 use k8s_openapi::api::networking::v1::Ingress;
 
 use crate::cluster::Cluster;
-use crate::controller::Changed;
-use crate::summary::versions;
+use crate::engine::controller::Changed;
+use crate::query::summary::versions;
 
 /// A term is a claim's hash followed by the Ingress's [`seniority`], so the winner of each claim comes first.
 static BY_CLAIM: Index<Ingress> = Index::of_entry(|entry| {

@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::action::name_of;
+use crate::engine::action::name_of;
 use crate::settings::Settings;
 use crate::testing::{cluster, decide};
 

@@ -7,7 +7,7 @@ use caravel_net::{Family, Port, node};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 
-use crate::summary::Summary;
+use crate::query::summary::Summary;
 
 #[derive(PartialEq)]
 pub(super) struct NodeNetwork {

@@ -11,7 +11,7 @@ use caravel_net::{Family, Port};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::action::name_of;
+use crate::engine::action::name_of;
 use crate::network::service_slices;
 
 /// Each holds one address, or one for each family. Charts are written for the other load balancers' too.

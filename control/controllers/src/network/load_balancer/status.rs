@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use super::request::Outcome;
-use crate::action::{Action, reference};
-use crate::events::EventRecord;
+use crate::engine::action::{Action, reference};
+use crate::engine::events::EventRecord;
 
 pub(super) const IDENTITY: &str = "service-controller";
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";

@@ -12,8 +12,8 @@ use caravel_store::Entry;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
-use crate::action::{Action, Plan, Tried};
-use crate::controller::ReconcileContext;
+use crate::engine::action::{Action, Plan, Tried};
+use crate::engine::controller::ReconcileContext;
 use crate::node::pod_status::PodStatus;
 use crate::workload::pods;
 

@@ -7,10 +7,10 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
 use crate::cluster::{Cluster, decoded};
-use crate::controller::{Changed, Wake, itself, on};
+use crate::engine::controller::{Changed, Wake, itself, on};
+use crate::query::summary::{differs, versions};
 use crate::storage::binding;
 use crate::storage::indexes::{claim_name, pods_of};
-use crate::summary::{differs, versions};
 
 pub(super) const ALL: &[Wake] = &[
     on::<Pod>(of_pod),

@@ -15,10 +15,10 @@ use imbl::OrdMap;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use crate::action::name_of;
 use crate::cluster::{Cluster, decoded};
+use crate::engine::action::name_of;
+use crate::query::summary::{Summaries, Summary};
 use crate::storage::{binding, indexes};
-use crate::summary::{Summaries, Summary};
 
 /// The node that has the directory.
 pub const ON_NODE: &str = "local.path.provisioner/selected-node";

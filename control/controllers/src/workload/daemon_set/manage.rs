@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::rollout::surges;
 use super::{Daemon, Moves, NodePods, tell};
-use crate::action::{Plan, Tried};
+use crate::engine::action::{Plan, Tried};
 use crate::workload::pods;
 
 /// Seconds before a second failed pod of a node is replaced, doubled at each one after it.

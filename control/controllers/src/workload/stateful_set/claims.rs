@@ -12,9 +12,9 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use super::{IDENTITY, Stateful, member};
-use crate::action::{Action, Note, Plan, reference};
-use crate::events::EventRecord;
-use crate::ownership::OwnerId;
+use crate::engine::action::{Action, Note, Plan, reference};
+use crate::engine::events::EventRecord;
+use crate::query::ownership::OwnerId;
 use crate::workload::adoption;
 
 /// Names of templates, and of the claims that a pod has of them.

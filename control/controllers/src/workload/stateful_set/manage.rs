@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::claims::{self, Claims};
 use super::{Stateful, is_going, member, recovery};
-use crate::action::{Action, Note, Plan, reference};
-use crate::deferred::BURST;
+use crate::engine::action::{Action, Note, Plan, reference};
+use crate::engine::deferred::BURST;
 use crate::workload::pods;
 
 /// Can an update go on after this?

@@ -9,7 +9,7 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume};
 
 use super::{Stateful, claims};
-use crate::action::Action;
+use crate::engine::action::Action;
 use crate::workload::{revision, template};
 
 const NAME: &str = "statefulset.kubernetes.io/pod-name";

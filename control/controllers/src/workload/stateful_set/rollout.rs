@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::manage::delete;
 use super::{Stateful, is_going, is_of};
-use crate::action::Plan;
+use crate::engine::action::Plan;
 use crate::workload::scaling::resolve;
 
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) {

@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{Stateful, is_going, is_of};
-use crate::action::{Action, Plan};
+use crate::engine::action::{Action, Plan};
 use crate::workload::pods;
 
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> StatefulSetStatus {

@@ -3,8 +3,8 @@
 use std::ptr;
 
 use caravel_cel::device;
-use caravel_controllers::action::name_of;
 use caravel_controllers::devices::taints;
+use caravel_controllers::engine::action::name_of;
 use k8s_openapi::api::resource::v1::DeviceAttribute;
 
 use super::{At, Pick, Search, Stop};

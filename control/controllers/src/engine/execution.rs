@@ -12,10 +12,10 @@ use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::action::{Action, Batching, Note};
-use crate::events::EventRecord;
-use crate::executor::{Applied, Executor};
-use crate::outcomes::{Attempt, Outcomes, Verb};
+use crate::engine::action::{Action, Batching, Note};
+use crate::engine::events::EventRecord;
+use crate::engine::executor::{Applied, Executor};
+use crate::engine::outcomes::{Attempt, Outcomes, Verb};
 
 /// Deletes, and updates of pods, that go together.
 const TOGETHER: usize = 32;

@@ -8,7 +8,7 @@ use caravel_api::{Kind, ObjectName};
 use caravel_store::{Entry, View};
 use imbl::OrdMap;
 
-use crate::controller::Changed;
+use crate::engine::controller::Changed;
 
 pub trait Summary: PartialEq + Send + Sync + Sized + 'static {
     type Kind: Kind;

@@ -15,17 +15,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::CONTROLLERS;
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext};
-use crate::events::EventRecord;
-use crate::execution::Execution;
-use crate::executor::Executor;
-use crate::offload::{Offload, Panicked};
-use crate::outcomes::Outcomes;
-use crate::queue::Queue;
-use crate::recorder;
-use crate::revision_clock::RevisionClock;
+use crate::engine::controller::{Controller, ReconcileContext};
+use crate::engine::events::EventRecord;
+use crate::engine::execution::Execution;
+use crate::engine::executor::Executor;
+use crate::engine::offload::{Offload, Panicked};
+use crate::engine::outcomes::Outcomes;
+use crate::engine::queue::Queue;
+use crate::engine::recorder;
+use crate::engine::revision_clock::RevisionClock;
+use crate::engine::wakes::{Inbox, Wakes};
 use crate::settings::Settings;
-use crate::wakes::{Inbox, Wakes};
 
 /// How long to wait until this replica shows what it wrote.
 const SHOWN_WITHIN: Duration = Duration::from_secs(10);

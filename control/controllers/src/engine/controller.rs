@@ -5,9 +5,9 @@ use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
 use std::sync::Arc;
 
-use crate::action::Plan;
 use crate::cluster::Cluster;
-use crate::outcomes::Outcomes;
+use crate::engine::action::Plan;
+use crate::engine::outcomes::Outcomes;
 use crate::settings::Settings;
 
 /// What a decision may know besides the cluster's state.

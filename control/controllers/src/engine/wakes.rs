@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, Wake};
-use crate::offload::Offload;
+use crate::engine::controller::{Changed, Controller, Wake};
+use crate::engine::offload::Offload;
 
 /// Events handled in one trip to a blocking thread.
 const BATCH: usize = 256;

@@ -12,9 +12,9 @@ use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::Event;
 use tokio::sync::mpsc;
 
-use crate::action::Action;
-use crate::events::{Correlator, EventRecord, EventWrite};
-use crate::executor::Executor;
+use crate::engine::action::Action;
+use crate::engine::events::{Correlator, EventRecord, EventWrite};
+use crate::engine::executor::Executor;
 
 /// Records that wait to be written, in the channel and for each namespace; more are dropped.
 pub const WAITING: usize = 1024;
@@ -88,7 +88,7 @@ fn again(store: &Store, name: &ObjectName, event: Event) -> Action {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::executor::Applied;
+    use crate::engine::executor::Applied;
     use k8s_openapi::api::core::v1::ObjectReference;
 
     /// Never finishes a write of the component `stuck`, and reports the others.

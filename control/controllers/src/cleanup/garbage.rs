@@ -12,12 +12,12 @@ use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::core::v1::{Event, ObjectReference, Pod};
 use serde_json::Value;
 
-use crate::action::{Action, Batching, Deletion, Operation, Plan, Propagation};
+use crate::cleanup::extension_servers;
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, on_any};
-use crate::events::EventRecord;
-use crate::extension_servers;
-use crate::ownership::OwnerId;
+use crate::engine::action::{Action, Batching, Deletion, Operation, Plan, Propagation};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on_any};
+use crate::engine::events::EventRecord;
+use crate::query::ownership::OwnerId;
 
 pub const CONTROLLER: Controller = Controller {
     name: "garbage",

@@ -5,9 +5,9 @@ use caravel_registry::aggregation::{group_version, service};
 use caravel_store::Undecodable;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
-use crate::action::{Action, Operation, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, on};
+use crate::engine::action::{Action, Operation, Plan};
+use crate::engine::controller::{Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
     name: "extension-garbage",

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use caravel_api::{ApiError, Revision};
 use caravel_store::Epoch;
 
-use crate::action::Action;
+use crate::engine::action::Action;
 
 /// An action that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq)]

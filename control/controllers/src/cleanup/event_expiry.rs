@@ -9,10 +9,10 @@ use caravel_store::{Entry, Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, Namespace};
 
-use crate::action::{Action, Deletion, Plan};
 use crate::cluster::Cluster;
-use crate::controller::{Controller, ReconcileContext, on};
-use crate::time_index;
+use crate::engine::action::{Action, Deletion, Plan};
+use crate::engine::controller::{Controller, ReconcileContext, on};
+use crate::query::time_index;
 
 pub const CONTROLLER: Controller = Controller {
     name: "event-expiry",

@@ -11,11 +11,11 @@ use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
-use crate::action::{Action, Deletion, Operation, Plan, Propagation};
+use crate::cleanup::extension_servers;
 use crate::cluster::Cluster;
-use crate::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
-use crate::extension_servers;
-use crate::outcomes::Verb;
+use crate::engine::action::{Action, Deletion, Operation, Plan, Propagation};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
+use crate::engine::outcomes::Verb;
 
 pub const CONTROLLER: Controller = Controller {
     name: "namespace",

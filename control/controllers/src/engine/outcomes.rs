@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use caravel_api::{ApiError, Kind, ObjectName, ResourceTypeRef};
 
-use crate::action::{Action, Operation, Tried};
+use crate::engine::action::{Action, Operation, Tried};
 
 /// The type of an [`Action`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

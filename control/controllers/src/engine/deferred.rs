@@ -8,7 +8,7 @@ use std::sync::Arc;
 use caravel_api::Kind;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::action::{Action, Batching, Deferred};
+use crate::engine::action::{Action, Batching, Deferred};
 
 /// The most objects that one plan creates, adopts or releases. Upstream's `BurstReplicas`.
 pub const BURST: usize = 500;

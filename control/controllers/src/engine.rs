@@ -1,0 +1,15 @@
+//! The machinery that all controllers share: work queues, wakes, plans and their execution, and Events.
+
+pub mod action;
+pub mod controller;
+pub mod deferred;
+pub mod events;
+pub(crate) mod execution;
+pub mod executor;
+pub(crate) mod offload;
+pub mod outcomes;
+pub(crate) mod queue;
+pub mod recorder;
+pub(crate) mod revision_clock;
+pub mod runner;
+pub(crate) mod wakes;
