@@ -11,15 +11,17 @@ use k8s_openapi::api::core::v1::Pod;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use crate::cache::pod::{SCHEDULER, scheduler_of};
+use crate::config::profile::Profile;
+use crate::engine::queue::BackOff;
 use crate::extender::Extender;
-use crate::pod::{SCHEDULER, scheduler_of};
-use crate::profile::Profile;
-use crate::queue::BackOff;
 
+pub mod args;
 mod check;
 mod extenders;
 mod plugin_args;
 mod plugin_sets;
+pub mod profile;
 use check::{unique, within};
 
 const VERSION: &str = "kubescheduler.config.k8s.io/v1";

@@ -6,10 +6,10 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 
-use crate::cluster::{Cluster, NodeView};
+use crate::cache::cluster::{Cluster, NodeView};
+use crate::cache::pod::PodView;
+use crate::config::profile::Profile;
 use crate::plugins::{Filter, Plugin, Verdict};
-use crate::pod::PodView;
-use crate::profile::Profile;
 
 /// Below this many nodes all are looked at (upstream's `minFeasibleNodesToFind`).
 const FEW: usize = 100;

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{DeviceTaintRule, ResourceClaim};
 use parking_lot::Mutex;
 
-use crate::resources::Amounts;
+use crate::cache::resources::Amounts;
 use crate::volumes::Location;
 
 pub(crate) mod binding;

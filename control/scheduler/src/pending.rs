@@ -8,12 +8,12 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use serde::Serialize;
 
-use crate::cluster::{Cluster, NodeView};
+use crate::cache::cluster::{Cluster, NodeView};
+use crate::cache::peers;
+use crate::cache::pod::{self, PodView};
 use crate::config::Config;
 use crate::decide::Filters;
 use crate::devices::{self, Devices};
-use crate::peers;
-use crate::pod::{self, PodView};
 use crate::volumes::Volumes;
 
 #[derive(Debug, Serialize)]

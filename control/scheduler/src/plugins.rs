@@ -5,8 +5,8 @@
 
 use std::borrow::Cow;
 
-use crate::cluster::{Change, Cluster, NodeView};
-use crate::pod::PodView;
+use crate::cache::cluster::{Change, Cluster, NodeView};
+use crate::cache::pod::PodView;
 
 mod advice;
 mod allocation;

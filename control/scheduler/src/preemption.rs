@@ -8,12 +8,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::budgets::Budgets;
-use crate::cluster::{Cluster, NodeView};
+use crate::cache::budgets::Budgets;
+use crate::cache::cluster::{Cluster, NodeView};
+use crate::cache::pod::PodView;
+use crate::config::profile::Profile;
 use crate::decide::{Filters, Refusal};
 use crate::explain::counted;
-use crate::pod::PodView;
-use crate::profile::Profile;
 
 const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";

@@ -10,17 +10,17 @@ use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
-use crate::cluster::Cluster;
+use crate::cache::cluster::Cluster;
+use crate::cache::pod::{self, PodView};
 use crate::config::Config;
 use crate::decide::{Opinion, best, search};
 use crate::devices::{self, Devices};
+use crate::engine::parked::Parked;
+use crate::engine::queue::Queue;
+use crate::engine::reporting;
+use crate::engine::reservations::Reservations;
+use crate::engine::step::{Outcome, Step, Work};
 use crate::extender::Extender;
-use crate::parked::Parked;
-use crate::pod::{self, PodView};
-use crate::queue::Queue;
-use crate::reservations::Reservations;
-use crate::step::{Outcome, Step, Work};
-use crate::tell;
 use crate::volumes::Volumes;
 
 mod changes;
@@ -215,13 +215,13 @@ impl Scheduler {
 
     fn fail(&mut self, pod: &Arc<Pod>, message: &str, now: Instant) {
         self.retry(&name_of(&**pod), now);
-        self.tell(pod, tell::ERROR, message);
+        self.tell(pod, reporting::ERROR, message);
     }
 
     fn tell(&mut self, pod: &Arc<Pod>, reason: &str, message: &str) {
         let nominated = self.cluster.nomination(&name_of(&**pod));
-        let told = tell::unscheduled(pod, reason, message, nominated, time::now());
-        let event = Box::new(tell::failed(pod, message));
+        let told = reporting::unscheduled(pod, reason, message, nominated, time::now());
+        let event = Box::new(reporting::failed(pod, message));
         self.ask(
             pod,
             Work::Tell(event, told.iter().map(Action::update_status).collect()),

@@ -21,7 +21,7 @@ use caravel_store::{Snapshot, Undecodable};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::api::storage::v1::StorageClass;
 
-use crate::csi;
+use crate::cache::csi;
 
 const ELSEWHERE: &str = "node(s) had volume node affinity conflict";
 const NONE_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";

@@ -8,7 +8,7 @@ use caravel_api::{Kind, ObjectName};
 use caravel_client::Api;
 use caravel_client::connect::connect;
 use caravel_scheduler::Config;
-use caravel_scheduler::listed::Listed;
+use caravel_scheduler::cache::listed::Listed;
 use caravel_scheduler::pending::{Report, explain};
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{
@@ -50,7 +50,7 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
         list::<CSIStorageCapacity>(&client, &mut objects).await?;
         list::<VolumeAttachment>(&client, &mut objects).await?;
     }
-    if caravel_scheduler::pod::PodView::read(&pod).may_need_devices() {
+    if caravel_scheduler::cache::pod::PodView::read(&pod).may_need_devices() {
         list::<ResourceClaim>(&client, &mut objects).await?;
         list::<ResourceSlice>(&client, &mut objects).await?;
         list::<DeviceClass>(&client, &mut objects).await?;

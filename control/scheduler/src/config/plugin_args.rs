@@ -10,8 +10,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::check::{strictly, unique, within};
-use crate::affinity::SpreadRule;
-use crate::args::{self, Args, Strategy};
+use crate::cache::affinity::SpreadRule;
+use crate::config::args::{self, Args, Strategy};
 use crate::plugins::PLUGINS;
 
 #[derive(Deserialize)]

@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde::Deserialize;
 
 use super::check::{unique, within};
+use crate::config::profile::Profile;
 use crate::plugins::PLUGINS;
-use crate::profile::Profile;
 
 /// Steps that upstream has as plugins and that are built in here, by extension point.
 const BUILT_IN: [(&str, &str); 6] = [

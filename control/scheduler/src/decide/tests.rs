@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::budgets::Budgets;
+use crate::cache::budgets::Budgets;
 use crate::explain::explain;
 use crate::preemption::{candidates, cheapest};
 

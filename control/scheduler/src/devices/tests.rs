@@ -5,8 +5,8 @@ use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceSlic
 use serde_json::{Value, json};
 
 use super::*;
-use crate::cluster::NodeView;
-use crate::listed::Listed;
+use crate::cache::cluster::NodeView;
+use crate::cache::listed::Listed;
 
 /// `base` with `spec` added to its spec.
 fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, spec: &str) -> K {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use caravel_api::Quantity;
 
-use crate::cluster::NodeView;
-use crate::pod::PodView;
+use crate::cache::cluster::NodeView;
+use crate::cache::pod::PodView;
 
 pub fn uncordon(_: &PodView, node: &NodeView) -> Vec<String> {
     vec![format!("kubectl uncordon {}", node.name)]

@@ -3,9 +3,9 @@
 //! Upstream: `noderesources/resource_allocation.go`; pods that ask for nothing count as asking for a little.
 
 use super::{MAX_SCORE, Score};
-use crate::args::Strategy;
-use crate::cluster::{Cluster, NodeView};
-use crate::pod::PodView;
+use crate::cache::cluster::{Cluster, NodeView};
+use crate::cache::pod::PodView;
+use crate::config::args::Strategy;
 
 pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option<Score<'a>> {
     Some(Box::new(|node| {

@@ -3,9 +3,9 @@
 //! Upstream: `noderesources/balanced_allocation.go`; a pod that asks for nothing has no preference.
 
 use super::{MAX_SCORE, Score};
-use crate::cluster::{Cluster, NodeView};
-use crate::pod::PodView;
-use crate::resources::Amounts;
+use crate::cache::cluster::{Cluster, NodeView};
+use crate::cache::pod::PodView;
+use crate::cache::resources::Amounts;
 
 pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option<Score<'a>> {
     if pod.requests == Amounts::default() {

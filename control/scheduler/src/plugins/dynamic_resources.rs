@@ -1,8 +1,8 @@
 //! A pod goes only where its ResourceClaims are allocated, or can be.
 
 use super::{Filter, Score, Verdict};
-use crate::cluster::{Change, Cluster, NodeView};
-use crate::pod::PodView;
+use crate::cache::cluster::{Change, Cluster, NodeView};
+use crate::cache::pod::PodView;
 
 /// Preemption does not free devices, as upstream.
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {

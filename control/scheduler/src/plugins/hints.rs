@@ -1,7 +1,7 @@
 //! For each filter: can this change help a pod that it refused? A wrong yes costs one attempt, a wrong no five minutes.
 
-use crate::cluster::Change;
-use crate::pod::PodView;
+use crate::cache::cluster::Change;
+use crate::cache::pod::PodView;
 
 pub fn uncordoned(_: &PodView, change: Change<'_>) -> bool {
     matches!(change, Change::Node { before, after } if before.unschedulable && !after.unschedulable)

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::{Filter, MAX_SCORE, Score, Verdict};
-use crate::affinity::PodTerm;
-use crate::cluster::{Cluster, NodeView};
-use crate::groups::Group;
-use crate::pod::PodView;
+use crate::cache::affinity::PodTerm;
+use crate::cache::cluster::{Cluster, NodeView};
+use crate::cache::groups::Group;
+use crate::cache::pod::PodView;
 
 /// Sums by topology key and the value of that label.
 #[derive(Default)]

@@ -1,8 +1,8 @@
 //! A pod goes only to nodes that its nodeSelector and required node affinity allow, and rather to those it prefers.
 
 use super::{Filter, Score, Verdict};
-use crate::cluster::{Cluster, NodeView};
-use crate::pod::PodView;
+use crate::cache::cluster::{Cluster, NodeView};
+use crate::cache::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     let added = &pod.args.added_affinity;

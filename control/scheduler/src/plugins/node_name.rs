@@ -1,8 +1,8 @@
 //! A pod that names its node goes there only.
 
 use super::{Filter, Verdict};
-use crate::cluster::Cluster;
-use crate::pod::PodView;
+use crate::cache::cluster::Cluster;
+use crate::cache::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     let wanted = pod.node.as_deref()?;

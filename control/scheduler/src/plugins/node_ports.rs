@@ -1,8 +1,8 @@
 //! A port of a node is given to one pod only.
 
 use super::{Filter, Verdict};
-use crate::cluster::Cluster;
-use crate::pod::PodView;
+use crate::cache::cluster::Cluster;
+use crate::cache::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     if pod.ports.is_empty() {

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use super::{Filter, Verdict};
-use crate::cluster::Cluster;
-use crate::pod::PodView;
+use crate::cache::cluster::Cluster;
+use crate::cache::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     let needs: Vec<_> = pod.needs().collect();

@@ -4,8 +4,8 @@ use caravel_pod::placement::is_tolerated;
 use k8s_openapi::api::core::v1::Taint;
 
 use super::{Filter, Verdict};
-use crate::cluster::Cluster;
-use crate::pod::PodView;
+use crate::cache::cluster::Cluster;
+use crate::cache::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     let taint = Taint {

@@ -5,8 +5,8 @@ use caravel_pod::placement::is_tolerated;
 use k8s_openapi::api::core::v1::Taint;
 
 use super::{Filter, Score, Verdict};
-use crate::cluster::{Cluster, NodeView};
-use crate::pod::PodView;
+use crate::cache::cluster::{Cluster, NodeView};
+use crate::cache::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     Some(Box::new(|node| match node.untolerated(pod).next() {

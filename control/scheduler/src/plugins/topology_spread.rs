@@ -6,9 +6,9 @@
 use std::collections::{HashMap, HashSet};
 
 use super::{Filter, MAX_SCORE, Score, Verdict};
-use crate::affinity::SpreadRule;
-use crate::cluster::{Cluster, NodeView};
-use crate::pod::PodView;
+use crate::cache::affinity::SpreadRule;
+use crate::cache::cluster::{Cluster, NodeView};
+use crate::cache::pod::PodView;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";

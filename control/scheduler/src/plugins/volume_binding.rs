@@ -3,8 +3,8 @@
 use caravel_controllers::storage::local_path::Fit;
 
 use super::{Filter, PLUGINS, Verdict};
-use crate::cluster::Cluster;
-use crate::pod::PodView;
+use crate::cache::cluster::Cluster;
+use crate::cache::pod::PodView;
 use crate::volumes::NO_ROOM;
 
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {

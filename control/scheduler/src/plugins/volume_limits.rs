@@ -3,8 +3,8 @@
 use caravel_api::ObjectName;
 
 use super::{Filter, Verdict};
-use crate::cluster::{Change, Cluster};
-use crate::pod::PodView;
+use crate::cache::cluster::{Change, Cluster};
+use crate::cache::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     let limits = pod.volumes.limits.as_ref()?;

@@ -1,8 +1,8 @@
 //! A claim that only one pod may have (`ReadWriteOncePod`) is not given to another.
 
 use super::{Filter, Verdict};
-use crate::cluster::Cluster;
-use crate::pod::PodView;
+use crate::cache::cluster::Cluster;
+use crate::cache::pod::PodView;
 
 const IN_USE: &str =
     "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode";

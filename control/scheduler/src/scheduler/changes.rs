@@ -12,9 +12,9 @@ use k8s_openapi::api::storage::v1::{CSINode, CSIStorageCapacity, VolumeAttachmen
 use tokio::time::Instant;
 
 use super::Scheduler;
-use crate::cluster::{Change, Cluster};
-use crate::peers;
-use crate::pod::{self, PodView};
+use crate::cache::cluster::{Change, Cluster};
+use crate::cache::peers;
+use crate::cache::pod::{self, PodView};
 
 impl Scheduler {
     /// A claim, a volume or a class changed.

@@ -17,13 +17,13 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use tokio::time::Instant;
 
 use super::Scheduler;
+use crate::cache::pod::{PodView, uid_of};
 use crate::decide::Refusal;
 use crate::devices::grant::{Grants, withdraw};
 use crate::devices::{PLUGIN, binding};
+use crate::engine::reporting;
+use crate::engine::step::{Claimed, Work};
 use crate::explain::explain;
-use crate::pod::{PodView, uid_of};
-use crate::step::{Claimed, Work};
-use crate::tell;
 
 #[derive(Default)]
 pub struct Claiming {
@@ -219,7 +219,10 @@ impl Scheduler {
         self.claiming.unready.insert(name.clone(), unready);
         self.check_conditions(&name, snapshot, now);
         if self.claiming.unready.contains_key(&name) {
-            self.ask(pod, Work::Note(Box::new(tell::awaits_devices(pod, &node))));
+            self.ask(
+                pod,
+                Work::Note(Box::new(reporting::awaits_devices(pod, &node))),
+            );
         }
     }
 
@@ -289,7 +292,7 @@ impl Scheduler {
                 "{} deallocation of ResourceClaim completed",
                 explain(refusal, "")
             );
-            self.tell(pod, tell::UNSCHEDULABLE, &message);
+            self.tell(pod, reporting::UNSCHEDULABLE, &message);
             self.ask(pod, Work::Release(actions));
         }
         found
@@ -305,7 +308,7 @@ impl Scheduler {
     ) {
         self.tell(
             pod,
-            tell::ERROR,
+            reporting::ERROR,
             &format!("running {PLUGIN:?} filter plugin: {error}"),
         );
         self.queue.hopeless(&view.name, now);

@@ -8,15 +8,15 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use super::Scheduler;
-use crate::budgets::Budgets;
+use crate::cache::budgets::Budgets;
+use crate::cache::pod::{self, PodView};
+use crate::config::profile::Profile;
 use crate::decide::{EXTENDER, Refusal};
+use crate::engine::reporting::UNSCHEDULABLE;
+use crate::engine::step::Work;
 use crate::explain::explain;
 use crate::extender::Proposal;
-use crate::pod::{self, PodView};
 use crate::preemption::{Victims, candidates, cheapest};
-use crate::profile::Profile;
-use crate::step::Work;
-use crate::tell::UNSCHEDULABLE;
 
 impl Scheduler {
     pub(super) fn refused(

@@ -5,7 +5,7 @@ use caravel_store::Snapshot;
 use tokio::time::Instant;
 
 use super::Scheduler;
-use crate::reservations::Reservation;
+use crate::engine::reservations::Reservation;
 use crate::volumes;
 
 impl Scheduler {

@@ -5,7 +5,7 @@ use caravel_store::Store;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::step::{Outcome, Step};
+use crate::engine::step::{Outcome, Step};
 
 struct Rig {
     store: Store,

@@ -13,8 +13,8 @@ use caravel_store::Snapshot;
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Namespace, Pod, ReplicationController, Service};
 
-use crate::affinity::SpreadRule;
-use crate::pod::PodView;
+use crate::cache::affinity::SpreadRule;
+use crate::cache::pod::PodView;
 
 /// Fills in what a pod's own spec does not say.
 pub fn complete(view: &mut PodView, pod: &Pod, cluster: &Snapshot) {

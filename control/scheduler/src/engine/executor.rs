@@ -12,10 +12,10 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cache::pod::{SCHEDULER, needs_node, uid_of};
 use crate::config::Config;
-use crate::pod::{SCHEDULER, needs_node, uid_of};
-use crate::step::{Outcome, Step, Work};
-use crate::{extender, tell};
+use crate::engine::step::{Outcome, Step, Work};
+use crate::{engine::reporting, extender};
 
 mod claims;
 
@@ -51,11 +51,14 @@ impl StepExecutor {
             Work::Bind(node) => {
                 let result = self.bind(&pod, &node).await;
                 match &result {
-                    Ok(()) => self.emit(tell::scheduled(&pod, &node)),
+                    Ok(()) => self.emit(reporting::scheduled(&pod, &node)),
                     Err(error) if error.is_not_found() || error.is_conflict() => {}
                     Err(error) => {
                         tracing::warn!(pod = %name_of(&*pod), %error, "not bound");
-                        self.emit(tell::failed(&pod, &format!("binding rejected: {error}")));
+                        self.emit(reporting::failed(
+                            &pod,
+                            &format!("binding rejected: {error}"),
+                        ));
                     }
                 }
                 Outcome::Bound(result)
@@ -67,7 +70,7 @@ impl StepExecutor {
                     && !error.is_conflict()
                     && !error.is_not_found()
                 {
-                    self.emit(tell::failed(
+                    self.emit(reporting::failed(
                         &pod,
                         &format!("releasing resource claims: {error}"),
                     ));
@@ -87,12 +90,12 @@ impl StepExecutor {
                 message,
                 victims,
             } => {
-                self.emit(tell::failed(&pod, &message));
+                self.emit(reporting::failed(&pod, &message));
                 if let Err(error) = self.preempt(&pod, &node, &message, &victims).await
                     && !error.is_conflict()
                     && !error.is_not_found()
                 {
-                    self.emit(tell::failed(&pod, &format!("preemption: {error}")));
+                    self.emit(reporting::failed(&pod, &format!("preemption: {error}")));
                 }
                 Outcome::Preempted
             }
@@ -158,8 +161,13 @@ impl StepExecutor {
         message: &str,
         victims: &[Arc<Pod>],
     ) -> Result<(), ApiError> {
-        let nominated =
-            tell::unscheduled(pod, tell::UNSCHEDULABLE, message, Some(node), time::now());
+        let nominated = reporting::unscheduled(
+            pod,
+            reporting::UNSCHEDULABLE,
+            message,
+            Some(node),
+            time::now(),
+        );
         if let Some(action) = nominated.map(|pod| Action::update_status(&pod)) {
             self.write(action).await?;
         }
@@ -169,7 +177,7 @@ impl StepExecutor {
             let Some(victim) = stored.and_then(|entry| entry.decode::<Pod>().ok()) else {
                 continue;
             };
-            let mark = Action::update_status(&tell::disrupted(&victim, pod, time::now()));
+            let mark = Action::update_status(&reporting::disrupted(&victim, pod, time::now()));
             let how = Deletion {
                 uid: uid_of(&victim).into(),
                 ..Deletion::default()
@@ -181,7 +189,7 @@ impl StepExecutor {
                 note: None,
             };
             match self.write_all(vec![mark, delete]).await {
-                Ok(()) => self.emit(tell::preempted(&victim, pod, node)),
+                Ok(()) => self.emit(reporting::preempted(&victim, pod, node)),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(error),
             }

@@ -8,7 +8,7 @@ use caravel_controllers::engine::action::reference;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
-use crate::pod::{scheduler_of, uid_of};
+use crate::cache::pod::{scheduler_of, uid_of};
 
 /// Reasons of the condition `PodScheduled`.
 pub const UNSCHEDULABLE: &str = "Unschedulable";

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use caravel_api::selector::{Operator, Requirement, Selector};
 use indexmap::IndexMap;
 
-use crate::affinity::{PodRules, PodTerm};
+use crate::cache::affinity::{PodRules, PodTerm};
 
 /// In the index, the place of a label or a namespace that is not given.
 const ANY: u64 = 0;

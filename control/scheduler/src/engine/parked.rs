@@ -6,10 +6,10 @@ use std::collections::HashMap;
 
 use caravel_api::ObjectName;
 
-use crate::cluster::{Change, Cluster};
+use crate::cache::cluster::{Change, Cluster};
+use crate::cache::pod::PodView;
 use crate::decide::Refusal;
 use crate::plugins::{PLUGINS, Plugin};
-use crate::pod::PodView;
 
 type Pods = HashMap<ObjectName, (PodView, Vec<&'static Plugin>)>;
 

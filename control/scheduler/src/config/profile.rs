@@ -5,10 +5,10 @@ use std::sync::Arc;
 use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::args::{self, Args};
-use crate::peers;
+use crate::cache::peers;
+use crate::cache::pod::{PodView, SCHEDULER};
+use crate::config::args::{self, Args};
 use crate::plugins::{PLUGINS, Plugin};
-use crate::pod::{PodView, SCHEDULER};
 
 #[derive(Clone, Debug)]
 pub struct Profile {

@@ -15,11 +15,11 @@ use caravel_pod::status::is_active;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 
-use crate::affinity::{PodRules, PodTerm, SpreadRule};
-use crate::args::{self, Args};
+use crate::cache::affinity::{PodRules, PodTerm, SpreadRule};
+use crate::cache::groups::Group;
+use crate::cache::resources::{self, Amounts};
+use crate::config::args::{self, Args};
 use crate::devices::Devices;
-use crate::groups::Group;
-use crate::resources::{self, Amounts};
 use crate::volumes::Volumes;
 
 /// The name of the default profile.

@@ -11,10 +11,10 @@ use caravel_pod::placement::is_tolerated;
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Node, Taint};
 
+use crate::cache::groups::{Group, Groups};
+use crate::cache::pod::{HostPort, PodView};
+use crate::cache::resources::Amounts;
 use crate::devices::Inventory;
-use crate::groups::{Group, Groups};
-use crate::pod::{HostPort, PodView};
-use crate::resources::Amounts;
 use crate::volumes::Location;
 
 #[derive(Clone, Debug, Default)]

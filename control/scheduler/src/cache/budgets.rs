@@ -11,7 +11,7 @@ use caravel_controllers::query::selectors::selecting;
 use caravel_store::Snapshot;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
-use crate::pod::PodView;
+use crate::cache::pod::PodView;
 
 /// Only the budgets that select a possible victim are read.
 #[derive(Default)]

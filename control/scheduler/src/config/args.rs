@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use caravel_pod::placement::NodeRules;
 
-use crate::affinity::SpreadRule;
+use crate::cache::affinity::SpreadRule;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Args {

@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
+use crate::engine::executor::{AsScheduler, StepExecutor};
+use crate::engine::step::Outcome;
+use crate::engine::window::Window;
 use crate::scheduler::Scheduler;
-use crate::step::Outcome;
-use crate::window::Window;
-use crate::world::{AsScheduler, StepExecutor};
 
 /// Pods looked at before changes are looked at again.
 const IN_A_ROW: usize = 32;

@@ -14,9 +14,9 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep};
 
 use super::{DEADLINE, POLL, StepExecutor};
+use crate::cache::pod::{needs_node, uid_of};
 use crate::devices::grant::Grants;
-use crate::pod::{needs_node, uid_of};
-use crate::step::Claimed;
+use crate::engine::step::Claimed;
 
 /// Writes to one object, of which all but two are conflicts.
 const WRITES: u32 = 12;
