@@ -19,17 +19,17 @@ use nix::unistd::Pid;
 use oci_spec::runtime::{Process, Spec};
 use serde::{Deserialize, Serialize};
 
-use crate::confinement::{self, Confinement};
 use crate::diagnosis::Diagnosis;
 use crate::executor::Payload;
 use crate::external::{External, Streams};
+use crate::host::process::pidfd_open;
+use crate::host::socket_path::SocketPath;
 use crate::paths::{self, LIBCONTAINER_ID, read_json};
-use crate::process::pidfd_open;
+use crate::security::confinement::{self, Confinement};
 use crate::shim::Order;
-use crate::socket_path::SocketPath;
 use crate::spec::ContainerSpec;
 use crate::state::Sandbox;
-use crate::{fds, oci, oom_score};
+use crate::{host::fds, host::oom_score, oci};
 
 mod children;
 
@@ -51,8 +51,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let [dir, process, mode] = args.as_slice() else {
         std::process::exit(2)
     };
-    crate::inherited::reset_umask();
-    crate::inherited::reset_affinity();
+    crate::host::inherited::reset_umask();
+    crate::host::inherited::reset_affinity();
     let control = match own_control() {
         Ok(control) => control,
         Err(_) => std::process::exit(1),
@@ -161,7 +161,8 @@ fn remove_stale_sockets(dir: &Path) {
 fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i32, String> {
     let (tty, probe) = (mode == "tty", mode == "probe");
     confinement::leave_daemon_session();
-    crate::mount_table::hide_undecodable().map_err(|error| format!("mount table: {error}"))?;
+    crate::host::mount_table::hide_undecodable()
+        .map_err(|error| format!("mount table: {error}"))?;
     remove_stale_sockets(dir);
     nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
     // `i`, `o`, `e`: which streams come with the message, in this order.

@@ -13,9 +13,9 @@ use libcontainer::workload::{
 };
 use oci_spec::runtime::Spec;
 
-use crate::confinement::Confinement;
-use crate::fds;
+use crate::host::fds;
 use crate::runtime::Size;
+use crate::security::confinement::Confinement;
 
 #[derive(Clone)]
 pub struct Payload {

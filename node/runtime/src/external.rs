@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::process::pidfd_open;
+use crate::host::process::pidfd_open;
 use crate::state::Sandbox;
 
 /// Of each command.

@@ -8,15 +8,17 @@
 //!
 //! What it must never do: know what a Pod is. Everything arrives as plain values.
 
+mod host;
 pub mod runtime;
+mod security;
 pub mod spec;
 pub mod state;
 pub mod trial;
 
-pub use fds::watch as async_fd;
-pub use inherited::reset_umask;
-pub use inside::read as read_inside;
-pub use propagation::share as share_mount;
+pub use host::fds::watch as async_fd;
+pub use host::inherited::reset_umask;
+pub use host::inside::read as read_inside;
+pub use host::propagation::share as share_mount;
 pub use runtime::{ExecOutput, Runtime, RuntimeError, Session, Size};
 pub use shims::{Shims, ShimsConfig, try_container};
 pub use spec::{
@@ -27,32 +29,18 @@ pub use state::{
     Container, ContainerExit, ContainerState, Exit, Sandbox, Started, Stats, User, Written,
 };
 
-mod capabilities;
 pub mod cgroup;
-mod confinement;
-mod devices;
 mod diagnosis;
 pub mod exec_helper;
 mod executor;
 mod external;
 pub mod fake;
-mod fds;
-mod inherited;
-mod inside;
 pub mod logs;
-mod machine;
-mod mount_table;
 mod oci;
-mod oom_score;
 mod paths;
-mod process;
-mod propagation;
 mod protocol;
 mod record;
 mod removal;
 mod sandbox;
-mod seccomp;
 pub mod shim;
 mod shims;
-mod socket_path;
-mod user;

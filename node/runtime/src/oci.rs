@@ -14,12 +14,12 @@ use oci_spec::runtime::{
     PosixRlimitBuilder, PosixRlimitType, Process, ProcessBuilder, RootBuilder, Spec, UserBuilder,
 };
 
-use crate::capabilities;
-use crate::machine::{DeviceNode, Machine};
-use crate::seccomp;
+use crate::host::machine::{DeviceNode, Machine};
+use crate::security::capabilities;
+use crate::security::seccomp;
+use crate::security::user::Identity;
 use crate::spec::{ContainerSpec, PidMode, Propagation, Resources, Seccomp};
 use crate::state::{Sandbox, Users};
-use crate::user::Identity;
 
 mod hooks;
 mod mounts;

@@ -196,7 +196,7 @@ fn sysctl_file(name: &str) -> io::Result<PathBuf> {
 }
 
 fn loopback_up() -> io::Result<()> {
-    crate::fds::link_up(b"lo")
+    crate::host::fds::link_up(b"lo")
 }
 
 #[cfg(test)]

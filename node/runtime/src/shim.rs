@@ -15,10 +15,10 @@ use nix::unistd::{ForkResult, fork, setsid};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Hierarchy;
-use crate::fds;
+use crate::host::fds;
+use crate::host::socket_path::SocketPath;
 use crate::oci;
 use crate::paths::{self, read_json, write_atomic};
-use crate::socket_path::SocketPath;
 use crate::spec::ContainerSpec;
 use crate::state::{Process, Sandbox, Started};
 
@@ -61,8 +61,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     };
     let dir = PathBuf::from(dir);
     detach();
-    crate::inherited::reset_umask();
-    crate::inherited::reset_affinity();
+    crate::host::inherited::reset_umask();
+    crate::host::inherited::reset_affinity();
     let code = match verb.to_str() {
         Some("run") => run(&dir),
         Some("pause") => pause::run(&dir),

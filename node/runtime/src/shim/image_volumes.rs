@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use nix::mount::MsFlags;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 
-use crate::inside;
+use crate::host::inside;
 use crate::paths::{COPIED, VOLUMES, write_atomic};
 use crate::spec::{ContainerSpec, Mount, Propagation};
 

@@ -17,22 +17,22 @@ use nix::unistd::pipe2;
 use super::idmap::Mapper;
 use super::{image_volumes, mount_points, volumes};
 use crate::cgroup::Hierarchy;
-use crate::confinement;
-use crate::devices;
 use crate::diagnosis::{Diagnosis, blame_memory};
 use crate::executor::Payload;
 use crate::external::{self, External};
-use crate::fds;
-use crate::inside;
-use crate::machine::{DeviceNode, Machine};
+use crate::host::fds;
+use crate::host::inside;
+use crate::host::machine::{DeviceNode, Machine};
+use crate::host::oom_score;
+use crate::host::socket_path::SocketPath;
 use crate::oci::{self, Context};
-use crate::oom_score;
 use crate::paths::{self, LIBCONTAINER_ID, ROOTFS};
-use crate::seccomp;
-use crate::socket_path::SocketPath;
+use crate::security::confinement;
+use crate::security::devices;
+use crate::security::seccomp;
+use crate::security::user;
 use crate::spec::{ContainerSpec, Mount, PidMode, Propagation, Resources, Seccomp};
 use crate::state::{Process, Sandbox, Started, Users};
-use crate::user;
 
 /// The container's streams as the shim holds them.
 #[derive(Default)]
@@ -60,14 +60,15 @@ pub fn launch(
     confinement::leave_daemon_session();
     for mount in &spec.mounts {
         if mount.propagation != Propagation::Private {
-            crate::propagation::share(&mount.source).map_err(|error| {
+            crate::host::propagation::share(&mount.source).map_err(|error| {
                 format!("path {:?} is not on a shared mount: {error}", mount.source)
             })?;
         }
     }
     // From another namespace, the container's mounts would not reach the node.
     if (spec.mounts.iter()).all(|it| it.propagation != Propagation::Bidirectional) {
-        crate::mount_table::hide_undecodable().map_err(|error| format!("mount table: {error}"))?;
+        crate::host::mount_table::hide_undecodable()
+            .map_err(|error| format!("mount table: {error}"))?;
     }
     let mapper = sandbox.users.as_ref().map(Mapper::enter).transpose();
     let mapper = mapper.map_err(|error| format!("user namespace: {error}"))?;

@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use crate::inside;
+use crate::host::inside;
 use crate::spec::Mount;
 
 /// Symlinks in one path, as the kernel allows.

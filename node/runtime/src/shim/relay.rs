@@ -18,7 +18,7 @@ use nix::unistd::Pid;
 use super::launch::{Launched, Streams, unmount_root};
 use super::log::{Log, Source};
 use crate::cgroup::{Hierarchy, stats};
-use crate::fds;
+use crate::host::fds;
 use crate::paths::{self, write_atomic};
 use crate::protocol;
 use crate::spec::ContainerSpec;

@@ -15,7 +15,7 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
 use crate::spec::{ContainerSpec, Mount, Propagation};
-use crate::{inside, oci};
+use crate::{host::inside, oci};
 
 /// libcontainer creates devices below `/dev` only. The others are created there too, and get a mount point. Returns the mounts that
 /// [`finish`] has to make.

@@ -8,10 +8,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Shims;
 use super::background::{self, Carried};
+use crate::host::socket_path::SocketPath;
 use crate::paths::{self, read_json};
 use crate::protocol;
 use crate::runtime::{Input, RuntimeError, Session};
-use crate::socket_path::SocketPath;
 use crate::spec::ContainerSpec;
 
 /// Bytes between the shim and a caller that does not read.

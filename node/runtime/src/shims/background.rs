@@ -35,7 +35,7 @@ pub async fn on_own_thread<T: Send + 'static>(
 /// Resolves when the process has ended.
 pub async fn end_of(process: Process) {
     if let Ok(Some(fd)) = process.pidfd()
-        && let Ok(fd) = crate::fds::watch(fd)
+        && let Ok(fd) = crate::host::fds::watch(fd)
     {
         let _ = fd.readable().await;
     }
@@ -170,7 +170,7 @@ async fn inwards(
 pub fn resize(terminal: OwnedFd, mut sizes: mpsc::Receiver<Size>) {
     tokio::spawn(async move {
         while let Some(size) = sizes.recv().await {
-            let _ = crate::fds::resize(&terminal, size);
+            let _ = crate::host::fds::resize(&terminal, size);
         }
     });
 }

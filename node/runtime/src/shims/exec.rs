@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::terminal::Terminal;
 use super::{Shims, background, program};
 use crate::exec_helper::Message;
-use crate::fds;
+use crate::host::fds;
 use crate::runtime::{RuntimeError, Session};
 use crate::spec::ExecSpec;
 use crate::state::ContainerState;

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use tokio::sync::oneshot;
 
-use crate::fds;
+use crate::host::fds;
 
 /// More than a terminal's buffers hold.
 const BUFFERED: usize = 128 * 1024;

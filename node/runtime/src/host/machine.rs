@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::resource::{Resource, getrlimit};
 
-use crate::capabilities;
 use crate::cgroup::{self, Hierarchy};
+use crate::security::capabilities;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceNode {
