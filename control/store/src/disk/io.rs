@@ -12,15 +12,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::Key;
 use openraft::storage::IOFlushed;
 use tokio::time::Instant;
 
-use crate::disk::backend::{Backend, StateOp};
+use crate::disk::backend::Backend;
 use crate::disk::disk_space::{Alarm, DiskSpace};
 use crate::disk::encryption::Encryptor;
 use crate::disk::guard::Guard;
-use crate::disk::record::{self, Applied, names};
+use crate::disk::record::{self, names};
 use crate::entry::Entry;
 use crate::keys::KeyError;
 use crate::latency::Durations;
@@ -30,19 +29,19 @@ use crate::state::State;
 
 mod behind;
 mod handle;
+mod install;
 mod queue;
 pub(crate) mod reencrypt;
 pub(crate) mod simulated;
 
 pub(crate) use behind::{Behind, COMMITTED_AFTER, Redone};
 pub(crate) use handle::{IoHandle, Job, Reply, run};
+use install::Install;
 pub(crate) use queue::queue;
 use reencrypt::OldRecords;
 
 /// Records removed or installed between two turns.
 const STEP: usize = 512;
-/// Bytes of objects installed between two turns.
-const STEP_BYTES: usize = 64 << 10;
 /// How often a full disk is looked at.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
@@ -74,16 +73,6 @@ impl Done {
             Done::Chosen(chosen, reply) => drop(reply.send(result.map(|()| chosen))),
         }
     }
-}
-
-struct Install {
-    state: Arc<State>,
-    generation: u64,
-    /// The last key written, and how many were.
-    after: Option<Key>,
-    written: u64,
-    applied: Applied,
-    reply: Reply<()>,
 }
 
 /// What a writer begins with, as found on the disk.
@@ -457,46 +446,6 @@ impl Writer {
             || self.install.is_some()
             || self.old.state.is_some()
             || !self.stale.is_empty()
-    }
-
-    fn step_install(&mut self) -> io::Result<()> {
-        let Some(mut install) = self.install.take() else {
-            return Ok(());
-        };
-        let mut ops: Vec<StateOp> = Vec::new();
-        let mut bytes = 0;
-        let mut last = None;
-        for entry in install.state.after(install.after.as_ref()) {
-            if ops.len() >= STEP || bytes >= STEP_BYTES {
-                break;
-            }
-            bytes += entry.json.len();
-            ops.push((entry.key.clone(), Some(self.encrypt_object(entry))));
-            last = Some(entry.key.clone());
-        }
-        if last.is_some() {
-            let count = ops.len() as u64;
-            self.backend.state(install.generation, ops, None)?;
-            install.after = last;
-            install.written += count;
-            self.install = Some(install);
-            return Ok(());
-        }
-        // All of it is there: one pointer switches to it.
-        let applied = self
-            .encryptor
-            .encrypt("applied", b"", &record::applied(&install.applied));
-        self.backend
-            .state(install.generation, Vec::new(), Some(&applied))?;
-        self.flush()?;
-        self.put_meta(names::GENERATION, &record::number(install.generation))?;
-        self.flush()?;
-        self.stale
-            .push(std::mem::replace(&mut self.generation, install.generation));
-        self.replace_behind(install.applied.log_id)?;
-        self.reencrypt_from_start();
-        Done::Reply(install.reply).tell(Ok(()));
-        Ok(())
     }
 
     fn write_log(&mut self) -> io::Result<()> {

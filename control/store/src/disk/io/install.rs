@@ -1,0 +1,66 @@
+//! Writes a received snapshot to a new generation on disk in small steps, then switches to it atomically.
+
+use std::io;
+use std::sync::Arc;
+
+use caravel_api::Key;
+
+use super::{Done, Reply, STEP, Writer};
+use crate::disk::backend::StateOp;
+use crate::disk::record::{self, Applied, names};
+use crate::state::State;
+
+/// Bytes of objects installed between two turns.
+const STEP_BYTES: usize = 64 << 10;
+
+pub(super) struct Install {
+    pub state: Arc<State>,
+    pub generation: u64,
+    /// The last key written, and how many were.
+    pub after: Option<Key>,
+    pub written: u64,
+    pub applied: Applied,
+    pub reply: Reply<()>,
+}
+
+impl Writer {
+    pub(super) fn step_install(&mut self) -> io::Result<()> {
+        let Some(mut install) = self.install.take() else {
+            return Ok(());
+        };
+        let mut ops: Vec<StateOp> = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
+        for entry in install.state.after(install.after.as_ref()) {
+            if ops.len() >= STEP || bytes >= STEP_BYTES {
+                break;
+            }
+            bytes += entry.json.len();
+            ops.push((entry.key.clone(), Some(self.encrypt_object(entry))));
+            last = Some(entry.key.clone());
+        }
+        if last.is_some() {
+            let count = ops.len() as u64;
+            self.backend.state(install.generation, ops, None)?;
+            install.after = last;
+            install.written += count;
+            self.install = Some(install);
+            return Ok(());
+        }
+        // All of it is there: one pointer switches to it.
+        let applied = self
+            .encryptor
+            .encrypt("applied", b"", &record::applied(&install.applied));
+        self.backend
+            .state(install.generation, Vec::new(), Some(&applied))?;
+        self.flush()?;
+        self.put_meta(names::GENERATION, &record::number(install.generation))?;
+        self.flush()?;
+        self.stale
+            .push(std::mem::replace(&mut self.generation, install.generation));
+        self.replace_behind(install.applied.log_id)?;
+        self.reencrypt_from_start();
+        Done::Reply(install.reply).tell(Ok(()));
+        Ok(())
+    }
+}
