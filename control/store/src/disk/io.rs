@@ -25,7 +25,6 @@ use crate::keys::KeyError;
 use crate::latency::Durations;
 use crate::raft::{LogEntry, TypeConfig, Vote};
 use crate::sabotage::{self, Sabotage};
-use crate::state::State;
 
 mod behind;
 mod handle;
