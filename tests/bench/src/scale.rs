@@ -3,6 +3,7 @@
 //! It prints a line for each phase: nodes join, workloads fill the cluster, steady state, a zone fails, all nodes list again.
 
 mod client;
+mod event;
 mod informer;
 mod node;
 mod pods;

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tokio::sync::{mpsc, watch};
 
 use super::client::{Client, JSON, RETRY};
-use super::pods::{Event, Pod};
+use super::event::{Event, Pod};
 use super::stats::{Class, STATS};
 
 const VERSION: &[u8] = b"\"resourceVersion\":\"";

@@ -6,58 +6,17 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use jiff::Timestamp;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::client::{Client, JSON, RETRY, STRATEGIC};
+use super::event::{Claim, Event, Metadata, Pod};
 use super::informer::{Informer, METADATA};
 use super::stats::{Class, STATS};
 
 const ROOT_CA: &str = "kube-root-ca.crt";
 const ATTEMPTS: usize = 3;
-
-#[derive(Deserialize)]
-pub struct Event {
-    pub r#type: String,
-    pub object: Pod,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub struct Pod {
-    metadata: Metadata,
-    spec: Spec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Metadata {
-    namespace: String,
-    name: String,
-    uid: String,
-    deletion_timestamp: Option<IgnoredAny>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Spec {
-    volumes: Vec<Volume>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Volume {
-    persistent_volume_claim: Option<Claim>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Claim {
-    claim_name: String,
-}
 
 /// Handles one pod at a time. `subnet` is the first address of the node's /24.
 pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiver<Event>) {
