@@ -1,7 +1,8 @@
-//! The API server: every verb of every kind, written once.
+//! The Kubernetes API server: each verb is written once, for all resources.
 //!
-//! Read it from [`filters::stack`] (what happens to each request, in order) to [`endpoints::router`] (where it goes) to the verbs. The only shared state is
-//! the store's. It never keeps anything of its own that a restart would lose.
+//! A request passes through [`filters::stack`] (the handler chain), then [`endpoints::router`],
+//! then its verb's handler. The store holds the only shared state: the API server keeps nothing of
+//! its own that a restart would lose.
 
 mod admission;
 mod aggregation;

@@ -1,9 +1,10 @@
-//! Keeps what is in line with what was asked for: deployments, replica sets, jobs, garbage, namespaces, definitions of kinds,
-//! endpoints, service accounts, nodes, events; and asks for more or fewer pods ([`autoscaling`], a loop of its own).
+//! The built-in controllers, which reconcile the cluster's state with its objects' specs:
+//! workloads, Jobs, garbage collection, namespaces, CRDs, endpoints, service accounts, nodes,
+//! storage and more. The HorizontalPodAutoscaler has its own loop ([`autoscaling`]).
 //!
-//! One loop runs every controller, only on the leader and under its epoch; each controller is a pure
-//! `reconcile(&Cluster, key, context) -> Plan` and a row in [`CONTROLLERS`]. Behaviour, messages and reasons are
-//! those of upstream's kube-controller-manager.
+//! One engine runs every controller, only on the leader and fenced by its epoch. A controller is a
+//! pure `reconcile(&Cluster, key, context) -> Plan` and an entry in [`CONTROLLERS`]. Behaviour,
+//! messages and reasons are those of kube-controller-manager.
 
 pub mod api_service;
 pub mod autoscaling;

@@ -1,4 +1,4 @@
-//! Controllers of nodes: are they heard of, which pods must leave, which addresses their pods have.
+//! Node controllers: health, taint eviction, pod garbage collection and pod CIDR allocation.
 
 pub mod cidr;
 mod disruption;

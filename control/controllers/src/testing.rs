@@ -1,4 +1,5 @@
-//! What this crate's tests share: objects in as YAML, a plan out as text, and a small cluster with a make-believe node.
+//! Fixtures for this crate's tests: an in-memory cluster from YAML, and a controller's plan as
+//! text.
 
 use std::sync::Arc;
 use std::time::Duration;

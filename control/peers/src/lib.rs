@@ -1,7 +1,8 @@
-//! The servers of one cluster among themselves: the port on which they agree, who may speak there, and who belongs.
+//! Communication between the servers of a cluster: the peer port for Raft, its authentication, and
+//! membership.
 //!
-//! [`GrpcTransport`] sends, [`serve`] receives, [`roster`] remembers every server there ever was, and [`membership`]
-//! admits and removes. Nothing here decides what is agreed on; that is the store's.
+//! [`GrpcTransport`] is the client and [`serve`] the server. [`roster`] records every server that
+//! has ever joined, and [`membership`] adds and removes members. Consensus itself is in the store.
 
 mod acceptor;
 mod call;

@@ -1,9 +1,10 @@
-//! What each kind means beyond its schema: defaults, what a writer may change, validation, warnings, graceful
-//! deletion, selectable fields. Verbs are written once (in the API server) against [`Resource`] and [`Object`].
+//! The strategy of each kind: defaults, mutable fields, validation, warnings, graceful deletion and
+//! selectable fields. The API server's verbs are written once, against [`Resource`] and [`Object`].
 //!
-//! Nothing here knows a store, a clock or a socket: every function takes values and returns values, and is tested by
-//! tables. Rules, field paths and messages follow upstream's `pkg/apis/*/validation`, `pkg/apis/*/v1/defaults.go` and
-//! `pkg/registry/*/strategy.go`. Adding a kind: one strategy file and one line in its neighbourhood's list.
+//! Every function is pure, with no store, clock or socket, and is tested by tables. Rules, field
+//! paths and messages follow upstream's `pkg/apis/*/validation`, `pkg/apis/*/v1/defaults.go` and
+//! `pkg/registry/*/strategy.go`. A new kind needs one strategy file and one line in its group's
+//! list.
 
 pub mod admissionregistration;
 pub mod aggregation;

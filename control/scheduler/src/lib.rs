@@ -1,8 +1,9 @@
-//! Chooses a node for every pod that has none, and says why when there is none to choose.
+//! The scheduler: binds each pending pod to a node, or reports why it is unschedulable.
 //!
-//! A decision is a pure function of the pod and of the [`cache::cluster::Cluster`], a view of nodes kept up to date from the
-//! store's changes; [`tasks`] takes pods from the [`queue`], carries decisions out by the controllers' hand, and runs
-//! only while this server leads. Upstream: `pkg/scheduler`, with its default plugins and weights.
+//! A decision is a pure function of the pod and the [`cache::cluster::Cluster`], a cache of nodes
+//! that is updated from watch events. [`engine`] takes pods from the queue and applies decisions
+//! through the controllers' executor. It runs only on the leader. Upstream: `pkg/scheduler`, with
+//! its default plugins and weights.
 
 pub mod cache;
 pub mod config;

@@ -1,5 +1,5 @@
-//! Carries out controllers' and the scheduler's actions by the API's own verbs, each under its own identity and its leader's epoch; and
-//! asks the API for the autoscaler.
+//! Applies the actions of controllers and the scheduler through the API server's verbs, each under
+//! its own identity and fenced by the leader's epoch. Also makes the autoscaler's API requests.
 
 use async_trait::async_trait;
 use caravel_api::{ApiError, Revision};

@@ -1,6 +1,7 @@
-//! A Caravel server: store, authority, API, controllers and scheduler put together. [`start::run`] is the list of what happens at start.
+//! A Caravel server: assembles the store, the CA, the API server, the controllers and the
+//! scheduler. [`start::run`] lists the start-up steps in order.
 //!
-//! This crate connects; it decides nothing. What the parts do is theirs.
+//! This crate is wiring; the components' behaviour is in their own crates.
 
 mod authority;
 pub mod backups;

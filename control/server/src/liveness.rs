@@ -1,4 +1,5 @@
-//! The cluster's servers as controllers see them: the members, and how long this replica has not heard from each.
+//! The cluster's servers as controllers see them: each member's API address, and the time since
+//! this replica last heard from it.
 
 use caravel_controllers::Server;
 use caravel_peers::roster::{self, Member};

@@ -1,7 +1,9 @@
-//! The revision log: every replica's copy of the cluster's state, agreed on by Raft and kept in sled.
+//! The replicated store, in place of etcd: each server's copy of the cluster's state, replicated by
+//! Raft and persisted in sled.
 //!
-//! [`Store`] is the whole interface. Everything that is durable is encrypted, flushed before it is acknowledged, and
-//! refused at open when damaged. Nothing here knows what a kind means; see `docs/adr` for why it is laid out so.
+//! [`Store`] is the whole interface. Data is encrypted at rest and flushed before a write is
+//! acknowledged. Corrupt data is refused at open. The store knows nothing of a kind's semantics;
+//! `docs/adr` explains its design.
 
 mod background;
 pub mod backup;

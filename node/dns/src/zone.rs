@@ -1,4 +1,4 @@
-//! What each name of the cluster domain stands for. Pure: Services and EndpointSlices in, answers out.
+//! The DNS zone of the cluster domain: answers queries from Services and EndpointSlices. Pure.
 //!
 //! Follows <https://github.com/kubernetes/dns/blob/master/docs/specification.md> and, where that is
 //! silent, CoreDNS' kubernetes plugin.

@@ -1,12 +1,12 @@
-//! Runs containers: pod sandboxes, one shim process per container, exec, logs, statistics.
+//! The container runtime: pod sandboxes, one shim process per container, exec, logs and statistics.
 //!
-//! The daemon speaks to the [`Runtime`] trait only. The real one, [`Shims`], never touches
-//! libcontainer itself: it re-executes this same binary as `caravel shim` and
-//! `caravel exec-helper`, whose entry points are [`shim::main`] and [`exec_helper::main`] and which the
-//! program must dispatch before it starts any thread. Containers therefore outlive the daemon, and a
-//! restarted daemon finds them by scanning the state directory.
+//! The daemon uses only the [`Runtime`] trait. Its real implementation, [`Shims`], never calls
+//! libcontainer itself: it re-executes this binary as `caravel shim` and `caravel exec-helper`.
+//! Their entry points are [`shim::main`] and [`exec_helper::main`], which the program must dispatch
+//! before it starts any thread. Containers therefore outlive the daemon, and a restarted daemon
+//! finds them by scanning the state directory.
 //!
-//! What it must never do: know what a Pod is. Everything arrives as plain values.
+//! This crate must not depend on the Pod type: its inputs are plain values.
 
 mod host;
 pub mod runtime;

@@ -1,4 +1,5 @@
-//! What several kinds of tests share: what clients were told, whether one order of events can explain it, and skipping.
+//! Shared test support: histories of client operations, a linearizability checker, and reports of
+//! skipped tests.
 
 pub mod history;
 pub mod linear;

@@ -1,8 +1,9 @@
-//! The accept loop and the tasks of its connections, of upgraded connections' tunnels, and of the audit log's writer.
+//! The accept loop, and the tasks for connections, upgraded connections and the audit log writer.
 //!
-//! Each connection has a handshake deadline, deadlines for its first request, for a request's head and for being idle, a bounded
-//! number of streams, bounded buffers in both directions, and ends on shutdown after a short grace. The number of connections is
-//! bounded by a semaphore. What its client does not take ends it ([`crate::connection::outbox`]).
+//! A connection has timeouts for the handshake, its first request, request headers and idleness, a
+//! limit on streams, and bounded buffers in both directions. On shutdown it is closed after a short
+//! grace period. A semaphore limits the number of connections. A client that stops reading is
+//! disconnected ([`crate::connection::outbox`]).
 
 use crate::connection::activity::Activity;
 use crate::connection::body::BoxError;

@@ -1,6 +1,7 @@
-//! Where a request goes: a page of the server's own, or a verb of a row of the table of kinds.
+//! Routes a request to a non-resource endpoint, an aggregated API, or a verb of a resource.
 //!
-//! It decides by the request's attributes only, the ones that were authorized; nothing here reads a path or a body.
+//! Routing uses only the request attributes that were authorized. It never parses the path again or
+//! reads the body.
 
 use crate::admission::dynamic::connect;
 use crate::admission::dynamic::webhook::health as webhooks;

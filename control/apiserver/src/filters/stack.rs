@@ -1,6 +1,7 @@
-//! What happens to every request, in order. [`run`] is the list; each step is one function.
+//! The handler chain that every request passes through. [`run`] lists the filters in order.
 //!
-//! Upstream: apiserver/pkg/server/config.go (`DefaultBuildHandlerChain`). No step may hold a request longer than its deadline.
+//! No filter may hold a request past its deadline. Upstream: apiserver/pkg/server/config.go
+//! (`DefaultBuildHandlerChain`).
 
 use crate::authentication::sign_in;
 use crate::connection::body::Body;

@@ -1,6 +1,6 @@
-//! The cluster's state as authentication and authorization need to see it: one snapshot behind their view traits.
+//! Implements the view traits of authentication and authorization on one snapshot.
 //!
-//! What cannot be decoded counts as absent here, which always means less access, never more.
+//! An object that cannot be decoded counts as absent, which can only reduce access.
 
 use caravel_api::Kind;
 use caravel_auth::authn::BoundObject;

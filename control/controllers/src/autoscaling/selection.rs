@@ -1,7 +1,7 @@
-//! The pods that an autoscaler's target selects, and whether another autoscaler minds them, too.
+//! Finds the pods of an autoscaler's target, and detects another autoscaler on the same pods.
 //!
-//! Two autoscalers on the same pods would undo each other's work: neither scales. Follows `validateAndParseSelector` of
-//! `pkg/controller/podautoscaler/horizontal.go`.
+//! Two autoscalers on the same pods would undo each other's work, so neither scales. Follows
+//! `validateAndParseSelector` of `pkg/controller/podautoscaler/horizontal.go`.
 
 use crate::cluster::Cluster;
 use crate::query::selectors::SelectorTrie;

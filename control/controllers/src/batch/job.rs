@@ -1,7 +1,8 @@
-//! Runs a Job's pods until enough have succeeded or too many have failed.
+//! The Job controller: runs pods until enough have succeeded or too many have failed.
 //!
-//! Follows `pkg/controller/job`. No completion is lost or counted twice, wherever this ends: each pod carries a finalizer
-//! until the Job's status names it (`uncountedTerminatedPods`, or its index), and counts when the finalizer is gone.
+//! Follows `pkg/controller/job`. A crash at any point neither loses a completion nor counts it
+//! twice: a pod keeps a finalizer until the Job's status lists it (`uncountedTerminatedPods`, or
+//! its index), and is counted once the finalizer is removed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Has the garbage of extension servers collected. Their objects are not watched, so they are swept from time to time.
+//! Triggers garbage collection in extension API servers. Their objects are not watched, so they are
+//! swept periodically.
 
 use caravel_api::{ObjectName, time};
 use caravel_registry::aggregation::{group_version, service};

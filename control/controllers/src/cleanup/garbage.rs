@@ -1,8 +1,10 @@
-//! Deletes what nobody owns any more, and carries out deletions that wait for dependents or let them go.
+//! The garbage collector: deletes objects whose owners no longer exist, and carries out foreground
+//! and orphan deletion.
 //!
-//! Follows `pkg/controller/garbagecollector`. A key is a uid, in a name's clothes. An owner is gone only if no object has
-//! its uid: names are reused, and a kind that is not known here is never taken for absent. Nor is an owner in a namespace that an
-//! object of the whole cluster names: it cannot be looked for, so the object stays.
+//! Follows `pkg/controller/garbagecollector`. The name in a work queue key is a UID. An owner is
+//! absent only if no object has its UID, since names are reused. An owner of an unknown kind is
+//! never taken as absent. Nor is a namespaced owner of a cluster-scoped object: it cannot be looked
+//! up, so the object stays.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

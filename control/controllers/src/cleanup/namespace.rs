@@ -1,7 +1,7 @@
-//! Empties a namespace that is being deleted, then lets it go.
+//! The namespace controller: deletes the contents of a terminating namespace, then finalizes it.
 //!
-//! Follows `pkg/controller/namespace/deletion`: pods first, then everything else, extension servers' objects included, the finalizer `kubernetes` last, and
-//! conditions that say what is still there.
+//! Follows `pkg/controller/namespace/deletion`: pods first, then everything else, including objects
+//! in extension API servers, and the finalizer `kubernetes` last. Conditions report what remains.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

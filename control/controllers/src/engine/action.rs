@@ -1,7 +1,9 @@
-//! What a controller may want done. A plan is a list of these, and one hand carries out every plan.
+//! Actions, the writes that a controller can request. A plan is a list of them, and one executor
+//! applies every plan.
 //!
-//! Actions are values: they print, compare and carry the revision or uid that they were decided on, so that a
-//! decision made on what is no longer true is refused and taken again.
+//! Actions are values that can be printed and compared. They carry the revision or UID that they
+//! were decided on as a precondition, so a stale decision is refused and the key is reconciled
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,4 +1,5 @@
-//! A controller is a row: its name, what wakes it and its decision. The list of them is in the crate's root.
+//! The definition of a controller: its name, the changes that wake it, and its reconcile function.
+//! [`crate::CONTROLLERS`] lists them all.
 
 use caravel_api::{Kind, Meta, ObjectName, Revision};
 use caravel_store::{Entry, Undecodable};

@@ -1,7 +1,8 @@
-//! Writes whose object is built only when its batch is carried out.
+//! Writes whose object is built only when its batch is executed.
 //!
-//! A template times its replicas can be gigabytes. A plan therefore holds one small closure per object, and `carry_out` builds
-//! one batch at a time. Every controller that writes many objects in one plan uses these constructors.
+//! A template times its replicas can be gigabytes. A plan therefore holds one small closure per
+//! object, and execution builds one batch at a time. Every controller that writes many objects in
+//! one plan uses these constructors.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
-//! What happened, for people: Events, with upstream's aggregation of similar ones and its limit on spam.
+//! Correlates Events: deduplication, aggregation of similar ones, and the spam filter.
 //!
-//! Follows `k8s.io/client-go/tools/record/events_cache.go`: the same event again raises a count; ten similar ones
-//! in ten minutes are combined; one source may tell of one object 25 times at once and then once in 5 minutes.
+//! Follows `k8s.io/client-go/tools/record/events_cache.go`: a repeated event increments a count;
+//! ten similar ones in ten minutes are combined; one source may emit a burst of 25 for one object,
+//! and then one in 5 minutes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;

@@ -1,7 +1,8 @@
-//! The edge of the world for controllers: carries out one action by the API's own verbs, under a leader's epoch.
+//! The trait through which controllers write: applies one action with the API's verbs, fenced by
+//! the leader's epoch.
 //!
-//! The real hand is assembled by the server over the API server's in-process verbs (strategy, admission,
-//! validation, audit); [`crate::fake::FakeExecutor`] applies to a memory store.
+//! The server implements it on the API server's in-process verbs (strategy, admission, validation,
+//! audit). [`crate::fake::FakeExecutor`] writes to an in-memory store.
 
 use async_trait::async_trait;
 use caravel_api::{ApiError, Revision};

@@ -1,8 +1,9 @@
-//! Which keys to work on next: each once, none twice at a time, failed ones later and later.
+//! The work queue: keys are deduplicated, never reconciled concurrently, and retried with
+//! exponential back-off.
 //!
-//! Pure but for the instants it is given. Follows client-go's rate-limiting work queue (5 ms doubled at each
-//! failure), with a lower ceiling. Its size is bounded by the number of objects. Namespaces take turns, so a
-//! backlog in one does not delay the others.
+//! Pure: the caller passes the time. Follows client-go's rate-limiting work queue (5 ms, doubled at
+//! each failure), with a lower maximum. Its size is bounded by the number of objects. Namespaces
+//! are served round-robin, so a backlog in one does not delay the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;

@@ -1,6 +1,6 @@
-//! Writes what happened as Events: correlates each record, then creates an Event or raises the count of one.
+//! The event recorder: correlates each record, then creates an Event or increments its count.
 //!
-//! Events are best effort: a refused one is dropped, never retried, and never holds up a controller.
+//! Events are best effort: a refused one is dropped, never retried, and never delays a controller.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

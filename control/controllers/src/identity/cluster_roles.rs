@@ -1,6 +1,7 @@
-//! Fills each ClusterRole that aggregates with the rules of those it selects.
+//! ClusterRole aggregation: fills an aggregated ClusterRole with the rules of the roles it selects.
 //!
-//! Follows `pkg/controller/clusterroleaggregation`; which rules those are is [`caravel_auth::policy::aggregate`]'s to say.
+//! Follows `pkg/controller/clusterroleaggregation`. [`caravel_auth::policy::aggregate`] computes
+//! the rules.
 
 use std::collections::BTreeMap;
 

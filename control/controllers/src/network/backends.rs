@@ -1,6 +1,7 @@
-//! Which pods, addresses and ports a Service leads to; shared by Endpoints and EndpointSlices.
+//! The pods, addresses and ports that a Service routes to, for both Endpoints and EndpointSlices.
 //!
-//! Follows `k8s.io/endpointslice/util` and `pkg/api/v1/pod/util.go` (FindPort, ShouldPodBeInEndpoints).
+//! Follows `k8s.io/endpointslice/util` and `pkg/api/v1/pod/util.go` (FindPort,
+//! ShouldPodBeInEndpoints).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! Gives each node a part of the cluster's pod network, the lowest free one of each IP family, and no part to two.
+//! Allocates pod CIDRs: each node gets the lowest free one of each IP family, and none is given
+//! twice.
 //!
-//! Follows `pkg/controller/nodeipam`. One key for all nodes: decisions come one after another, each on a snapshot that
-//! has the one before, under the leader's epoch.
+//! Follows `pkg/controller/nodeipam`. All nodes share one key, so allocations are serial: each is
+//! decided on a snapshot that contains the previous one, and is fenced by the leader's epoch.
 
 mod allocated;
 

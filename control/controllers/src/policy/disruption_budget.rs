@@ -1,6 +1,8 @@
-//! Says how many pods of each PodDisruptionBudget may be evicted now. Follows `pkg/controller/disruption`.
+//! Computes how many disruptions each PodDisruptionBudget allows. Follows
+//! `pkg/controller/disruption`.
 //!
-//! An eviction deletes its pod and lowers the budget in one transaction, so only other clients write `status.disruptedPods`.
+//! An eviction deletes its pod and decrements the budget in one transaction, so only other clients
+//! write `status.disruptedPods`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! Keeps each PersistentVolume's phase, lets go what its claim did not need, and finds free volumes their claims.
+//! Reconciles a PersistentVolume: maintains its phase, unbinds it if its claim is bound to another
+//! volume, and matches an available one with a pending claim.
 //!
-//! Follows `syncVolume` of `pkg/controller/volume/persistentvolume/pv_controller.go`. What becomes of a volume whose claim is
-//! gone is decided in `reclaim.rs`.
+//! Follows `syncVolume` of `pkg/controller/volume/persistentvolume/pv_controller.go`. `reclaim.rs`
+//! handles a volume whose claim was deleted.
 
 use caravel_api::ObjectName;
 use caravel_api::storage::{

@@ -1,6 +1,8 @@
-//! Keeps the pods of a StatefulSet: each has a number, and with it a name, a host name and claims that stay when the pod goes.
+//! The StatefulSet controller. Each pod has an ordinal, and with it a name, a host name and claims
+//! that outlive the pod.
 //!
-//! Follows `pkg/controller/statefulset`. A pod's name is the guard against a second one: the API lets nobody create it twice.
+//! Follows `pkg/controller/statefulset`. A pod's name prevents duplicates: the API refuses to
+//! create it twice.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! What workloads have in common: a selector and a template that carries what it selects.
+//! Validates a workload's selector and pod template, whose labels the selector must match.
 //!
 //! Follows `ValidatePodTemplateSpecForReplicaSet` of `pkg/apis/apps/validation`.
 

@@ -1,4 +1,4 @@
-//! What is wrong with a Job's podFailurePolicy and successPolicy.
+//! Validates a Job's podFailurePolicy and successPolicy.
 //!
 //! Follows `validatePodFailurePolicy` and `validateSuccessPolicy` of `pkg/apis/batch/validation`.
 

@@ -1,7 +1,7 @@
-//! From JSON to a typed, normalised object, and what to say when it does not fit the type.
+//! Decodes JSON into a typed, normalised object, and reports why it does not fit the type.
 //!
-//! Messages follow what upstream's decoder says (`Deployment in version "v1" cannot be handled as a Deployment: ...`);
-//! the cause is ours, in Go's words where it has them, with the way to the field.
+//! Messages follow upstream's decoder (`Deployment in version "v1" cannot be handled as a
+//! Deployment: ...`). The cause has the field's path, and uses Go's wording where Go has one.
 
 use caravel_api::{ResourceType, quantity::Quantity};
 use serde_json::Value;

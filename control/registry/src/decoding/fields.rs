@@ -1,4 +1,4 @@
-//! What a row's objects look like, whether a Rust type or a definition says so.
+//! The field types of a resource, from the built-in schema or from its CRD.
 
 use caravel_api::ResourceType;
 use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};

@@ -1,8 +1,10 @@
-//! What Go's JSON decoder accepts and serde's does not, rewritten by the schema before a typed object is decoded.
+//! Rewrites JSON that Go's decoder accepts and serde's does not, guided by the schema, before it is
+//! decoded into a typed object.
 //!
-//! A null in a map or a list, as a template with an unset value writes it, is the type's zero value. Base64 may be wrapped in
-//! lines. An empty list or map is the same as none (`omitempty`), or an object would differ from itself after a round trip.
-//! Untyped content is never touched.
+//! A null in a map or a list, as a template writes for an unset value, becomes the type's zero
+//! value. Base64 may contain line breaks. An empty list or map equals an absent one (`omitempty`);
+//! otherwise an object would differ from itself after a round trip. Untyped content is never
+//! changed.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};

@@ -1,4 +1,4 @@
-//! Which members of two objects differ, as a refusal shows them.
+//! Formats the fields in which two objects differ, for a validation error.
 
 use serde_json::Value;
 

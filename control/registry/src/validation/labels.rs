@@ -1,4 +1,4 @@
-//! Labels and label selectors: what is wrong with them, and whether one selects a set.
+//! Validates labels and label selectors, and matches a selector against labels.
 //!
 //! Follows `k8s.io/apimachinery/pkg/apis/meta/v1/validation`.
 

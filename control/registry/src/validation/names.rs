@@ -1,5 +1,5 @@
-//! What a name, label, key or port may look like: the shared rules and the few that only strategies need. No pattern is
-//! ever compiled.
+//! Syntax rules for names, labels, keys and ports: the shared ones, and a few that only strategies
+//! need. No regular expression is compiled.
 //!
 //! Follows `k8s.io/apimachinery/pkg/util/validation`.
 

@@ -1,4 +1,4 @@
-//! Resource lists: one way to write them, comparison, and what is wrong with one.
+//! Normalises, compares and validates resource lists.
 //!
 //! Follows `pkg/apis/core/validation` (resource requirements) and `pkg/apis/core/helper`.
 

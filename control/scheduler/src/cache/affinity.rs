@@ -1,7 +1,7 @@
-//! A pod's rules about other pods, read from its spec into what can be asked quickly.
+//! A pod's affinity, anti-affinity and topology spread constraints, parsed once for fast matching.
 //!
-//! Upstream: `scheduler/framework/types.go` (`AffinityTerm`).
-//! What cannot be read selects nothing; validation has refused it before.
+//! A selector that cannot be parsed selects nothing; validation rejects it earlier. Upstream:
+//! `scheduler/framework/types.go` (`AffinityTerm`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,8 @@
-//! The nodes with what is on them, kept up to date change by change.
+//! The scheduler's cache of nodes and their pods, updated incrementally.
 //!
-//! A decided pod is assumed to be on its node at once, before the store shows it; until it does, news of the pod
-//! without a node does not take it off again. Upstream: `pkg/scheduler/backend/cache`.
+//! A scheduled pod is assumed to be on its node before the store shows the binding. Until then, an
+//! event that shows the pod without a node does not remove it. Upstream:
+//! `pkg/scheduler/backend/cache`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

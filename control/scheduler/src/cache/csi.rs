@@ -1,4 +1,5 @@
-//! What CSI drivers publish for the scheduler: how many volumes a node can attach, and where there is room for a new one.
+//! CSI limits for scheduling: how many volumes a node can attach, and where there is storage
+//! capacity for a new one.
 //!
 //! Follows `plugins/nodevolumelimits/csi.go` and `hasEnoughCapacity` of `plugins/volumebinding`.
 

@@ -1,8 +1,8 @@
-//! What the scheduler must look up beside pods and nodes: who does the same work as a pod, and which namespaces a
-//! rule means.
+//! Resolves a pod's default topology spread selector and the namespace selectors of its affinity
+//! terms.
 //!
-//! Upstream: `plugins/helper/spread.go` (`DefaultSelector`): the selectors of the services that select the pod, and its
-//! owner's, together.
+//! The default selector combines those of the pod's Services and of its controller. Upstream:
+//! `plugins/helper/spread.go` (`DefaultSelector`).
 
 use std::collections::BTreeMap;
 

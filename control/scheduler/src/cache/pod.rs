@@ -1,6 +1,7 @@
-//! A pod as the scheduler sees it: what it asks of a node, worked out once.
+//! The fields of a pod that scheduling depends on, computed once.
 //!
-//! Two views that are equal are the same to scheduling: a change of status or of a note wakes nobody.
+//! Pods with equal views schedule alike, so a change that leaves the view equal, such as a new
+//! annotation or condition, requeues nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What pods ask for and nodes have, as plain numbers that are quick to compare.
+//! Pods' resource requests and nodes' allocatable resources, as integers that are fast to compare.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Carries out the scheduler's steps: writes through the API, and calls to extenders.
+//! Executes the scheduler's steps: API writes and calls to extenders.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! Pods that wait for a node: ready ones by priority and age, failed ones by their back-off, hopeless ones until
-//! something changes. Knows no clock; times are brought.
+//! The scheduling queue: active pods by priority and age, failed pods in back-off, and
+//! unschedulable pods until the cluster changes. Pure: the caller passes the time.
 //!
-//! Upstream: `pkg/scheduler/backend/queue` (back-off 1 s doubling to 10 s; hopeless pods are looked at again after 5 min).
+//! Upstream: `pkg/scheduler/backend/queue`. Back-off doubles from 1 s to 10 s, and unschedulable
+//! pods are retried after 5 minutes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};

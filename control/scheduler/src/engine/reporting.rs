@@ -1,6 +1,7 @@
-//! What is told of a decision: conditions in the pod's status, and events. Pure.
+//! Builds the pod conditions and Events that report a scheduling decision. Pure.
 //!
-//! Upstream: `schedule_one.go` (`handleSchedulingFailure`), `framework/preemption` (`prepareCandidate`).
+//! Upstream: `schedule_one.go` (`handleSchedulingFailure`), `framework/preemption`
+//! (`prepareCandidate`).
 
 use caravel_api::time;
 use caravel_controllers::EventRecord;

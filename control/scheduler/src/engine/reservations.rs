@@ -1,4 +1,5 @@
-//! Pods that have their node and wait there for their volumes. Their room is kept meanwhile; their turn in the queue is over.
+//! Pods that have been assigned a node and wait for their volumes. They have left the queue, and
+//! their resources on the node stay reserved.
 //!
 //! Upstream: the Reserve and PreBind phases of `plugins/volumebinding`.
 

@@ -1,4 +1,4 @@
-//! What the scheduler asks to have done, and what it is told afterwards.
+//! The steps that the scheduler passes to its executor, and their outcomes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Matching monitors with pods takes long in a large cluster, so it runs off the threads that serve requests.
+//! Matches monitors with pods off the async workers, since that is slow in a large cluster.
 
 use caravel_monitors::{Monitors, Selection};
 use caravel_store::Snapshot;

@@ -1,4 +1,5 @@
-//! Loses some writes and some answers, and checks the workloads' bounds after each write.
+//! An executor that drops some writes and some responses, and checks the workloads' bounds after
+//! each write.
 use super::workloads;
 use crate::executor::ApiExecutor;
 use async_trait::async_trait;

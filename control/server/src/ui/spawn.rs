@@ -1,4 +1,4 @@
-//! Runs a report that takes long off the threads that serve requests.
+//! Runs slow reports off the async workers.
 
 pub(super) fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,

@@ -1,7 +1,8 @@
-//! The disk, as the store needs it: three trees of opaque (encrypted) records and a flush.
+//! The storage backend trait: three trees of opaque, encrypted records, and a flush.
 //!
-//! Owned by one thread, synchronous, and knows nothing of what the records mean. `SledBackend` is the disk;
-//! `MemoryDisk` is its fake, which can forget what was not flushed. One suite runs on both.
+//! A backend is synchronous, is owned by one thread, and does not interpret records. `SledBackend`
+//! is the real one; `MemoryDisk` is its fake, which can lose unflushed writes. One test suite runs
+//! on both.
 
 pub(crate) mod memory;
 pub(crate) mod sled;

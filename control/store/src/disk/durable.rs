@@ -1,4 +1,4 @@
-//! Directories that are still there after a power cut.
+//! Creates directories that survive a power failure.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{

@@ -1,13 +1,14 @@
-//! The second witness of what is on the disk: a small file beside the database.
+//! The guard file: an independent record of what the database must contain.
 //!
-//! sled ends recovery silently at the first bad record, so a torn or damaged log looks like a shorter one. This file
-//! remembers who the disk belongs to, the vote and the last flushed log index; an open that finds less in the
-//! database refuses. It has two checksummed slots, and writes between two syncs all go to the same one: a power cut may tear
-//! that, and leaves the other.
+//! sled's recovery stops silently at the first bad record, so a torn or corrupt log looks like a
+//! shorter one. This file holds the replica's identity, its vote and the last flushed log index.
+//! Opening fails if the database has less. The file has two checksummed slots, and all writes
+//! between two syncs go to the same one: a power failure may tear that slot, but leaves the other.
 //!
-//! It never claims more than is flushed: it is written after a flush, and lowered and synced before a truncation.
-//! A vote is synced at once; an index is written at once (which a killed process keeps) and synced within
-//! [`SYNC_EVERY`] (a power cut may leave it that much behind, which only makes the check weaker, never wrong).
+//! The guard never claims more than is flushed: it is written after a flush, and is lowered and
+//! synced before a truncation. A vote is synced at once. An index is written at once, so it
+//! survives a killed process, and is synced within [`SYNC_EVERY`]. A power failure may leave it
+//! that far behind, which weakens the check but never makes it wrong.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -1,9 +1,10 @@
-//! The one owner of the disk: takes jobs in the order they were sent, writes what waits together, flushes once for all
-//! of it, and only then says so.
+//! The disk's only writer, with group commit: takes jobs in order, writes all waiting ones, flushes
+//! once, and only then acknowledges them.
 //!
-//! Order is everything here: log before `committed` before anything that relies on it; nothing is called durable
-//! before `flush` (which ends in fdatasync); after a failed write nothing more is tried, an fsync least of all.
-//! Long work (writing objects behind, purging, installing a snapshot) goes in small steps between the jobs.
+//! The log is written before `committed`, and that before anything that relies on it. Nothing is
+//! reported as durable before `flush`, which ends in fdatasync. After a failed write nothing more
+//! is attempted, least of all an fsync. Long work (write-behind, purging, installing a snapshot)
+//! runs in small steps between jobs.
 
 use std::io;
 use std::ops::Range;

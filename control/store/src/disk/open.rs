@@ -1,8 +1,9 @@
-//! Opening a data directory: reads everything back, believes nothing that does not fit together, and says which
-//! file is wrong and what to do.
+//! Opens a data directory: reads everything back and checks its consistency. An error names the
+//! faulty file and the remedy.
 //!
-//! Order matters at the first start: keys, then the database with its identity, then the guard. Whatever is
-//! interrupted there has acknowledged nothing and is begun anew. From then on the guard must be there and agree.
+//! The first start creates the keys, then the database with its identity, then the guard file. If
+//! that is interrupted, nothing has been acknowledged, and it starts over. From then on the guard
+//! must exist and agree with the database.
 
 use std::fs;
 use std::io;

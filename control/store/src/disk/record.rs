@@ -1,7 +1,8 @@
-//! How everything durable is laid out, byte for byte. Every record begins with its version.
+//! The binary formats of all persisted records. Every record begins with its version.
 //!
-//! Fields are big-endian; texts and bodies carry their length. A layout never changes: a new one gets a new version
-//! byte. The tests pin each layout, because a record written today is read by a later version, or refused.
+//! Fields are big-endian; strings and bodies are length-prefixed. A format never changes: a new one
+//! gets a new version byte. Tests pin each format, because later releases must read or refuse what
+//! is written today.
 
 use caravel_api::{Encoded, Key, Revision};
 use openraft::EntryPayload;

@@ -1,7 +1,8 @@
-//! The replicated state machine: applies entries to a clone of the state, then lets readers see it.
+//! Raft's state machine: applies entries to a clone of the state, then publishes it to readers.
 //!
-//! Apply is pure and never waits for a disk: it changes memory, answers, and hands the changes to the writer. A
-//! snapshot is a handle on the state, O(1); bytes are made of it only for a transfer.
+//! Apply is deterministic and never waits for the disk: it updates memory, responds, and passes the
+//! changes to the disk thread. A snapshot is an O(1) handle on the state, and is serialized only
+//! for a transfer.
 
 use std::io;
 use std::sync::Arc;

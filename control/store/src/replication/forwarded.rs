@@ -1,8 +1,11 @@
-//! What became of writes that went to a leader which never answered: the log tells.
+//! Determines from the log the outcome of writes that were forwarded to a leader that never
+//! responded.
 //!
-//! They go under its reign, in one entry, with a mark behind them. This replica applies the same log. So it comes to the mark, and
-//! judges those writes as every replica does; or it comes to an entry of a later reign first, behind which none of the former can
-//! follow: then nothing happened, and they may be sent again. Never guesses: what an installed snapshot jumps over stays unknown.
+//! The writes are sent in one entry, fenced by that leader's epoch and followed by a marker. This
+//! replica applies the same log. If it reaches the marker, it computes their outcome as every
+//! replica does. If it first reaches an entry of a later epoch, which no entry of the earlier one
+//! can follow, they did not happen and may be retried. It never guesses: if an installed snapshot
+//! skips entries, the outcome stays unknown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

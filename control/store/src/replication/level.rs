@@ -1,11 +1,14 @@
-//! The level: which entry formats and which meaning of them every member of the cluster understands.
+//! The cluster's feature level: the log entry formats and semantics that every member supports.
 //!
-//! It is a number in the replicated state, 1 in a new cluster. Each program supports the levels from 1 to
-//! [`Level::HIGHEST`]. A leader proposes only what the cluster's level knows; an entry of its own kind raises the level
-//! once every member, voter or learner, was heard to support the higher one. It never goes down: an older program could
-//! not read what was written since. Whoever meets what is above its own level stops and says so; it never skips.
+//! The level is a number in the replicated state, 1 in a new cluster. A release supports the levels
+//! from 1 to [`Level::HIGHEST`]. A leader proposes only entries of the cluster's level or below. A
+//! special entry raises the level once every member, voter or learner, has reported support for the
+//! higher one. It is never lowered, since an older release could not read what was written
+//! meanwhile. A replica that meets an entry above its own level stops with an error; it never skips
+//! the entry.
 //!
-//! To change a format or what an entry means: a new level here, the old way kept for the levels below it.
+//! To change a format or an entry's semantics, add a level here and keep the old behaviour for the
+//! levels below it.
 
 use std::collections::BTreeMap;
 use std::fmt;

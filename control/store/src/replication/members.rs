@@ -1,7 +1,8 @@
-//! Who belongs to the quorum, and how that changes: one server at a time, by the leader, first as a learner.
+//! Raft membership changes: made by the leader, one server at a time, and a new server starts as a
+//! learner.
 //!
-//! A change that would leave the cluster without a majority of servers that answer is refused before it is tried.
-//! Follows etcd's member commands (learner, promote, strict reconfiguration check) over openraft's joint consensus.
+//! A change that would leave no quorum of responsive voters is refused up front. Follows etcd's
+//! member commands (learner, promote, strict reconfiguration check), on openraft's joint consensus.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

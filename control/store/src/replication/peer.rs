@@ -1,7 +1,7 @@
-//! The receiving side of a transport, and links within one process.
+//! The receiving side of the Raft transport, and an in-process transport.
 //!
-//! `Peer` is what a replica does when another asks it; `Links` joins replicas of one process, with ways that can be
-//! cut, for tests and simulations.
+//! `Peer` handles the RPCs of other replicas. `Links` connects replicas within one process and can
+//! partition them, for tests and simulations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

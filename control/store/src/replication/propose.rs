@@ -1,8 +1,9 @@
-//! From one transaction of one writer to a log entry shared by many, and back.
+//! Batches transactions into Raft log entries, and returns each writer's result.
 //!
-//! What waits goes together into one entry, so that under load many writers share an entry, a flush and a round
-//! trip; nobody waits for company. An answer says exactly what is known: nothing happened, or it may have. What was forwarded
-//! to a leader that fell silent is looked up in the log first ([`crate::replication::forwarded`]).
+//! Waiting transactions share one entry, and so one flush and one round trip; none is delayed to
+//! fill a batch. An error distinguishes a write that did not happen from one that may have. The
+//! outcome of a write forwarded to an unresponsive leader is first looked up in the log
+//! ([`crate::replication::forwarded`]).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,9 @@
-//! An update as what it changes: how much of the object stays at its beginning and at its end, and what comes between.
+//! Delta encoding of an update: the lengths of the unchanged prefix and suffix, and the new bytes
+//! between them. Pure.
 //!
-//! Most updates touch little of an object (a status, a lease's time), and their entries need not carry the rest through
-//! the log of every replica. Pure; whoever applies one has the object at the very revision that it was made from, or
-//! does not apply it.
+//! Most updates change little of an object, such as a status or a Lease's time, so their log
+//! entries need not carry the rest to every replica. A splice is applied only to the exact revision
+//! that it was computed from.
 
 use bytes::Bytes;
 

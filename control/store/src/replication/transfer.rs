@@ -1,8 +1,9 @@
-//! The state as bytes: what a snapshot becomes when it leaves this process.
+//! Serializes a snapshot for transfer or storage.
 //!
-//! A sequence of frames, each with its length and checksum, so that a transport may send them as messages and a file
-//! may hold them one after the other. Made from a handle while the state goes on changing; put together again only
-//! if every frame is whole, in place and nothing is missing. Sealing is the business of whoever keeps the bytes.
+//! The format is a sequence of frames, each with its length and checksum, which a transport can
+//! send as messages and a file can concatenate. Frames are produced from a snapshot handle while
+//! the state keeps changing. They are reassembled only if all are present, intact and in order.
+//! Encryption is the caller's responsibility.
 
 use std::sync::Arc;
 

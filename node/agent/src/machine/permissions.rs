@@ -1,5 +1,6 @@
-//! Closes a node's directories to the other users of its machine: pods' Secrets, tokens and environments lie in them. What an earlier
-//! release left open is closed at the next start.
+//! Denies other users of the machine access to the node's directories, which hold pods' Secrets,
+//! tokens and environments. Permissions that an earlier release left open are tightened at the next
+//! start.
 
 use std::fs::{self, Permissions};
 use std::io;

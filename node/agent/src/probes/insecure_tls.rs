@@ -1,7 +1,7 @@
-//! TLS to a pod's own port, for HTTPS probes and hooks, which check no certificate (as the kubelet's do).
+//! TLS for HTTPS probes and hooks, which verify no certificate, like the kubelet's.
 //!
-//! For nothing else: who speaks to the API server checks. It offers what Go's client offers by default, which is more than rustls
-//! does: P-521 and the CBC cipher suites of TLS 1.2.
+//! Never use it for anything else: connections to the API server verify. It offers the defaults of
+//! Go's client, which exceed rustls's by P-521 and the CBC cipher suites of TLS 1.2.
 
 use std::sync::{Arc, LazyLock};
 

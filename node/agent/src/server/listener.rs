@@ -1,5 +1,5 @@
-//! The server's tasks: one per connection, one per streaming session, all ended with the server; and the thread on
-//! which a pod's network namespace is entered.
+//! The tasks of the node's API: one per connection and one per streaming session, all stopped with
+//! the server. Also the thread that enters a pod's network namespace.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;

@@ -1,6 +1,7 @@
-//! Reads and makes files inside a root directory that the image's author controls: the kernel resolves
-//! every path with that directory as `/`, so that no symbolic link leads out of it (openat2,
-//! RESOLVE_IN_ROOT).
+//! Reads and creates files in a root file system that the image's author controls.
+//!
+//! The kernel resolves every path with that directory as `/`, so no symbolic link can escape it
+//! (openat2 with `RESOLVE_IN_ROOT`).
 #![allow(unsafe_code)]
 
 use std::ffi::CString;

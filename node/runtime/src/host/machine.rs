@@ -1,5 +1,5 @@
-//! What this machine lets a container have: observed once by the process that starts it, so that the
-//! specification can be built by a pure function.
+//! The host's capabilities, rlimits, cgroup hierarchy and devices. The process that starts a
+//! container reads them once, so that a pure function can build the OCI spec.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};

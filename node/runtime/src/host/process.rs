@@ -1,4 +1,5 @@
-//! Processes identified beyond doubt: pid and start time together, signals through a pidfd.
+//! Identifies a process safely against PID reuse: by PID and start time, with signals sent through
+//! a pidfd.
 #![allow(unsafe_code)]
 
 use std::io;

@@ -1,6 +1,8 @@
-//! Which capabilities a container gets: the set that Docker and containerd give by default, plus
-//! added, minus dropped, never more than this machine's bounding set.
-//! Upstream: containerd `pkg/cri` container_create, `oci.WithCapabilities` order: drop ALL, add, drop.
+//! Computes a container's capabilities: the default set of Docker and containerd, plus those added,
+//! minus those dropped, within the host's bounding set.
+//!
+//! Upstream: containerd `pkg/cri` container_create, in the order of `oci.WithCapabilities`: drop
+//! ALL, add, drop.
 
 use std::collections::BTreeSet;
 

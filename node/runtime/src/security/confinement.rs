@@ -1,8 +1,8 @@
-//! What runc does for every process in a container and libcontainer leaves out.
+//! Process confinement that runc applies and libcontainer omits.
 //!
-//! libcontainer gives an exec'd process no seccomp filter, and without `no_new_privs` a filter can only be loaded before the
-//! capabilities are dropped. So it is told to keep them, and [`Confinement::apply`] takes both steps before anything of the
-//! container's is run.
+//! libcontainer gives an exec'd process no seccomp filter, and without `no_new_privs` a filter can
+//! only be loaded before capabilities are dropped. So libcontainer is told to keep them, and
+//! [`Confinement::apply`] takes both steps before any of the container's code runs.
 #![allow(unsafe_code)]
 
 use std::io;

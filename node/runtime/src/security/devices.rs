@@ -1,6 +1,8 @@
-//! The device fence of cgroup version 2: which device nodes a container makes and opens, however it came by them. Version 1 has
-//! files for that, which libcontainer writes; here it is a program in the kernel, made of the same rules.
-//! Upstream: runc libcontainer/cgroups/devices, with the devices that every container has.
+//! The cgroup v2 device filter: limits which device nodes a container may create and open, however
+//! it obtained them.
+//!
+//! On cgroup v1, libcontainer writes the rules to files. Here the same rules are compiled to an
+//! eBPF program. Upstream: runc libcontainer/cgroups/devices, with its default devices.
 #![allow(unsafe_code)]
 
 use std::fs::File;

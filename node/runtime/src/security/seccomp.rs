@@ -1,7 +1,9 @@
-//! `RuntimeDefault`: what Docker's and containerd's default profile refuses, written as a list of
-//! refusals (theirs is a list of permissions): calls that act on the whole machine, on other
-//! containers, or have a history of escapes, each permitted again by the capability that governs it.
-//! New calls of newer kernels are therefore allowed here and refused there.
+//! Seccomp profiles. `RuntimeDefault` denies what the default profile of Docker and containerd
+//! denies, but as a denylist where theirs is an allowlist.
+//!
+//! It covers system calls that affect the whole host or other containers, or have a history of
+//! escapes. The capability that governs a call allows it again. System calls that newer kernels add
+//! are therefore allowed here and denied there.
 
 use std::collections::BTreeSet;
 

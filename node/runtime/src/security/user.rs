@@ -1,6 +1,7 @@
-//! Who the container's process runs as. Names are looked up in the image's own `/etc/passwd` and
-//! `/etc/group`, never in the machine's.
-//! Upstream: containerd `oci.WithUser`, `WithAdditionalGIDs`; a uid without entry gets gid 0.
+//! Resolves the user and groups of a container's process. Names are looked up in the image's
+//! `/etc/passwd` and `/etc/group`, never in the host's.
+//!
+//! Upstream: containerd `oci.WithUser`, `WithAdditionalGIDs`; a UID without an entry gets GID 0.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! A request for an answered group: handed to the leader, or answered here.
+//! Serves a request for a built-in metrics API on the leader, or forwards it there.
 
 use super::{AnsweredApi, Asked, forward, shown};
 use crate::connection::body::Body;

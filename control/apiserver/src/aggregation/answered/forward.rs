@@ -1,5 +1,7 @@
-//! The way to the server that leads, for only that one knows what is answered: the request goes there over HTTPS with its user in
-//! the headers of a front proxy, which are believed from our own certificate alone, and is authorized there again.
+//! Forwards a request to the leader, which alone has the metrics.
+//!
+//! The request goes over HTTPS with its user in front-proxy headers. The leader trusts these
+//! headers only from the servers' own certificate, and authorizes the request again.
 
 use crate::aggregation::leader::Leads;
 use crate::connection::body::{Body, empty, full};

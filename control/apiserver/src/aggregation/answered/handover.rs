@@ -1,7 +1,9 @@
-//! Lets an add-on install the APIService of a built-in metrics API, whose Local entry has the same name.
+//! Lets an add-on install the APIService of a built-in metrics API, whose Local entry has the same
+//! name.
 //!
-//! Creating the APIService replaces the entry. Helm does not get that far: it refuses a chart if a GET finds one of its
-//! objects without the release's labels. So Helm, and only Helm, is told that the entry does not exist.
+//! Creating the APIService replaces the entry. Helm does not get that far: it refuses a chart if a
+//! GET finds one of its objects without the release's labels. So Helm, and only Helm, is told that
+//! the entry does not exist. See ADR 39.
 
 use crate::filters::rights;
 use crate::request::context::RequestContext;

@@ -1,5 +1,8 @@
-//! list: what a selection holds at one revision, a page at a time. The body is the stored objects joined by commas.
-//! Upstream: apiserver/pkg/registry/generic/registry/store.go (`ListPredicate`), apiserver/pkg/storage/continue.go.
+//! The list verb: the selected objects at one revision, with pagination. The response body is the
+//! stored JSON of the objects, joined by commas.
+//!
+//! Upstream: apiserver/pkg/registry/generic/registry/store.go (`ListPredicate`),
+//! apiserver/pkg/storage/continue.go.
 
 use crate::connection::body::Body;
 use crate::conversion;

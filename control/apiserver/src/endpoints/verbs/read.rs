@@ -1,5 +1,8 @@
-//! get: one object, served as it lies. Without a resourceVersion it shows every write acknowledged before, whichever server is
-//! asked; with one, a state at least as new; with 0, whatever this server has. Upstream: apiserver/pkg/storage/cacher.go, Get.
+//! The get verb: serves one object from its stored JSON.
+//!
+//! Without a resourceVersion the read is linearizable on every server. With one, the state is at
+//! least that new; with 0, it is whatever this server has. Upstream:
+//! apiserver/pkg/storage/cacher.go, Get.
 
 use crate::connection::body::Body;
 use crate::conversion;

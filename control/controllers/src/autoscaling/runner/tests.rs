@@ -1,4 +1,4 @@
-//! Autoscalers over a memory store, with a clock that jumps to whatever is waited for.
+//! Runs autoscalers against an in-memory store, on a paused clock.
 
 use std::sync::Arc;
 

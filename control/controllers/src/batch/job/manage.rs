@@ -1,6 +1,6 @@
-//! Decides which pods a Job creates and deletes now (upstream's `manageJob`).
+//! Decides which pods a Job creates or deletes now: at most 500 at a time, and never both.
 //!
-//! Follows `manageJob` of `pkg/controller/job/job_controller.go`: at most 500 at a time, either starts or stops.
+//! Follows `manageJob` of `pkg/controller/job/job_controller.go`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

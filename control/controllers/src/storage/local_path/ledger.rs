@@ -1,4 +1,5 @@
-//! The room for local-path volumes on each node: what nodes report, less the sizes of the volumes that are or will be there.
+//! The capacity for local-path volumes on each node: the disk space that the node reports, minus
+//! the sizes of its existing and pending volumes.
 //!
 //! Used by the scheduler and the provisioner. Directories on one file system share its space.
 

@@ -1,4 +1,5 @@
-//! The loop over a memory store and a fake hand: pods and nodes in, places and words out.
+//! Runs the scheduling loop against an in-memory store and a fake executor, and checks bindings,
+//! conditions and Events.
 
 use caravel_controllers::fake::FakeExecutor;
 use caravel_controllers::{Controller, Settings, engine::runner::run_controllers, storage};

@@ -1,4 +1,5 @@
-//! A disk in memory. What was not flushed can be forgotten, as in a power cut; what was can be opened again.
+//! An in-memory backend. It can simulate a power failure: unflushed writes are lost, and flushed
+//! ones can be opened again.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,7 +1,8 @@
-//! The disk: sled 0.34 in one directory, and the fdatasync that its flush leaves out.
+//! The on-disk backend: sled 0.34 in one directory, with the fdatasync that sled's flush omits.
 //!
-//! `disk` syncs sled's file, and `pieces` keeps everything in that one file. New log records go to journals beside it
-//! (`log`), which takes a third of the time. sled panics on some damage when it opens; that is caught and told as damage.
+//! `disk` syncs sled's file, and `pieces` keeps all data in that one file. New log records are
+//! written to journals beside it (`log`), which takes a third of the time. sled panics on some
+//! corruption when it opens; the panic is caught and reported as corruption.
 
 use std::collections::{BTreeMap, HashMap, btree_map};
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! What every disk must do, run on the real one and on its fake.
+//! The contract of a storage backend, tested on the real one and on its fakes.
 
 use std::io;
 use std::path::Path;

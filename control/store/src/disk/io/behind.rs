@@ -1,9 +1,11 @@
-//! Writing objects behind the acknowledgement, the newest of each key only.
+//! Write-behind: persists objects after their writes were acknowledged, only the newest version of
+//! each key.
 //!
-//! The log has everything already, so this takes its time: what gathered is written in small steps between the jobs, and
-//! then the record of what was applied, up to which all of it is there. A process that ends in the middle leaves objects of
-//! two ages; the next one redoes the log over them up to the end of that writing (`state::redo`), which `meta` names together
-//! with what it cannot tell from the log. What is little is written in one step, and leaves nothing to redo.
+//! The log already has every change, so pending objects are written in small steps between jobs,
+//! followed by the applied record, up to which the objects are complete. A crash in between leaves
+//! a mix of old and new objects. The next start replays the log over them up to the end of that
+//! write (`state::redo`); `meta` records that end, and what cannot be derived from the log. A small
+//! backlog is written in one step and needs no replay.
 
 use std::collections::{BTreeMap, btree_map};
 use std::io;

@@ -1,4 +1,4 @@
-//! How the owner of the disk is given its work: the jobs, the ways to send them, and the loop of its thread.
+//! The disk thread's jobs, the handle that submits them, and the thread's loop.
 
 use std::io;
 use std::ops::Range;

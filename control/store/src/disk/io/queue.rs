@@ -1,5 +1,7 @@
-//! What waits for the disk thread, in order. A job that nobody waits for does not wake it while it sleeps for a while only:
-//! waking a thread costs more than most jobs do.
+//! The disk thread's FIFO job queue.
+//!
+//! A job that nobody waits for does not wake the thread from a timed sleep: waking a thread costs
+//! more than most jobs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

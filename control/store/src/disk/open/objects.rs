@@ -1,5 +1,5 @@
-//! Reading back the objects: as of their applied record, or, where a process ended while it wrote them, as of the end of
-//! that writing.
+//! Loads the objects as of their applied record. After a crash during write-behind, replays the log
+//! up to the end of that write.
 
 use std::collections::BTreeSet;
 use std::io;

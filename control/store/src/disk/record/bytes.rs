@@ -1,6 +1,7 @@
-//! Writing and reading the fields of records: big-endian numbers, texts and bodies with their length, options with a tag.
+//! Encodes and decodes the fields of records: big-endian integers, length-prefixed strings and
+//! bodies, and tagged options.
 //!
-//! Bounded by what is there: a length that a record claims and does not hold is `Malformed`, never an allocation.
+//! A length that exceeds the record is `Malformed`, and never causes an allocation.
 
 use std::sync::Arc;
 

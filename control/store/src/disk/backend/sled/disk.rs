@@ -1,5 +1,7 @@
-//! sled's files. Its own `flush` writes to `db` and never asks the device to keep that, so each is followed by `fdatasync`. Nor
-//! does it for `conf`, which is written once, and without which all the rest cannot be read.
+//! Makes sled's files durable.
+//!
+//! sled's `flush` writes to `db` without syncing it, so each flush is followed by `fdatasync`. sled
+//! does not sync `conf` either, which is written once and is needed to read everything else.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -1,7 +1,8 @@
-//! One of the two files that new log records are written to, one after the other.
+//! One of the two journal files to which new log records are written in turn.
 //!
-//! A file is written from its start to its end, and then from its start again. Each record's checksum covers the one of the record before
-//! it, so that what an earlier round left behind the newest record is never taken for its continuation.
+//! A file is written sequentially, then reused from its start. Each record's checksum covers the
+//! previous record's checksum, so stale data after the newest record is never mistaken for its
+//! continuation.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, Read as _};

@@ -1,10 +1,11 @@
-//! The log: two journals that are written in turn, and sled for what outlives them.
+//! The Raft log on disk: two alternating journals, and sled for the entries that outlive them.
 //!
-//! A commit waits for one write into a journal. Most entries are purged before their journal is written again, and never cost sled
-//! anything; those that are not are given to it in time, in small steps.
+//! A commit waits for one journal write. Most entries are purged before their journal is reused and
+//! never reach sled. The others are copied to sled beforehand, in small steps.
 //!
-//! In sled a record is cut into pieces, the first one last, so that one that was torn has none. They are inserted one by one, since
-//! sled keeps their order over a power cut, and a batch costs it two writes more.
+//! In sled a record is split into pieces, and the first piece is written last, so a torn record has
+//! no first piece. Pieces are inserted one by one: sled preserves their order across a power
+//! failure, and a batch costs two more writes.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -1,7 +1,8 @@
-//! Long records, cut up and put back together.
+//! Splits long records into pieces and joins them again.
 //!
-//! sled moves what is large to files of their own, which no fdatasync of ours covers: not values as such, but pages, and
-//! a page has up to some 26 values before it is split. The first piece has a header that says how many there are.
+//! sled moves large pages to separate files, which our fdatasync does not cover, and a page holds
+//! up to about 26 values before it is split. The first piece has a header with the number of
+//! pieces.
 
 use std::io;
 
