@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
 
-use crate::time;
+use crate::{duration, time};
 
 /// Years ahead in which a time is looked for; a schedule that has none there never runs.
 const YEARS: i16 = 5;
@@ -311,46 +311,12 @@ fn descriptor(text: &str) -> Result<Times, String> {
             let Some(every) = text.strip_prefix("@every ") else {
                 return Err(format!("unrecognized descriptor: {text}"));
             };
-            let seconds = duration(every)
+            let every = duration::parse(every)
                 .map_err(|why| format!("failed to parse duration {text}: time: {why}"))?;
-            return Ok(Times::Every(seconds.max(1)));
+            return Ok(Times::Every(every.as_secs().max(1)));
         }
     };
     fields(same).map(Times::Fields)
-}
-
-/// Whole seconds of a duration as Go writes it: `1h30m`, `1.5h`, `300ms`.
-fn duration(text: &str) -> Result<i64, String> {
-    let invalid = || format!("invalid duration {text:?}");
-    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
-    if unsigned.is_empty() {
-        return Err(invalid());
-    }
-    let (mut rest, mut seconds) = (if unsigned == "0" { "" } else { unsigned }, 0.0);
-    let in_number = |letter: char| letter.is_ascii_digit() || letter == '.';
-    while !rest.is_empty() {
-        let (number, more) = rest.split_at(rest.find(|c| !in_number(c)).unwrap_or(rest.len()));
-        let (unit, more) = more.split_at(more.find(in_number).unwrap_or(more.len()));
-        let number: f64 = number.parse().map_err(|_| invalid())?;
-        seconds += number
-            * match unit {
-                "ns" => 1e-9,
-                "us" | "µs" | "μs" => 1e-6,
-                "ms" => 1e-3,
-                "s" => 1.0,
-                "m" => 60.0,
-                "h" => 3600.0,
-                "" => return Err(format!("missing unit in duration {text:?}")),
-                other => return Err(format!("unknown unit {other:?} in duration {text:?}")),
-            };
-        rest = more;
-    }
-    // Go counts nanoseconds in 64 bits.
-    if seconds >= i64::MAX as f64 / 1e9 {
-        return Err(invalid());
-    }
-    let sign = if text.starts_with('-') { -1 } else { 1 };
-    Ok(sign * seconds as i64)
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ pub mod cron;
 pub mod csi;
 pub mod definition;
 pub mod discovery;
+pub mod duration;
 pub mod field;
 pub mod generate;
 pub mod jsonpath;

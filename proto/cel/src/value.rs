@@ -83,37 +83,8 @@ impl Value {
 
     /// A duration such as `1h30m`; `unit` gives the nanoseconds of units that Go does not have.
     pub fn duration(text: &str, unit: fn(&str) -> Option<i64>) -> Option<Value> {
-        let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-        if rest == "0" {
-            return Some(Value::Duration(TimeDelta::zero()));
-        }
-        let numeric = |one: char| one.is_ascii_digit() || one == '.';
-        let mut total = 0i64;
-        loop {
-            let (number, after) = rest.split_at(rest.find(|one| !numeric(one))?);
-            let (name, after) = after.split_at(after.find(numeric).unwrap_or(after.len()));
-            let scale = match name {
-                "ns" => 1,
-                "us" | "µs" | "μs" => 1_000,
-                "ms" => 1_000_000,
-                "s" => 1_000_000_000,
-                "m" => 60_000_000_000,
-                "h" => 3_600_000_000_000,
-                other => unit(other)?,
-            };
-            let nanos = match number.parse::<i64>() {
-                Ok(whole) => whole.checked_mul(scale)?,
-                Err(_) => {
-                    i64::try_from((number.parse::<f64>().ok()? * scale as f64).round() as i128)
-                        .ok()?
-                }
-            };
-            (total, rest) = (total.checked_add(nanos)?, after);
-            if rest.is_empty() {
-                let signed = if text.starts_with('-') { -total } else { total };
-                return Some(Value::Duration(TimeDelta::nanoseconds(signed)));
-            }
-        }
+        let nanos = caravel_api::duration::nanoseconds(text, unit).ok()?;
+        Some(Value::Duration(TimeDelta::nanoseconds(nanos)))
     }
 
     /// What an object or a map holds under a name.

@@ -130,14 +130,15 @@ fn deadline(context: &RequestContext) -> Result<Duration, ApiError> {
     let Some(text) = context.query.text("timeout") else {
         return Ok(DEADLINE);
     };
-    let Some(caravel_cel::Value::Duration(asked)) = caravel_cel::Value::duration(text, |_| None)
-    else {
+    let Ok(asked) = caravel_api::duration::parse(text) else {
         let text = caravel_api::field::abbreviated(text);
         return Err(ApiError::bad_request(format!(
             "invalid timeout specified in the request URL - time: invalid duration {text:?}"
         )));
     };
-    let asked = asked.to_std().ok().filter(|asked| !asked.is_zero());
+    let asked = Duration::try_from(asked)
+        .ok()
+        .filter(|asked| !asked.is_zero());
     Ok(asked.map_or(DEADLINE, |asked| asked.min(DEADLINE)))
 }
 

@@ -87,13 +87,11 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
         }
         ("DynamicResources", "bindingTimeout") => {
             let text: String = strictly(field, value)?;
-            let Some(caravel_cel::Value::Duration(time)) =
-                caravel_cel::Value::duration(&text, |_| None)
-            else {
+            let Ok(time) = caravel_api::duration::parse(&text) else {
                 bail!("{field}: must be a duration such as 10m");
             };
             args.binding_timeout =
-                Duration::from_secs(within(field, time.num_seconds(), 1..=86_400)? as u64)
+                Duration::from_secs(within(field, time.as_secs(), 1..=86_400)? as u64)
         }
         ("InterPodAffinity", "hardPodAffinityWeight") => {
             args.hard_affinity_weight = number(0..=100)?
