@@ -2,6 +2,7 @@
 //! hold, stale updates conflict, status and spec are written apart, finalizers delay a deletion.
 //!
 //! Knows no admission and no validation; those belong to the API server.
+//! It is public for the scheduler's tests: behind a feature, this crate and its dependents would be compiled twice.
 
 use async_trait::async_trait;
 use caravel_api::{ApiError, Encoded, Key, ObjectName, ResourceType, Revision, generate, time};

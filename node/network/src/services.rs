@@ -11,6 +11,7 @@ mod conntrack;
 mod diff;
 mod dns;
 mod endpoints;
+#[cfg(test)]
 mod fake;
 mod frontends;
 mod host_ports;
@@ -27,7 +28,6 @@ mod tests;
 pub use catalog::{Catalog, HealthCheck, Inputs};
 pub use conntrack::forget_address;
 pub use diff::RuleDiff;
-pub use fake::FakeFirewall;
 pub use host_ports::HostPort;
 pub use machine::{DnsPorts, Machine};
 pub use nft::Nft;

@@ -1,5 +1,7 @@
 //! A runtime in memory, for the daemon's tests and for simulations. Containers run until `finish`
 //! ends them or they are killed; exec answers what the test has arranged.
+//!
+//! It is public for the agent's tests: behind a feature, this crate and its dependents would be compiled twice.
 
 use std::collections::BTreeMap;
 

@@ -166,11 +166,6 @@ impl ResourceType {
         join_group(&self.plural, &self.group)
     }
 
-    /// `Deployment.apps`, or `Pod` for the core group.
-    pub fn group_kind(&self) -> String {
-        join_group(&self.kind, &self.group)
-    }
-
     pub fn is_namespaced(&self) -> bool {
         self.scope == Scope::Namespaced
     }

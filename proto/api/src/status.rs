@@ -238,16 +238,6 @@ impl ApiError {
         )
     }
 
-    pub fn server_timeout(row: &ResourceType, verb: &str, retry_after_seconds: i32) -> Self {
-        let message = format!(
-            "The {verb} operation against {} could not be completed at this time, please try again.",
-            row.group_resource()
-        );
-        Self::new(500, "ServerTimeout", message)
-            .about(&row.group, &row.plural, verb)
-            .retry_after(retry_after_seconds)
-    }
-
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: i32) -> Self {
         Self::new(429, "TooManyRequests", message).retry_after(retry_after_seconds)
     }

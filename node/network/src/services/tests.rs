@@ -6,7 +6,8 @@ use caravel_api::ObjectName;
 use caravel_net::Port;
 use serde_json::{Value, json};
 
-use super::{DnsPorts, FakeFirewall, Firewall, HostPort, Machine, Nft, ServiceProxy};
+use super::fake::FakeFirewall;
+use super::{DnsPorts, Firewall, HostPort, Machine, Nft, ServiceProxy};
 
 fn machine() -> Machine {
     Machine {
