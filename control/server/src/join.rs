@@ -101,9 +101,10 @@ impl JoinService {
 
 /// A node that is ready, and its addresses.
 fn up(node: &Node) -> Option<(String, Vec<IpAddr>)> {
+    if !caravel_net::node::is_ready(node) {
+        return None;
+    }
     let status = node.status.as_ref()?;
-    let mut conditions = status.conditions.iter().flatten();
-    conditions.find(|c| c.type_ == "Ready" && c.status == "True")?;
     let addresses = status.addresses.iter().flatten();
     let addresses = addresses.filter_map(|a| a.address.parse().ok()).collect();
     Some((node.metadata.name.clone()?, addresses))

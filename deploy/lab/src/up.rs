@@ -9,6 +9,7 @@ use caravel_auth::certificate;
 use caravel_auth::join::{self, SECRET_NAMESPACE, Scope};
 use caravel_client::Api;
 use caravel_client::{Kubeconfig, connect};
+use caravel_net::node::is_ready;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{ListParams, PostParams};
 use std::fs;
@@ -380,16 +381,6 @@ async fn nodes_ready(
         progress.tick();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-}
-
-fn is_ready(node: &Node) -> bool {
-    let conditions = node
-        .status
-        .iter()
-        .flat_map(|s| s.conditions.iter().flatten());
-    conditions
-        .into_iter()
-        .any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
 fn write_private(path: &std::path::Path, text: &str) -> anyhow::Result<()> {

@@ -98,7 +98,7 @@ impl Zone {
             let meta = &service.metadata;
             let own = slices.iter().copied().filter(|slice| {
                 let labels = slice.metadata.labels.as_ref();
-                let owner = labels.and_then(|labels| labels.get("kubernetes.io/service-name"));
+                let owner = labels.and_then(|labels| labels.get(caravel_net::SERVICE_NAME_LABEL));
                 slice.metadata.namespace == meta.namespace && owner == meta.name.as_ref()
             });
             if let (Some(namespace), Some(name)) = (&meta.namespace, &meta.name) {

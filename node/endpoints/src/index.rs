@@ -96,7 +96,7 @@ fn service_of(slice: &EndpointSlice) -> Option<ObjectName> {
         .metadata
         .labels
         .as_ref()?
-        .get("kubernetes.io/service-name")?;
+        .get(caravel_net::SERVICE_NAME_LABEL)?;
     Some(ObjectName::new(slice.metadata.namespace.as_ref()?, name))
 }
 

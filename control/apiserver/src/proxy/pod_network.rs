@@ -12,8 +12,9 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use rand::seq::SliceRandom;
 
-static OF_SERVICE: Index<EndpointSlice> =
-    Index::of_meta(|meta| Vec::from_iter(meta.labels.get("kubernetes.io/service-name").cloned()));
+static OF_SERVICE: Index<EndpointSlice> = Index::of_meta(|meta| {
+    Vec::from_iter(meta.labels.get(caravel_net::SERVICE_NAME_LABEL).cloned())
+});
 
 pub(crate) struct Address {
     pub host_port: String,

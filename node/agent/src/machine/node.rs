@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_images::Image;
+use caravel_net::node::is_ready;
 use k8s_openapi::api::core::v1::{Node, NodeSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
@@ -137,7 +138,7 @@ async fn register_once(
 /// Keeps the status true until the daemon ends. `nodes` tells what others made of it: a node that was cut off is called unknown.
 pub(crate) async fn report(world: Arc<NodeContext>, mut node: Node, nodes: Store<Node>) {
     let mut changes = world.health.subscribe();
-    if node_status::is_ready(&node) {
+    if is_ready(&node) {
         // A restart of the daemon must not make the node NotReady for a moment: its pods would leave their Services.
         let ready = tokio::time::timeout(LOOK, changes.wait_for(Health::is_ready));
         world.shutdown.run_until_cancelled(ready).await;
@@ -171,7 +172,7 @@ pub(crate) async fn report(world: Arc<NodeContext>, mut node: Node, nodes: Store
         let denied = gone || !node_status::says(&node, &health) || !extended.is_empty();
         let counts = devices.borrow_and_update().clone();
         if changed || denied || counts != told_devices || Instant::now() >= due {
-            let became_ready = health.is_ready() && !node_status::is_ready(&node);
+            let became_ready = health.is_ready() && !is_ready(&node);
             let mut status = node_status::status(
                 &world.config,
                 &machine,
@@ -257,7 +258,7 @@ async fn contradicted(world: &NodeContext, nodes: &Store<Node>, known: &Node) {
     let name = ObjectRef::new(&world.config.name);
     let denies = |own: Arc<Node>| {
         let extended = || extended_resources::changes(&own, |name| world.devices.manages(name));
-        revision(&own) > revision(known) && (!node_status::is_ready(&own) || !extended().is_empty())
+        revision(&own) > revision(known) && (!is_ready(&own) || !extended().is_empty())
     };
     loop {
         tokio::time::sleep(GLANCE).await;

@@ -139,14 +139,6 @@ pub(crate) fn replace_addresses(status: &mut serde_json::Value, known: &Node) {
     }
 }
 
-/// Does `node` say that it is ready?
-pub(crate) fn is_ready(node: &Node) -> bool {
-    let told = node.status.as_ref().and_then(|s| s.conditions.as_ref());
-    told.into_iter()
-        .flatten()
-        .any(|c| c.type_ == "Ready" && c.status == "True")
-}
-
 /// Does `node` have the conditions that `health` makes? Somebody else may have changed them, or have removed some.
 pub(crate) fn says(node: &Node, health: &Health) -> bool {
     let told = node.status.as_ref().and_then(|s| s.conditions.as_ref());

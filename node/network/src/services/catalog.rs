@@ -205,6 +205,6 @@ fn of_service(service: &Service) -> Option<Key> {
 fn of_slice(slice: &EndpointSlice) -> Option<Key> {
     let meta =
         Some(&slice.metadata).filter(|it| !has_label(it, "service.kubernetes.io/headless"))?;
-    let name = meta.labels.as_ref()?.get("kubernetes.io/service-name")?;
+    let name = meta.labels.as_ref()?.get(caravel_net::SERVICE_NAME_LABEL)?;
     Some(format!("{}/{name}", meta.namespace.as_ref()?))
 }
