@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use caravel_api::{Kind, Revision};
+use caravel_threads::blocking;
 use imbl::ordmap::DiffItem;
 use parking_lot::{Mutex, RwLock};
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::entry::{Entry, Objects};
 
@@ -105,7 +105,7 @@ impl Slot {
                 return self.advance(&mut newest, objects, revision);
             }
         }
-        leave_async_worker(|| self.advance(&mut self.newest.lock(), objects, revision))
+        blocking(|| self.advance(&mut self.newest.lock(), objects, revision))
     }
 
     fn advance(&self, newest: &mut Version, objects: &Objects, revision: Revision) -> Value {
@@ -124,13 +124,6 @@ impl Slot {
             value: Some(value.clone()),
         };
         value
-    }
-}
-
-fn leave_async_worker<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
     }
 }
 
