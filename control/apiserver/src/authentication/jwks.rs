@@ -1,6 +1,7 @@
 //! A provider's public keys (RFC 7517) and the signature algorithms of RFC 7518 that upstream accepts. Pure.
 //!
 //! A key's type and curve must fit the token's algorithm. Symmetric keys, and keys in a token's own header, are never used.
+//! Not `jsonwebtoken`: it has no ES512, and its providers would add a second set of crypto libraries.
 
 use super::jwt::Token;
 use base64::Engine as _;

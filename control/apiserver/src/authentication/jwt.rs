@@ -1,6 +1,7 @@
 //! A compact JWT that is not yet verified, and the checks of its header and registered claims. Pure.
 //!
 //! Follows RFC 7515, RFC 7519 and the ID token verifier that upstream uses. Errors never contain the token.
+//! Not `jsonwebtoken`: it has no ES512, and refuses the quoted `exp` that upstream accepts.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

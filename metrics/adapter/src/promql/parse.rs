@@ -1,4 +1,6 @@
 //! From text to a [`Query`]: one function a rule of the grammar.
+//!
+//! Not `promql-parser`: it has no limit on nesting, and its parser generator would be compiled twice for a grammar that is mostly refused here.
 
 use caravel_scrape::{Matcher, NAME, Operator as Match, Selector};
 

@@ -1,7 +1,7 @@
 //! The protobuf format: `io.prometheus.client.MetricFamily` messages, each behind its length.
 //!
-//! Fields are read where they lie, and no message is built of them: four megabytes of empty messages would become
-//! hundreds. Native histograms are left; classic ones become the series that the text format has for them.
+//! Fields are read in place: `prost` cannot bound what it allocates, and 4 MB of empty messages would decode to hundreds.
+//! Native histograms are skipped; classic ones become the series that the text format has for them.
 //! Upstream: github.com/prometheus/client_model/io/prometheus/client/metrics.proto.
 
 use std::borrow::Cow;
