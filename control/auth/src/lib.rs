@@ -24,7 +24,6 @@ pub mod rbac;
 pub mod review;
 pub mod tls;
 pub mod token;
-pub mod unverified;
 pub mod user;
 pub mod user_request;
 

@@ -4,9 +4,8 @@ use caravel_auth::authority::{PEER_GROUP, PEER_PREFIX, peer_name};
 use caravel_auth::certificate::parse_pem;
 use caravel_auth::tls::provider;
 use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::client::danger::ServerCertVerifier;
+use rustls::{CertificateError, RootCertStore};
 use std::sync::Arc;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
@@ -29,71 +28,29 @@ impl PeerTls {
         let config = ClientTlsConfig::new()
             .identity(Identity::from_pem(&self.certificate, &self.key))
             .domain_name(peer_name(id));
-        let verifier = Arc::new(OnlyServer::new(id, &self.ca)?);
+        let verifier = only_server(id, &self.ca)?;
         Ok(endpoint.tls_config_with_verifier(config, verifier)?)
     }
 }
 
-/// Believes the certificates that were made for one server. A name alone is not enough: others may once have got one for any name.
-#[derive(Debug)]
-struct OnlyServer {
+/// Accepts the certificates that were issued to server `id`. Its name is not enough: earlier releases signed any name for a node.
+fn only_server(
     id: u64,
-    chain: Arc<WebPkiServerVerifier>,
-}
-
-impl OnlyServer {
-    fn new(id: u64, ca: &str) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
-        let mut roots = RootCertStore::empty();
-        for ca in parse_pem(ca) {
-            roots.add(ca)?;
+    ca: &str,
+) -> Result<Arc<dyn ServerCertVerifier>, Box<dyn std::error::Error + Send + Sync>> {
+    let mut roots = RootCertStore::empty();
+    for ca in parse_pem(ca) {
+        roots.add(ca)?;
+    }
+    let trusted =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build()?;
+    Ok(caravel_tls::verifier(&provider(), move |presented| {
+        let verified = presented.verify(&*trusted)?;
+        if server_of(presented.leaf) != Some(id) {
+            return Err(CertificateError::ApplicationVerificationFailure.into());
         }
-        let chain = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider());
-        Ok(Self {
-            id,
-            chain: chain.build()?,
-        })
-    }
-}
-
-impl ServerCertVerifier for OnlyServer {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let verified = self
-            .chain
-            .verify_server_cert(leaf, chain, name, ocsp, now)?;
-        match server_of(leaf) {
-            Some(id) if id == self.id => Ok(verified),
-            _ => Err(CertificateError::ApplicationVerificationFailure.into()),
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chain.verify_tls12_signature(message, cert, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chain.verify_tls13_signature(message, cert, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chain.supported_verify_schemes()
-    }
+        Ok(verified)
+    }))
 }
 
 /// The number of the server that a certificate (DER) was made for; none if it was made for somebody else.
@@ -113,6 +70,7 @@ mod tests {
     use caravel_auth::Authority;
     use caravel_auth::authority::DEFAULT_ISSUER;
     use caravel_auth::certificate::signing_request;
+    use rustls::pki_types::{ServerName, UnixTime};
 
     #[test]
     fn only_a_servers_certificate_names_a_server() {
@@ -135,7 +93,7 @@ mod tests {
             .sign_node_server(&peer_name(7), &request, &[])
             .unwrap();
         let name = ServerName::try_from(peer_name(7)).unwrap();
-        let verifier = OnlyServer::new(7, &authority.ca_pem()).unwrap();
+        let verifier = only_server(7, &authority.ca_pem()).unwrap();
         for (certificate, believed) in [
             (authority.issue_peer(7).unwrap().cert_pem, true),
             (authority.issue_peer(8).unwrap().cert_pem, false),

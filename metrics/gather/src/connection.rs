@@ -6,14 +6,10 @@ use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 /// What is read from the socket at once; each open connection keeps as much.
 const BUFFER: usize = 8 * 1024;
@@ -39,7 +35,7 @@ impl AskError {
     }
 }
 
-type Driver = http1::Connection<TokioIo<TlsStream<TcpStream>>, Full<Bytes>>;
+type Driver = http1::Connection<TokioIo<caravel_tls::Stream>, Full<Bytes>>;
 
 pub(crate) struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
@@ -54,13 +50,7 @@ impl Connection {
         tls: Arc<rustls::ClientConfig>,
     ) -> Result<Self, AskError> {
         let (host, port) = (node.host.clone(), node.port);
-        let connected = async {
-            let stream = TcpStream::connect((host.as_str(), port)).await?;
-            stream.set_nodelay(true)?;
-            let name = ServerName::try_from(host.clone()).map_err(std::io::Error::other)?;
-            TlsConnector::from(tls).connect(name, stream).await
-        };
-        let stream = connected
+        let stream = caravel_tls::connect(tls, &host, port)
             .await
             .map_err(|error| AskError::Connect(host.clone(), port, error))?;
         let (sender, driver) = http1::Builder::new()

@@ -9,13 +9,12 @@ use caravel_rpc::cluster::v1::{
     SignNodeRequest, SignNodeResponse, SignServerRequest, SignServerResponse,
 };
 use hyper_util::rt::TokioIo;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{CertificateError, ClientConfig, RootCertStore};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
@@ -210,10 +209,7 @@ fn pinned(ca_hash: &str, shown: Shown<'_>) -> Result<TlsConnector, rustls::Error
         .with_safe_default_protocol_versions()
         .expect("ring serves TLS 1.2 and 1.3")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PinnedCa {
-            hash: ca_hash.to_ascii_lowercase(),
-            provider,
-        }));
+        .with_custom_certificate_verifier(pinned_ca(ca_hash.to_ascii_lowercase(), provider));
     let mut config = match shown {
         None => config.with_no_client_auth(),
         Some((cert, key)) => {
@@ -230,69 +226,20 @@ fn pinned(ca_hash: &str, shown: Shown<'_>) -> Result<TlsConnector, rustls::Error
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-#[derive(Debug)]
-struct PinnedCa {
-    hash: String,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for PinnedCa {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let ca = chain
+/// Trusts the certificate of the server's chain whose SHA-256 is `hash`, in lowercase hex.
+fn pinned_ca(hash: String, provider: Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
+    caravel_tls::verifier(&provider.clone(), move |presented| {
+        let ca = presented
+            .intermediates
             .iter()
-            .find(|cert| hex::encode(Sha256::digest(cert)) == self.hash);
-        let Some(ca) = ca else {
-            return Err(CertificateError::UnknownIssuer.into());
-        };
+            .find(|cert| hex::encode(Sha256::digest(cert)) == hash)
+            .ok_or(CertificateError::UnknownIssuer)?;
         let mut roots = RootCertStore::empty();
         roots.add(ca.clone().into_owned())?;
-        let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(
-            Arc::new(roots),
-            self.provider.clone(),
-        )
-        .build()
-        .map_err(|e| rustls::Error::General(e.to_string()))?;
-        verifier.verify_server_cert(leaf, chain, name, ocsp, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls12_signature(
-            message,
-            cert,
-            dss,
-            &self.provider.signature_verification_algorithms,
-        )
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(
-            message,
-            cert,
-            dss,
-            &self.provider.signature_verification_algorithms,
-        )
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
-    }
+        let trusted =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+                .build()
+                .map_err(|error| rustls::Error::General(error.to_string()))?;
+        presented.verify(&*trusted)
+    })
 }

@@ -10,11 +10,9 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, h
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Node;
-use rustls::pki_types::ServerName;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 
 const CONNECT: Duration = Duration::from_secs(10);
 const HEAD: Duration = Duration::from_secs(30);
@@ -72,17 +70,9 @@ pub(crate) async fn send(
 async fn connect(
     tls: Arc<rustls::ClientConfig>,
     node: &Endpoint,
-) -> Result<Box<tokio_rustls::client::TlsStream<TcpStream>>, KubeletError> {
+) -> Result<Box<caravel_tls::Stream>, KubeletError> {
     let Endpoint { host, port } = node.clone();
-    let dial = async {
-        let stream = TcpStream::connect((host.as_str(), port)).await?;
-        stream.set_nodelay(true)?;
-        let name = ServerName::try_from(host.clone()).map_err(std::io::Error::other)?;
-        tokio_rustls::TlsConnector::from(tls)
-            .connect(name, stream)
-            .await
-    };
-    let stream = tokio::time::timeout(CONNECT, dial)
+    let stream = tokio::time::timeout(CONNECT, caravel_tls::connect(tls, &host, port))
         .await
         .map_err(|_| KubeletError::Timeout(host.clone(), port))?
         .map_err(|error| KubeletError::Dial(host.clone(), port, error))?;

@@ -5,13 +5,13 @@ use caravel_auth::authority::Cas;
 use caravel_auth::certificate::{Issued, parse_pem};
 use caravel_auth::{Authority, CertificateError, tls};
 use parking_lot::Mutex;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{RootCertStore, SignatureScheme};
 use std::sync::Arc;
 
 type Make<T> = Box<dyn Fn(&Authority) -> Result<Arc<T>> + Send + Sync>;
@@ -66,7 +66,7 @@ pub(super) fn certificate(
 }
 
 /// Accepts the servers that have a certificate of the cluster's CA.
-pub(super) fn verifier(authority: &Arc<Authority>) -> Result<Arc<Live<WebPkiServerVerifier>>> {
+pub(super) fn verifier(authority: &Arc<Authority>) -> Result<Arc<dyn ServerCertVerifier>> {
     let make = |authority: &Authority| {
         let mut roots = RootCertStore::empty();
         for ca in parse_pem(&authority.ca_pem()) {
@@ -74,7 +74,10 @@ pub(super) fn verifier(authority: &Arc<Authority>) -> Result<Arc<Live<WebPkiServ
         }
         Ok(WebPkiServerVerifier::builder_with_provider(roots.into(), tls::provider()).build()?)
     };
-    Live::new(authority, Box::new(make))
+    let trusted = Live::new(authority, Box::new(make))?;
+    Ok(caravel_tls::verifier(&tls::provider(), move |presented| {
+        presented.verify(&*trusted.get())
+    }))
 }
 
 impl ResolvesServerCert for Live<CertifiedKey> {
@@ -90,40 +93,5 @@ impl ResolvesClientCert for Live<CertifiedKey> {
 
     fn has_certs(&self) -> bool {
         true
-    }
-}
-
-impl ServerCertVerifier for Live<WebPkiServerVerifier> {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        self.get().verify_server_cert(leaf, chain, name, ocsp, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.get().verify_tls12_signature(message, cert, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.get().verify_tls13_signature(message, cert, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.get().supported_verify_schemes()
     }
 }

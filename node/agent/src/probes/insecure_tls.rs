@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use caravel_auth::unverified::Anybody;
+use caravel_tls::AnyCertificate;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::SignatureVerificationAlgorithm;
 use rustls::{ClientConfig, SignatureScheme};
@@ -35,7 +35,7 @@ static CONFIG: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
         mapping: SCHEMES,
     };
     let provider = Arc::new(provider);
-    let verifier = Arc::new(Anybody(provider.clone()));
+    let verifier = Arc::new(AnyCertificate(provider.clone()));
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("ring supports the default protocol versions");
