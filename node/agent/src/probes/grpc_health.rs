@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::{Container, GRPCAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::probes::handler;
+use super::client::{self, Protocol};
+use super::handler;
 
 const SERVING: u8 = 1;
 
@@ -27,18 +27,16 @@ pub(crate) async fn check(
             handler::connect(container, None, ip, &IntOrString::Int(action.port), timeout).await?;
         let peer = stream.peer_addr().map_err(|e| e.to_string())?;
         let service = action.service.as_deref().unwrap_or_default();
-        if action.mode.as_deref() != Some("TLS") {
-            return call(stream, &format!("http://{peer}"), service).await;
-        }
-        let secured = super::insecure_tls::http2_connector()
-            .connect(peer.ip().into(), stream)
-            .await;
-        call(
-            secured.map_err(|e| e.to_string())?,
-            &format!("https://{peer}"),
-            service,
-        )
-        .await
+        let is_tls = action.mode.as_deref() == Some("TLS");
+        let scheme = if is_tls { "https" } else { "http" };
+        let request = http::Request::post(format!("{scheme}://{peer}/grpc.health.v1.Health/Check"))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers")
+            .header("user-agent", "kube-probe/1.37")
+            .body(Full::new(message(service)))
+            .map_err(|e| e.to_string())?;
+        let server_name = is_tls.then(|| peer.ip().into());
+        client::exchange(stream, server_name, Protocol::Http2, request, read).await
     };
     tokio::time::timeout(timeout, exchange)
         .await
@@ -50,52 +48,23 @@ pub(crate) async fn check(
         })
 }
 
-async fn call(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    origin: &str,
-    service: &str,
-) -> Result<(), String> {
-    let (mut sender, connection) =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
-            .await
-            .map_err(|e| e.to_string())?;
-    let request = http::Request::post(format!("{origin}/grpc.health.v1.Health/Check"))
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .header("user-agent", "kube-probe/1.37")
-        .body(Full::new(message(service)))
+async fn read(response: http::Response<Incoming>) -> Result<(), String> {
+    let head = response.headers().get("grpc-status").cloned();
+    let body = Limited::new(response.into_body(), handler::OUTPUT)
+        .collect()
+        .await
         .map_err(|e| e.to_string())?;
-    let exchange = async {
-        let response = sender
-            .send_request(request)
-            .await
-            .map_err(|e| e.to_string())?;
-        let head = response.headers().get("grpc-status").cloned();
-        let body = Limited::new(response.into_body(), handler::OUTPUT)
-            .collect()
-            .await
-            .map_err(|e| e.to_string())?;
-        let status = head.or_else(|| body.trailers().and_then(|t| t.get("grpc-status").cloned()));
-        match status.as_ref().and_then(|s| s.to_str().ok()) {
-            Some("0") => judge(&body.to_bytes()),
-            Some("12") => Err(
-                "this server does not implement the grpc health protocol (grpc.health.v1.Health)"
-                    .into(),
-            ),
-            other => Err(format!(
-                "health rpc failed: grpc-status {}",
-                other.unwrap_or("absent")
-            )),
-        }
-    };
-    tokio::pin!(exchange);
-    tokio::select! {
-        biased;
-        result = &mut exchange => result,
-        ended = connection => match ended {
-            Ok(()) => exchange.await,
-            Err(error) => Err(error.to_string()),
-        },
+    let status = head.or_else(|| body.trailers()?.get("grpc-status").cloned());
+    match status.as_ref().and_then(|status| status.to_str().ok()) {
+        Some("0") => judge(&body.to_bytes()),
+        Some("12") => Err(
+            "this server does not implement the grpc health protocol (grpc.health.v1.Health)"
+                .into(),
+        ),
+        other => Err(format!(
+            "health rpc failed: grpc-status {}",
+            other.unwrap_or("absent")
+        )),
     }
 }
 

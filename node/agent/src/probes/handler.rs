@@ -5,17 +5,16 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::FutureExt as _;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use http_body_util::{BodyExt, Empty};
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use url::{Position, Url};
 
+use super::client::{self, Protocol};
 use crate::world::NodeContext;
 
 /// Output of a command that is kept, as upstream.
@@ -126,11 +125,14 @@ fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
 /// The page, and where a redirect leads.
 async fn ask(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String>), String> {
     let mut request = http::Request::get(&url[Position::BeforePath..Position::AfterQuery])
-        .body(Empty::new())
+        .body(Full::default())
         .map_err(|e| e.to_string())?;
     *request.headers_mut() = headers(url, get).map_err(|e| e.to_string())?;
-    let is_http2 = get.protocol.as_deref() == Some("HTTP2");
-    if is_http2 {
+    let protocol = match get.protocol.as_deref() {
+        Some("HTTP2") => Protocol::Http2,
+        _ => Protocol::Http1,
+    };
+    if protocol == Protocol::Http2 {
         // HTTP/2 has the scheme and the host in the request's target.
         let host = request.headers_mut().remove(header::HOST);
         let host = host
@@ -144,77 +146,32 @@ async fn ask(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String>), S
     }
     let host = url.host_str().unwrap_or_default();
     let address = format!("{host}:{}", url.port_or_known_default().unwrap_or(80));
-    let stream = TcpStream::connect(&address)
-        .await
-        .map_err(|e| format!("dial tcp {address}: connect: {}", plain(&e)))?;
-    if url.scheme() != "https" {
-        return answer(TokioIo::new(stream), request, is_http2).await;
-    }
-    let name = rustls::pki_types::ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
+    let stream = client::dial(&address).await?;
+    let server_name = (url.scheme() == "https")
+        .then(|| ServerName::try_from(host.trim_matches(['[', ']']).to_owned()))
+        .transpose()
         .map_err(|e| e.to_string())?;
-    let connector = match is_http2 {
-        true => crate::probes::insecure_tls::http2_connector(),
-        false => crate::probes::insecure_tls::connector(),
-    };
-    let stream = connector
-        .connect(name, stream)
-        .await
-        .map_err(|e| e.to_string())?;
-    answer(TokioIo::new(stream), request, is_http2).await
+    client::exchange(stream, server_name, protocol, request, read).await
 }
 
-async fn answer<S>(
-    stream: S,
-    request: http::Request<Empty<Bytes>>,
-    is_http2: bool,
-) -> Result<(Page, Option<String>), String>
-where
-    S: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
-{
-    let failed = |error: hyper::Error| error.to_string();
-    let (response, connection) = if is_http2 {
-        let opened = http2::handshake(TokioExecutor::new(), stream).await;
-        let (mut sender, connection) = opened.map_err(failed)?;
-        (
-            async move { sender.send_request(request).await }.left_future(),
-            connection.left_future(),
-        )
-    } else {
-        let (mut sender, connection) = http1::handshake(stream).await.map_err(failed)?;
-        (
-            async move { sender.send_request(request).await }.right_future(),
-            connection.right_future(),
-        )
-    };
-    let exchange = async {
-        let response = response.await.map_err(failed)?;
-        let code = response.status().as_u16();
-        let location = response
-            .headers()
-            .get(header::LOCATION)
-            .filter(|_| response.status().is_redirection())
-            .and_then(|to| to.to_str().ok())
-            .map(str::to_owned);
-        // Read, so that the server does not see a broken connection.
-        let (mut frames, mut body) = (response.into_body(), Vec::new());
-        while body.len() < OUTPUT
-            && let Some(Ok(frame)) = frames.frame().await
-        {
-            body.extend(frame.into_data().unwrap_or_default());
-        }
-        body.truncate(OUTPUT);
-        Ok(((code, body), location))
-    };
-    tokio::pin!(exchange);
-    // The connection is driven here and ends with this function: no task is left behind.
-    tokio::select! {
-        biased;
-        result = &mut exchange => result,
-        ended = connection => match ended {
-            Ok(()) => exchange.await,
-            Err(error) => Err(error.to_string()),
-        },
+async fn read(response: http::Response<Incoming>) -> Result<(Page, Option<String>), String> {
+    let code = response.status().as_u16();
+    let location = response
+        .headers()
+        .get(header::LOCATION)
+        .filter(|_| response.status().is_redirection())
+        .and_then(|to| to.to_str().ok())
+        .map(str::to_owned);
+    // Read, so that the server does not see a broken connection.
+    let mut frames = response.into_body();
+    let mut body = Vec::new();
+    while body.len() < OUTPUT
+        && let Some(Ok(frame)) = frames.frame().await
+    {
+        body.extend(frame.into_data().unwrap_or_default());
     }
+    body.truncate(OUTPUT);
+    Ok(((code, body), location))
 }
 
 pub(crate) async fn connect(
@@ -225,11 +182,9 @@ pub(crate) async fn connect(
     timeout: Duration,
 ) -> Result<TcpStream, String> {
     let address = address(container, host, ip, to)?;
-    match tokio::time::timeout(timeout, TcpStream::connect(&address)).await {
-        Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(error)) => Err(format!("dial tcp {address}: connect: {}", plain(&error))),
-        Err(_) => Err(format!("dial tcp {address}: i/o timeout")),
-    }
+    tokio::time::timeout(timeout, client::dial(&address))
+        .await
+        .unwrap_or_else(|_| Err(format!("dial tcp {address}: i/o timeout")))
 }
 
 /// A port by number, or by the name that the container gave it.
@@ -249,16 +204,6 @@ fn port(container: &Container, port: &IntOrString) -> Result<u16, String> {
         .and_then(|n| u16::try_from(n).ok())
         .filter(|n| *n > 0)
         .ok_or_else(|| "couldn't find port".to_owned())
-}
-
-/// What the system said, in Go's words.
-pub(crate) fn plain(error: &std::io::Error) -> String {
-    match error.kind() {
-        std::io::ErrorKind::ConnectionRefused => "connection refused".into(),
-        std::io::ErrorKind::HostUnreachable => "no route to host".into(),
-        std::io::ErrorKind::NetworkUnreachable => "network is unreachable".into(),
-        _ => error.to_string(),
-    }
 }
 
 fn address(

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use caravel_http::Stream;
 use caravel_scrape::{Scheme, Target, exposition};
 use http::{Request, Response, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Empty, LengthLimitError, Limited};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
 
-use crate::probes::handler::plain;
+use crate::probes::client::{self, Protocol};
 
 /// From the first packet to the last byte.
 const WITHIN: Duration = Duration::from_secs(5);
@@ -49,50 +48,23 @@ pub(super) async fn read(target: &Target) -> Result<Page, String> {
 }
 
 async fn get(target: &Target, path: &str) -> Result<Reply, String> {
-    let authority = target.authority();
-    let stream = TcpStream::connect(&authority)
-        .await
-        .map_err(|error| format!("dial tcp {authority}: connect: {}", plain(&error)))?;
-    match target.scheme {
-        Scheme::Http => ask(stream, target, path).await,
-        Scheme::Https => {
-            let name = ServerName::IpAddress(target.ip.into());
-            let stream = crate::probes::insecure_tls::connector()
-                .connect(name, stream)
-                .await;
-            ask(stream.map_err(|error| error.to_string())?, target, path).await
-        }
-    }
+    ask(client::dial(&target.authority()).await?, target, path).await
 }
 
-async fn ask<S>(stream: S, target: &Target, path: &str) -> Result<Reply, String>
-where
-    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
-{
+async fn ask(stream: impl Stream + 'static, target: &Target, path: &str) -> Result<Reply, String> {
     let request = Request::get(path)
         .header(header::HOST, target.authority())
         .header(header::ACCEPT, exposition::ACCEPT)
         .header(header::USER_AGENT, "caravel-scrape")
         .header("x-prometheus-scrape-timeout-seconds", WITHIN.as_secs())
-        .body(Empty::<Bytes>::new())
+        .body(Full::default())
         .map_err(|error| error.to_string())?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| error.to_string())?;
-    let exchange = async {
-        let response = sender.send_request(request).await;
-        answer(response.map_err(|error| error.to_string())?, target, path).await
+    let server_name = match target.scheme {
+        Scheme::Http => None,
+        Scheme::Https => Some(ServerName::from(target.ip)),
     };
-    tokio::pin!(exchange);
-    // The connection is driven here and ends with this function: no task is left behind.
-    tokio::select! {
-        biased;
-        result = &mut exchange => result,
-        ended = connection => match ended {
-            Ok(()) => exchange.await,
-            Err(error) => Err(error.to_string()),
-        },
-    }
+    let read = |response| answer(response, target, path);
+    client::exchange(stream, server_name, Protocol::Http1, request, read).await
 }
 
 async fn answer(

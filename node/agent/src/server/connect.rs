@@ -9,7 +9,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use super::{Body, State, listener, text};
-use crate::probes::handler::plain;
+use crate::probes::client::plain;
 
 const DIAL: Duration = Duration::from_secs(5);
 
