@@ -1,6 +1,6 @@
 //! `grpc` probes: one call of grpc.health.v1.Health/Check over HTTP/2, in plain text or with TLS.
 //!
-//! Upstream: pkg/probe/grpc. The two messages are small enough to be written by hand.
+//! Upstream: pkg/probe/grpc.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,11 +10,15 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::{Container, GRPCAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use prost::Message as _;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::client::{self, Protocol};
 use super::handler;
 
-const SERVING: u8 = 1;
+/// Before each message: a compression flag, and the length in four bytes.
+const PREFIX: usize = 5;
 
 pub(crate) async fn check(
     container: &Container,
@@ -68,30 +72,48 @@ async fn read(response: http::Response<Incoming>) -> Result<(), String> {
     }
 }
 
-/// `HealthCheckRequest{service}` in gRPC's frame.
 fn message(service: &str) -> Bytes {
-    let mut body = Vec::new();
-    let service = &service.as_bytes()[..service.len().min(127)];
-    if !service.is_empty() {
-        body.extend_from_slice(&[0x0a, u8::try_from(service.len()).unwrap_or(127)]);
-        body.extend_from_slice(service);
-    }
-    let mut frame = vec![0, 0, 0, 0, u8::try_from(body.len()).unwrap_or(u8::MAX)];
-    frame.extend_from_slice(&body);
-    frame.into()
+    let service = service.to_owned();
+    let body = HealthCheckRequest { service }.encode_to_vec();
+    let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
+    [&[0][..], &length.to_be_bytes(), &body].concat().into()
 }
 
-/// `HealthCheckResponse{status}`: anything but SERVING is unhealthy.
+/// Anything but SERVING is unhealthy.
 fn judge(frame: &[u8]) -> Result<(), String> {
-    let status = match frame.get(5..) {
-        Some([0x08, status, ..]) => *status,
-        _ => 0,
-    };
-    let name = match status {
-        SERVING => return Ok(()),
-        2 => "NOT_SERVING",
-        3 => "SERVICE_UNKNOWN",
-        _ => "UNKNOWN",
-    };
-    Err(format!("service unhealthy (responded with \"{name}\")"))
+    let response = HealthCheckResponse::decode(frame.get(PREFIX..).unwrap_or_default());
+    match response.unwrap_or_default().status() {
+        ServingStatus::Serving => Ok(()),
+        status => Err(format!(
+            "service unhealthy (responded with {:?})",
+            status.as_str_name()
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_carry_the_whole_service_name() {
+        assert_eq!(message(""), b"\0\0\0\0\0"[..]);
+        assert_eq!(message("db"), b"\0\0\0\0\x04\x0a\x02db"[..]);
+        assert_eq!(message(&"x".repeat(300)).len(), PREFIX + 3 + 300);
+    }
+
+    #[test]
+    fn only_serving_is_healthy() {
+        assert_eq!(judge(b"\0\0\0\0\x02\x08\x01"), Ok(()));
+        for (frame, name) in [
+            (&b"\0\0\0\0\x02\x08\x02"[..], "NOT_SERVING"),
+            (b"\0\0\0\0\x02\x08\x03", "SERVICE_UNKNOWN"),
+            (b"\0\0\0\0\x02\x08\x09", "UNKNOWN"),
+            (b"\0\0\0\0\x01\x08", "UNKNOWN"),
+            (b"", "UNKNOWN"),
+        ] {
+            let expected = format!("service unhealthy (responded with \"{name}\")");
+            assert_eq!(judge(frame), Err(expected));
+        }
+    }
 }
