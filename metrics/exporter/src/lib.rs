@@ -6,6 +6,7 @@
 mod process;
 mod queues;
 mod requests;
+pub mod text;
 pub mod warnings;
 
 use prometheus::{Encoder, TextEncoder};

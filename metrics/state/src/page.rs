@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use caravel_api::Quantity;
+use caravel_exporter::text::family;
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -53,10 +54,8 @@ impl Page {
             } else {
                 "gauge"
             };
-            let _ = write!(
-                out,
-                "# HELP {name} As in kube-state-metrics.\n# TYPE {name} {kind}\n{lines}"
-            );
+            family(&mut out, &name, kind, "As in kube-state-metrics.");
+            out += &lines;
         }
         out
     }
@@ -210,13 +209,7 @@ fn number(field: &Value) -> Option<f64> {
 
 /// An empty label is left out: to Prometheus that is the same.
 fn written(labels: &[(&str, &str)]) -> String {
-    let mut out = String::new();
-    for (name, value) in labels.iter().filter(|(_, value)| !value.is_empty()) {
-        let value = value
-            .replace('\\', "\\\\")
-            .replace('"', "\\\"")
-            .replace('\n', "\\n");
-        let _ = write!(out, ",{name}=\"{value}\"");
-    }
-    out
+    let mut set = labels.to_vec();
+    set.retain(|(_, value)| !value.is_empty());
+    caravel_exporter::text::labels(&set)
 }

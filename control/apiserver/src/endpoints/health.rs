@@ -144,9 +144,9 @@ pub(crate) fn metrics(api: &ApiServer) -> Result<Response<Body>, ApiError> {
 
 /// `/metrics/slis`: the current result of each health check.
 pub(crate) fn slis(api: &ApiServer) -> Response<Body> {
-    let mut page = String::from(
-        "# HELP kubernetes_healthcheck The result of a health check: 1 if it passes.\n# TYPE kubernetes_healthcheck gauge\n",
-    );
+    let mut page = String::new();
+    let help = "The result of a health check: 1 if it passes.";
+    caravel_exporter::text::family(&mut page, "kubernetes_healthcheck", "gauge", help);
     for (kind, more) in [("healthz", &[][..]), ("livez", &[]), ("readyz", READY)] {
         for (name, check) in CHECKS.iter().chain(more) {
             let passes = u8::from(check(api).is_ok());

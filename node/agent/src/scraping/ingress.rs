@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use caravel_exporter::text::family;
 use caravel_ingress_rules::traffic::{SOCKET, Traffic};
 use caravel_scrape::{INGRESS_PREFIX, Recorded, Series};
 use tokio::io::AsyncReadExt as _;
@@ -84,7 +85,7 @@ impl Proxy {
         ];
         for (wanted, help) in kinds.into_iter().filter(|_| !traffic.is_empty()) {
             let name = format!("{INGRESS_PREFIX}{wanted}");
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
+            family(&mut text, &name, "counter", help);
             for it in &traffic {
                 for (_, labels, value) in series(it).filter(|it| it.0 == wanted) {
                     let labels: String = labels

@@ -7,6 +7,7 @@ use std::fmt::Write;
 
 use caravel_api::Quantity;
 use caravel_api::release::{GIT_VERSION, MAJOR, MINOR};
+use caravel_exporter::text::family;
 use http::{HeaderMap, Response, StatusCode, header};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -103,11 +104,16 @@ pub(super) fn healthz(only: Option<&str>) -> Response<Body> {
 }
 
 pub(super) fn slis() -> Response<Body> {
-    let mut results = String::from(
-        "# HELP kubernetes_healthcheck 1 if the health check passes.\n# TYPE kubernetes_healthcheck gauge\n",
-    );
-    let mut counts = String::from(
-        "# HELP kubernetes_healthchecks_total Results of health checks.\n# TYPE kubernetes_healthchecks_total counter\n",
+    let mut results = String::new();
+    let help = "1 if the health check passes.";
+    family(&mut results, "kubernetes_healthcheck", "gauge", help);
+    let mut counts = String::new();
+    let help = "Results of health checks.";
+    family(
+        &mut counts,
+        "kubernetes_healthchecks_total",
+        "counter",
+        help,
     );
     for check in CHECKS {
         let count = METRICS

@@ -3,8 +3,9 @@
 //! `id` is the cgroup's path. As upstream, only a container's series have `container`, `image` and `name`; sums must select by them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::{Display, Write};
+use std::fmt::Display;
 
+use caravel_exporter::text::{family, labels};
 use caravel_runtime::Stats;
 use caravel_runtime::cgroup::details::{Details, DeviceIo};
 use http::{Response, StatusCode};
@@ -54,19 +55,6 @@ pub(crate) fn pod_labels(pod: &PodUse) -> String {
     )
 }
 
-/// Each label with a comma before it.
-fn labels(pairs: &[(&str, &str)]) -> String {
-    let mut text = String::new();
-    for (name, value) in pairs {
-        let value = value
-            .replace('\\', "\\\\")
-            .replace('"', "\\\"")
-            .replace('\n', "\\n");
-        let _ = write!(text, ",{name}=\"{value}\"");
-    }
-    text
-}
-
 struct Page<'a> {
     node: &'a NodeUse,
     /// Of the cgroup whose samples are being added.
@@ -90,10 +78,8 @@ impl<'a> Page<'a> {
             if let [name, kind, help] = Vec::from_iter(line.split('\t'))[..]
                 && let Some(samples) = self.samples.remove(name)
             {
-                let _ = write!(
-                    text,
-                    "# HELP {name} {help}\n# TYPE {name} {kind}\n{samples}"
-                );
+                family(&mut text, name, kind, help);
+                text += &samples;
             }
         }
         debug_assert!(

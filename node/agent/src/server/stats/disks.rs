@@ -5,6 +5,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use caravel_api::storage::claim_of;
+use caravel_exporter::text::family;
 use caravel_runtime::Written;
 use caravel_volumes::space::{self, Space};
 use tokio::time::Instant;
@@ -103,7 +104,9 @@ pub(crate) async fn log_page(state: &State) -> String {
     if samples.is_empty() {
         return samples;
     }
-    format!("# HELP {NAME} Bytes of a container's logs.\n# TYPE {NAME} gauge\n{samples}")
+    let mut page = String::new();
+    family(&mut page, NAME, "gauge", "Bytes of a container's logs.");
+    page + &samples
 }
 
 pub(crate) struct VolumeUse {

@@ -2,12 +2,14 @@
 
 use std::fmt::Write;
 
+use caravel_exporter::text::family;
+
 use crate::Pods;
 
 pub(crate) fn render(pods: &Pods) -> String {
-    let mut out = String::from(
-        "# HELP prober_probe_total Probes of a container, by type and result.\n# TYPE prober_probe_total counter\n",
-    );
+    let mut out = String::new();
+    let help = "Probes of a container, by type and result.";
+    family(&mut out, "prober_probe_total", "counter", help);
     for view in pods.list() {
         let (meta, uid) = (&view.pod.metadata, &view.uid);
         let namespace = meta.namespace.as_deref().unwrap_or_default();

@@ -3,6 +3,7 @@
 
 use std::fmt::{Display, Write};
 
+use caravel_exporter::text::family;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 
@@ -110,10 +111,7 @@ struct Text(String);
 
 impl Text {
     fn family(&mut self, (name, kind, help): Family) {
-        let _ = writeln!(
-            self.0,
-            "# HELP {name} [STABLE] {help}\n# TYPE {name} {kind}"
-        );
+        family(&mut self.0, name, kind, format_args!("[STABLE] {help}"));
     }
 
     fn sample(&mut self, (name, ..): Family, labels: &str, value: impl Display, at: Timestamp) {

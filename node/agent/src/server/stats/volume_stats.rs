@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use caravel_api::storage::claim_of;
+use caravel_exporter::text::family;
 use caravel_volumes::{Operation, detached, space};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -88,7 +89,7 @@ fn render(seen: &[(String, VolumeUsage)]) -> String {
     let mut out = String::new();
     for (index, (name, help)) in SERIES.iter().enumerate().filter(|_| !seen.is_empty()) {
         let name = format!("kubelet_volume_stats_{name}");
-        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} gauge");
+        family(&mut out, &name, "gauge", help);
         for (labels, usage) in seen {
             if let Some(values) = usage[index / 3] {
                 let _ = writeln!(out, "{name}{{{labels}}} {}", values[index % 3]);

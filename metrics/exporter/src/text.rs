@@ -1,0 +1,23 @@
+//! Writes Prometheus' text format, for series that are computed at each scrape and kept in no registry.
+//!
+//! Not `prometheus::TextEncoder`: it allocates every label of every sample, and cannot write `untyped` families.
+
+use std::fmt::{Display, Write as _};
+
+/// Begins a family, whose samples must follow in one piece. `kind` is `counter`, `gauge` or `untyped`.
+pub fn family(out: &mut String, name: &str, kind: &str, help: impl Display) {
+    let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
+}
+
+/// Each label with a comma before it, and its value escaped.
+pub fn labels(pairs: &[(&str, &str)]) -> String {
+    let mut out = String::new();
+    for (name, value) in pairs {
+        let value = value
+            .replace('\\', "\\\\")
+            .replace('"', "\\\"")
+            .replace('\n', "\\n");
+        let _ = write!(out, ",{name}=\"{value}\"");
+    }
+    out
+}
