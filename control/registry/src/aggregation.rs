@@ -6,7 +6,7 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
 };
 
 use crate::resource::{Resource, Typed};
-use crate::strategy::{NameRule, Strategy};
+use crate::strategy::{NameRule, Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 use crate::validation::names;
 
@@ -60,9 +60,7 @@ impl Strategy for APIService {
         }
     }
 
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
+    spec_and_status!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));

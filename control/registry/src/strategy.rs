@@ -141,3 +141,40 @@ pub trait Strategy: Kind {
         caravel_codec::to_vec(self)
     }
 }
+
+/// Implements the named methods of [`Strategy`] in the usual way for a kind with a `spec` or a `status`.
+///
+/// | Method | Effect |
+/// |---|---|
+/// | `prepare_create` | The status starts empty. |
+/// | `prepare_update` | An update of the object keeps the old status. |
+/// | `prepare_status` | An update of the status keeps the old spec. |
+/// | `desired_changed` | Any change of the spec counts. |
+macro_rules! spec_and_status {
+    (prepare_create) => {
+        fn prepare_create(&mut self) {
+            self.status = Some(Default::default());
+        }
+    };
+    (prepare_update) => {
+        fn prepare_update(&mut self, old: &Self) {
+            self.status.clone_from(&old.status);
+        }
+    };
+    (prepare_status) => {
+        fn prepare_status(&mut self, old: &Self) {
+            self.spec.clone_from(&old.spec);
+        }
+    };
+    (desired_changed) => {
+        fn desired_changed(&self, old: &Self) -> bool {
+            self.spec != old.spec
+        }
+    };
+    ($first:ident, $($more:ident),+) => {
+        $crate::strategy::spec_and_status!($first);
+        $( $crate::strategy::spec_and_status!($more); )+
+    };
+}
+
+pub(crate) use spec_and_status;

@@ -6,7 +6,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::matching;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::{validation::labels, validation::names};
 
@@ -23,9 +23,7 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
             .for_each(matching::apply_defaults);
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let spec = &self.spec;
@@ -68,9 +66,7 @@ impl Strategy for MutatingAdmissionPolicyBinding {
             .for_each(matching::apply_defaults);
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let spec = self.spec.clone().unwrap_or_default();

@@ -9,7 +9,7 @@ use super::expression::{Environment, Purpose};
 use super::matching;
 use super::policy::Shared;
 use crate::extension::blocking::blocking;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text};
 
 impl Strategy for MutatingAdmissionPolicy {
@@ -24,9 +24,7 @@ impl Strategy for MutatingAdmissionPolicy {
             .for_each(matching::apply_defaults);
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         blocking(|| validate(&self.spec.clone().unwrap_or_default()))

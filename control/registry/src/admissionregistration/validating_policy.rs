@@ -11,7 +11,7 @@ use super::expression::{Environment, Purpose};
 use super::matching;
 use super::policy::Shared;
 use crate::extension::blocking::blocking;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::names;
 
@@ -38,21 +38,12 @@ impl Strategy for ValidatingAdmissionPolicy {
             .for_each(matching::apply_defaults);
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(
+        prepare_create,
+        prepare_update,
+        prepare_status,
+        desired_changed
+    );
 
     fn validate(&self) -> FieldErrors {
         let name = self.metadata.name.as_deref().unwrap_or_default();

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::amount::{amount, count_or_percent, is_too_much};
 use crate::core::pod;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::validation::labels;
 
@@ -68,13 +68,7 @@ impl Strategy for DaemonSet {
         set_template_generation(self, template_generation(old) + i64::from(changed));
     }
 
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(prepare_status, desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -4,9 +4,7 @@
 //! `pkg/apis/apps/validation`.
 
 use caravel_api::FieldErrors;
-use k8s_openapi::api::apps::v1::{
-    Deployment, DeploymentSpec, DeploymentStatus, RollingUpdateDeployment,
-};
+use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
@@ -14,7 +12,7 @@ use serde_json::json;
 use super::amount::{amount, count_or_percent, is_too_much};
 use super::template;
 use crate::core::pod;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 
 impl Strategy for Deployment {
@@ -62,13 +60,7 @@ impl Strategy for Deployment {
         pod::defaults::template(&mut spec.template);
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(DeploymentStatus::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
+    spec_and_status!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);

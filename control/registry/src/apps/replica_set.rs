@@ -3,13 +3,13 @@
 //! Follows `pkg/registry/apps/replicaset/strategy.go` and `pkg/apis/apps/{v1,validation}`.
 
 use caravel_api::FieldErrors;
-use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
+use k8s_openapi::api::apps::v1::ReplicaSet;
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::template;
 use crate::core::pod;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, drop_zero};
 
 impl Strategy for ReplicaSet {
@@ -47,21 +47,12 @@ impl Strategy for ReplicaSet {
         pod::defaults::template(spec.template.get_or_insert_default());
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(ReplicaSetStatus::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(
+        prepare_create,
+        prepare_update,
+        prepare_status,
+        desired_changed
+    );
 
     fn validate(&self) -> FieldErrors {
         let mut found = ErrorList::new();

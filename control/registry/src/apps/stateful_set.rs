@@ -14,7 +14,7 @@ use serde_json::json;
 use super::amount::{amount, count_or_percent, is_too_much};
 use crate::core::pod;
 use crate::storage::claim;
-use crate::strategy::{NameRule, Strategy};
+use crate::strategy::{NameRule, Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::labels;
 use crate::validation::names;
@@ -88,17 +88,7 @@ impl Strategy for StatefulSet {
         });
     }
 
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(prepare_update, prepare_status, desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -6,12 +6,12 @@
 use caravel_api::{FieldErrors, names, versions};
 use k8s_openapi::api::autoscaling::v2::{
     CrossVersionObjectReference, HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscaler,
-    HorizontalPodAutoscalerStatus, MetricSpec, MetricTarget, ResourceMetricSource,
+    MetricSpec, MetricTarget, ResourceMetricSource,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::metric;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, NOT_NEGATIVE, drop_zero};
 use crate::validation::quantities;
 
@@ -84,21 +84,12 @@ impl Strategy for HorizontalPodAutoscaler {
         }
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(HorizontalPodAutoscalerStatus::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(
+        prepare_create,
+        prepare_update,
+        prepare_status,
+        desired_changed
+    );
 
     fn validate(&self) -> FieldErrors {
         validate(self, None)

@@ -4,13 +4,13 @@
 
 use caravel_api::FieldErrors;
 use caravel_api::cron::{self, Schedule};
-use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, JobSpec};
+use k8s_openapi::api::batch::v1::{CronJob, JobSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 
 use super::job_spec;
 use crate::core::pod;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, text};
 
 /// 63 characters of a Job's name, less what a time adds to it.
@@ -43,21 +43,12 @@ impl Strategy for CronJob {
         job_spec::apply_defaults(spec.job_template.spec.get_or_insert_default());
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(CronJobStatus::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(
+        prepare_create,
+        prepare_update,
+        prepare_status,
+        desired_changed
+    );
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

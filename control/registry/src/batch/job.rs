@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{job_spec, job_status};
 use crate::core::pod;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::{validation::labels, validation::names};
 
@@ -80,17 +80,7 @@ impl Strategy for Job {
         }
     }
 
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(prepare_update, prepare_status, desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

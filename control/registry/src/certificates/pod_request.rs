@@ -6,7 +6,7 @@ use k8s_openapi::api::certificates::v1::{
 };
 
 use super::{signers, x509};
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList};
 use crate::{meta, validation::conditions, validation::names};
 
@@ -22,13 +22,7 @@ impl Strategy for PodCertificateRequest {
         self.spec.max_expiration_seconds.get_or_insert(24 * HOUR);
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
+    spec_and_status!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);

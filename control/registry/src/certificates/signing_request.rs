@@ -6,7 +6,7 @@ use k8s_openapi::api::certificates::v1::{
 };
 
 use super::{signers, x509};
-use crate::strategy::{NameRule, Strategy};
+use crate::strategy::{NameRule, Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, drop_zero};
 
 const USAGES: &[&str] = &[
@@ -58,9 +58,7 @@ impl Strategy for CertificateSigningRequest {
         drop_zero(&mut self.status.get_or_insert_default().certificate);
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
+    spec_and_status!(prepare_create);
 
     fn prepare_update(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);

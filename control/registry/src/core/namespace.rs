@@ -6,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 
 use crate::meta::{self, NameRule};
-use crate::strategy::{Grace, Strategy};
+use crate::strategy::{Grace, Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList};
 
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
@@ -47,9 +47,7 @@ impl Strategy for Namespace {
         self.status.clone_from(&old.status);
     }
 
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
+    spec_and_status!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus, Taint};
 use serde_json::json;
 
 use super::pod::placement::EFFECTS;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 use crate::validation::labels;
 use crate::validation::names;
@@ -63,13 +63,7 @@ impl Strategy for Node {
         self.status.get_or_insert_with(NodeStatus::default);
     }
 
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
+    spec_and_status!(prepare_update, prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -26,7 +26,7 @@ use caravel_pod::qos;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::strategy::{Grace, Strategy};
+use crate::strategy::{Grace, Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, text};
 
 impl Strategy for Pod {
@@ -104,9 +104,7 @@ impl Strategy for Pod {
         }
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

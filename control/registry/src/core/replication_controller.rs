@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 
 use caravel_api::{FieldErrors, Selector};
 use k8s_openapi::api::core::v1::{
-    PodTemplateSpec, ReplicationController, ReplicationControllerSpec, ReplicationControllerStatus,
+    PodTemplateSpec, ReplicationController, ReplicationControllerSpec,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 
 use super::pod;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, drop_zero};
 
 fn spec_of(controller: &ReplicationController) -> &ReplicationControllerSpec {
@@ -71,21 +71,12 @@ impl Strategy for ReplicationController {
         }
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(ReplicationControllerStatus::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(
+        prepare_create,
+        prepare_update,
+        prepare_status,
+        desired_changed
+    );
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -19,7 +19,7 @@ use super::endpoints::non_special_ip;
 use super::pod::container::PROTOCOLS;
 use super::pod::probe;
 use crate::meta::NameRule;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::labels;
 use crate::validation::names;
@@ -121,9 +121,7 @@ impl Strategy for Service {
         }
     }
 
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
+    spec_and_status!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut found = ErrorList::new();

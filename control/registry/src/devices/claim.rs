@@ -10,7 +10,7 @@ use k8s_openapi::api::resource::v1::{
 
 use super::fields::{self, LIST_MAX};
 use super::{allocation, taint};
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::{meta, validation::labels, validation::names};
 
@@ -26,13 +26,7 @@ impl Strategy for ResourceClaim {
         }
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
+    spec_and_status!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);

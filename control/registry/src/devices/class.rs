@@ -4,7 +4,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::resource::v1::DeviceClass;
 
 use super::fields::{self, LIST_MAX};
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::quantities;
 
@@ -15,9 +15,7 @@ impl Strategy for DeviceClass {
         self.spec.get_or_insert_default();
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));

@@ -9,7 +9,7 @@ use k8s_openapi::api::resource::v1::{Counter, Device, DeviceAttribute, ResourceS
 use super::fields::{self, LIST_MAX};
 use super::{capacity, taint};
 use crate::core::pod::placement::validate_node_selector;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
@@ -25,9 +25,7 @@ impl Strategy for ResourceSlice {
             .for_each(taint::stamp);
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));

@@ -4,7 +4,7 @@ use caravel_api::{FieldErrors, time};
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, DeviceToleration};
 
 use super::fields;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::{validation::conditions, validation::labels, validation::names};
 
@@ -17,9 +17,7 @@ impl Strategy for DeviceTaintRule {
         stamp(&mut self.spec.taint);
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
+    spec_and_status!(prepare_create, desired_changed);
 
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
@@ -33,10 +31,6 @@ impl Strategy for DeviceTaintRule {
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
         crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
     }
 
     fn validate(&self) -> FieldErrors {

@@ -8,7 +8,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinitionSpec, CustomResourceDefinitionStatus, JSONSchemaProps,
 };
 
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 
 mod approval;
@@ -88,9 +88,7 @@ impl Strategy for CustomResourceDefinition {
         own(self);
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let mut found = ErrorList::new();

@@ -6,7 +6,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use super::defaults::{CATCH_ALL, EXEMPT, LEVELS};
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, drop_zero};
 use crate::validation::names::inclusive_range;
 
@@ -39,21 +39,11 @@ impl Strategy for PriorityLevelConfiguration {
         }
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
+    spec_and_status!(prepare_create, prepare_update, desired_changed);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
         crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
     }
 
     fn validate(&self) -> FieldErrors {

@@ -3,7 +3,7 @@
 use caravel_api::{FieldErrors, names};
 use k8s_openapi::api::networking::v1::IngressClass;
 
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, text};
 
 const LONGEST_CONTROLLER: usize = 250;
@@ -23,9 +23,7 @@ impl Strategy for IngressClass {
         }
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let (mut found, spec) = (ErrorList::new(), At::Root.child("spec"));

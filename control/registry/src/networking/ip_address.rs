@@ -6,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::networking::v1::IPAddress;
 
 use crate::meta::NameRule;
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
 
@@ -15,9 +15,7 @@ impl Strategy for IPAddress {
     const GENERATION: bool = true;
     const FIELDS: &'static [&'static str] = &[];
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let mut found = ErrorList::new();

@@ -3,31 +3,22 @@
 //! Follows `ValidateServiceCIDR*` of `pkg/apis/networking/validation`.
 
 use caravel_api::FieldErrors;
-use k8s_openapi::api::networking::v1::{ServiceCIDR, ServiceCIDRStatus};
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use serde_json::json;
 
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
 impl Strategy for ServiceCIDR {
     const GENERATION: bool = true;
 
-    fn prepare_create(&mut self) {
-        self.status = Some(ServiceCIDRStatus::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
-
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(
+        prepare_create,
+        prepare_update,
+        prepare_status,
+        desired_changed
+    );
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -5,7 +5,7 @@ use caravel_api::pod_preset::PodPreset;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 use crate::core::pod::{env, volume};
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::labels;
 
@@ -37,9 +37,7 @@ impl Strategy for PodPreset {
         own.volume_mounts = container.volume_mounts.unwrap_or_default();
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at, spec) = (ErrorList::new(), At::Root.child("spec"), &self.spec);

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{ResourceQuota, ScopedResourceSelectorRequiremen
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use super::usage::{COMPUTE, COUNTED, scopes};
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList};
 use crate::{validation::names, validation::quantities};
 
@@ -49,17 +49,7 @@ impl Strategy for ResourceQuota {
             .collect()
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
+    spec_and_status!(prepare_create, prepare_update, prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let (mut found, at) = (ErrorList::new(), At::Root.child("spec"));

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeSpec;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 
 use super::{claim, volume};
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
@@ -16,13 +16,7 @@ impl Strategy for VolumeAttachment {
     const UNCONDITIONAL: bool = false;
     const QUANTITIES_BY_SCHEMA: bool = true;
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
+    spec_and_status!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::difference::difference;
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::labels;
@@ -57,9 +57,7 @@ impl Strategy for PersistentVolumeClaim {
         }
     }
 
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
+    spec_and_status!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -3,7 +3,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::CSIDriver;
 
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text};
 
 const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
@@ -28,9 +28,7 @@ impl Strategy for CSIDriver {
             .get_or_insert_with(|| vec!["Persistent".to_owned()]);
     }
 
-    fn desired_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));

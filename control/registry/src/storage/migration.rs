@@ -3,7 +3,7 @@
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::conditions::{self, is_true};
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
@@ -11,13 +11,7 @@ use crate::validation::names;
 impl Strategy for StorageVersionMigration {
     const UNCONDITIONAL: bool = false;
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
+    spec_and_status!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::claim::{self, VOLUME_MODES};
 use crate::core::pod::{placement, volume as pod_volume};
-use crate::strategy::Strategy;
+use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::difference::difference;
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::names;
@@ -65,13 +65,7 @@ impl Strategy for PersistentVolume {
         });
     }
 
-    fn prepare_update(&mut self, old: &Self) {
-        self.status.clone_from(&old.status);
-    }
-
-    fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
-    }
+    spec_and_status!(prepare_update, prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
