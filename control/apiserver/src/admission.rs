@@ -33,7 +33,7 @@ use crate::filters::views::View;
 use crate::request::context::Annotations;
 use crate::request::target::Target;
 use crate::server::ApiServer;
-use caravel_api::{ApiError, Encoded, Kind};
+use caravel_api::{ApiError, Encoded, Kind, ObjectMetaExt};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_store::{Change, Expect, Snapshot};
@@ -84,10 +84,7 @@ impl Admission<'_> {
 
     /// Replaces another object in the same transaction, provided that it is still as the snapshot has it.
     fn update_with<K: Kind + Object>(&mut self, other: &K) -> Result<(), ApiError> {
-        let key = K::row().key(
-            &self.target.namespace,
-            other.meta().name.as_deref().unwrap_or_default(),
-        );
+        let key = K::row().key(&self.target.namespace, other.meta().name());
         let entry = self.snapshot.entry(&key);
         let expect = entry
             .as_ref()

@@ -14,7 +14,7 @@ mod owners;
 pub(crate) mod proxy;
 mod stock;
 
-use caravel_api::ObjectName;
+use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_registry::aggregation::{group_version, service};
 use caravel_schema::openapi::{Document, Extension};
 use caravel_store::Snapshot;
@@ -59,5 +59,5 @@ fn remotes(snapshot: &Snapshot) -> Vec<Arc<APIService>> {
 }
 
 fn name(api: &APIService) -> &str {
-    api.metadata.name.as_deref().unwrap_or_default()
+    api.metadata.name()
 }

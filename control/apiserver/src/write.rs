@@ -24,7 +24,7 @@ use crate::request::options::WriteOptions;
 pub(crate) use crate::request::target::Target;
 use crate::server::ApiServer;
 use bytes::Bytes;
-use caravel_api::{ApiError, Encoded, Key, Revision};
+use caravel_api::{ApiError, Encoded, Key, ObjectMetaExt, Revision};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_schema::managed::{Writer as ManagedWriter, track_update};
@@ -210,7 +210,7 @@ fn managed_fields(value: &Value) -> Result<Option<Vec<ManagedFieldsEntry>>, ApiE
 /// Puts an object where the request says. One that names another namespace is refused; one of the whole cluster has none,
 /// whatever its writer put there, as charts do. Upstream: registry/rest/meta.go (`EnsureObjectNamespaceMatchesRequestNamespace`).
 fn place(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
-    let given = meta.namespace.as_deref().unwrap_or_default();
+    let given = meta.namespace();
     if !given.is_empty() && !target.namespace.is_empty() && given != target.namespace {
         return Err(ApiError::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",

@@ -12,6 +12,7 @@ pub use view::NodeView;
 use crate::attributes::Attributes;
 use crate::authz::Decision;
 use crate::{policy, rbac};
+use caravel_api::ObjectMetaExt;
 use caravel_api::storage::claims_of;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
 use std::sync::OnceLock;
@@ -45,7 +46,7 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
     };
     let used_in_namespace = |uses: &dyn Fn(&Pod) -> bool| {
         view.any_pod_on(node, Some(request.namespace), &|pod| {
-            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            let namespace = pod.metadata.namespace();
             namespace == request.namespace && !is_mirror(pod) && uses(pod)
         })
     };
@@ -89,7 +90,7 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
         },
         ("", "persistentvolumes") => match (request.verb, request.subresource) {
             ("get", "") => allow_if(used_anywhere(&|pod| {
-                let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+                let namespace = pod.metadata.namespace();
                 claims_of(pod).any(|claim| {
                     view.volume_of_claim(namespace, &claim).as_deref() == Some(request.name)
                 })

@@ -6,6 +6,7 @@
 use crate::attributes::Attributes;
 use crate::authz::Decision;
 use crate::user::{UserInfo, service_account_name};
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::rbac::v1::{
     ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef, Subject,
 };
@@ -115,7 +116,7 @@ pub fn visit_rules<V: RbacView + ?Sized>(
             continue;
         };
         let source = || {
-            let name = binding.metadata.name.as_deref().unwrap_or_default();
+            let name = binding.metadata.name();
             format!(
                 "ClusterRoleBinding {name:?} of {} {:?} to {}",
                 binding.role_ref.kind,
@@ -140,10 +141,7 @@ pub fn visit_rules<V: RbacView + ?Sized>(
             continue;
         };
         let source = || {
-            let name = format!(
-                "{}/{namespace}",
-                binding.metadata.name.as_deref().unwrap_or_default()
-            );
+            let name = format!("{}/{namespace}", binding.metadata.name());
             format!(
                 "RoleBinding {name:?} of {} {:?} to {}",
                 binding.role_ref.kind,

@@ -5,7 +5,7 @@
 
 use std::marker::PhantomData;
 
-use caravel_api::{FieldErrors, ResourceType};
+use caravel_api::{FieldErrors, ObjectMetaExt, ResourceType};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
@@ -200,9 +200,9 @@ impl<K: Strategy> Resource for Typed<K> {
 
     fn field(&self, object: &dyn Object, path: &str) -> Option<String> {
         match path {
-            "metadata.name" => Some(object.meta().name.clone().unwrap_or_default()),
+            "metadata.name" => Some(object.meta().name().to_owned()),
             "metadata.namespace" if K::row().is_namespaced() => {
-                Some(object.meta().namespace.clone().unwrap_or_default())
+                Some(object.meta().namespace().to_owned())
             }
             _ => of::<K>(object).field(path),
         }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::{ObjectName, time};
+use caravel_api::{ObjectMetaExt, ObjectName, time};
 use caravel_controllers::devices::claims::{self, MAX_CLAIMS, MAX_CONSUMERS};
 use caravel_controllers::engine::action::name_of;
 use caravel_pod::placement::NodeTerm;
@@ -141,10 +141,7 @@ impl Demand {
             let name = name_of(&*claim);
             if let Some(allocation) = claims::allocation(&claim) {
                 if claims::consumers(&claim).len() >= MAX_CONSUMERS
-                    && !claims::is_reserved_for(
-                        &claim,
-                        pod.metadata.uid.as_deref().unwrap_or_default(),
-                    )
+                    && !claims::is_reserved_for(&claim, pod.metadata.uid())
                 {
                     return Err("resourceclaim in use".to_owned());
                 }
@@ -290,10 +287,7 @@ impl Demand {
 
     /// The allocated claims that kept the pod off a node, and those that an earlier attempt has left reserved for it.
     pub(crate) fn unavailable(&self) -> Vec<Arc<ResourceClaim>> {
-        let (found, uid) = (
-            self.found.lock(),
-            self.pod.metadata.uid.as_deref().unwrap_or_default(),
-        );
+        let (found, uid) = (self.found.lock(), self.pod.metadata.uid());
         let all = self.allocated.iter().map(|it| &it.claim).enumerate();
         all.filter(|(index, claim)| {
             found.unavailable.contains(index) || claims::is_reserved_for(claim, uid)

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::ObjectName;
 use caravel_api::selector::Selector;
 use caravel_api::storage::{
     SELECTED_NODE, annotation, claim_class, claim_of, volume_class, waits_for_consumer,
 };
+use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_controllers::Action;
 use caravel_controllers::cluster::Cluster;
 use caravel_controllers::engine::action::name_of;
@@ -93,7 +93,7 @@ impl Volumes {
             let Some(name) = claim_of(&pod.metadata, volume) else {
                 continue;
             };
-            let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+            let namespace = pod.metadata.namespace().to_owned();
             let claim =
                 cluster.get::<PersistentVolumeClaim>(&ObjectName::new(namespace, name.clone()))?;
             let claim = match usable(pod, volume, &name, claim) {
@@ -149,7 +149,7 @@ impl Volumes {
             .filter(|volume| volume_class(volume) == claim_class(&claim));
         let volumes = reserved
             .chain(indexes::free_volumes(&indexed, claim_class(&claim)))
-            .filter(|volume| !is_taken(volume.metadata.name.as_deref().unwrap_or_default()));
+            .filter(|volume| !is_taken(volume.metadata.name()));
         let volumes = matching::candidates(volumes, &claim, false);
         let room = class.as_ref().map(|it| csi::room(&claim, it, cluster));
         let request = class.as_ref().and_then(|it| Request::of(&claim, it));
@@ -380,7 +380,7 @@ pub fn settled(pod: &Pod, node: Location<'_>, cluster: &Snapshot) -> Option<Resu
             .first()
             .is_some_and(|(volume, _)| matching::is_reserved(volume, &open.claim));
         if !reserved && open.selected.as_deref() != Some(node.name) {
-            let name = open.claim.metadata.name.as_deref().unwrap_or_default();
+            let name = open.claim.metadata.name();
             return Some(Err(format!("provisioning failed for PVC {name:?}")));
         }
     }

@@ -6,7 +6,7 @@
 use crate::config::ServerConfig;
 use anyhow::{Context, Result};
 use caravel_api::storage::{LOCAL_PATH, is_default};
-use caravel_api::{ApiError, Kind, ObjectName, ResourceType};
+use caravel_api::{ApiError, Kind, ObjectMetaExt, ObjectName, ResourceType};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
 use caravel_auth::certificate::SERVING_SIGNER;
 use caravel_auth::{Authority, UserInfo, policy};
@@ -328,10 +328,7 @@ async fn default_policy(verbs: &Internal, store: &Store) -> Result<()> {
 
 fn name<K: Kind>(object: &K) -> ObjectName {
     let meta = object.metadata();
-    ObjectName::new(
-        meta.namespace.clone().unwrap_or_default(),
-        meta.name.clone().unwrap_or_default(),
-    )
+    ObjectName::new(meta.namespace().to_owned(), meta.name().to_owned())
 }
 
 async fn restore<K: Kind>(

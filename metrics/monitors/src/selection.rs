@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use caravel_api::{Key, Kind, ResourceType, Revision, Selector};
+use caravel_api::{Key, Kind, ObjectMetaExt, ResourceType, Revision, Selector};
 use caravel_scrape::share::{self, Demands};
 use caravel_scrape::wire::Monitored;
 use caravel_store::{Entry, Snapshot};
@@ -215,11 +215,7 @@ impl Selection {
         for endpoint in &monitor.endpoints {
             let added = match target::page(monitor, endpoint, service, pod) {
                 Ok(Some(page)) => self
-                    .add_page(
-                        node,
-                        pod.metadata.namespace.as_deref().unwrap_or_default(),
-                        page,
-                    )
+                    .add_page(node, pod.metadata.namespace(), page)
                     .map_err(|why| format!("{}: {why}", endpoint.field)),
                 other => other.map(drop),
             };

@@ -10,7 +10,7 @@ pub(crate) mod unsupported;
 
 use std::collections::BTreeMap;
 
-use caravel_api::Quantity;
+use caravel_api::{ObjectMetaExt, Quantity};
 use caravel_pod::placement::{NodeRules, is_tolerated};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
@@ -70,7 +70,7 @@ pub(crate) fn admit(
         });
     }
     fits(pod, node, others)?;
-    let name = node.metadata.name.as_deref().unwrap_or_default();
+    let name = node.metadata.name();
     let labels = node.metadata.labels.clone().unwrap_or_default();
     if !NodeRules::read(&spec).allow(name, &labels) {
         return Err(Refusal::predicate(

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use caravel_kubelet::pod_resources;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use serde::{Deserialize, Serialize};
@@ -74,7 +75,7 @@ impl Dra {
         pod: &Pod,
         container: &Container,
     ) -> Result<Vec<pod_resources::Claim>, String> {
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let uid = pod.metadata.uid().to_owned();
         let claims = self.claims.lock();
         let describe = |(name, requests): (String, Vec<String>)| {
             let is_it = |it: &&Claim| it.name == name && it.pods.contains(&uid);

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_scrape::exposition::{self, BadPage, Format};
 use caravel_scrape::wire::{Answer, Ask, Monitored};
 use caravel_scrape::{Recorded, Target, Windows, relabel};
@@ -124,18 +125,9 @@ pub(crate) async fn keep(world: Arc<NodeContext>, scraped: Arc<Scraped>) {
             scraped.now(),
         );
         let room = AT_ONCE - reading.len();
-        let pages = targets.iter().map(|(key, asked)| {
-            (
-                key,
-                asked
-                    .view
-                    .pod
-                    .metadata
-                    .namespace
-                    .as_deref()
-                    .unwrap_or_default(),
-            )
-        });
+        let pages = targets
+            .iter()
+            .map(|(key, asked)| (key, asked.view.pod.metadata.namespace()));
         for key in schedule.due(pages, room, Instant::now()) {
             if let Some(asked) = targets.get(&key).cloned() {
                 let (world, scraped) = (world.clone(), scraped.clone());

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_client::Api;
 use caravel_endpoints::ServiceIndex;
 use caravel_net::node;
@@ -98,7 +99,7 @@ async fn follow<K: kube::Resource + Send + 'static, T: PartialEq>(
     reduce: impl Fn(&K) -> T,
     publish: impl Fn(&BTreeMap<String, T>),
 ) {
-    let name = |object: &K| object.meta().name.clone().unwrap_or_default();
+    let name = |object: &K| object.meta().name().to_owned();
     let mut events = events.default_backoff().boxed();
     let mut current = BTreeMap::new();
     let mut listing = BTreeMap::new();

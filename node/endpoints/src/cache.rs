@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use caravel_api::ObjectName;
+use caravel_api::{ObjectMetaExt, ObjectName};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use kube::runtime::WatchStreamExt as _;
@@ -83,10 +83,7 @@ impl<K: kube::Resource + PartialEq> Cache<K> {
 
 fn name_of(object: &impl kube::Resource) -> ObjectName {
     let meta = object.meta();
-    ObjectName::new(
-        meta.namespace.clone().unwrap_or_default(),
-        meta.name.clone().unwrap_or_default(),
-    )
+    ObjectName::new(meta.namespace().to_owned(), meta.name().to_owned())
 }
 
 /// The events of a watcher. Errors are logged, and retried with a backoff.

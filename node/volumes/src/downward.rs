@@ -2,6 +2,7 @@
 //!
 //! Follows upstream's `pkg/fieldpath` and `pkg/api/v1/resource`.
 
+use caravel_api::ObjectMetaExt;
 use caravel_api::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector, ResourceRequirements};
 
@@ -49,9 +50,9 @@ pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Result<String, String> {
             .join("\n")
     };
     Ok(match path {
-        "metadata.name" => meta.name.clone().unwrap_or_default(),
-        "metadata.namespace" => meta.namespace.clone().unwrap_or_default(),
-        "metadata.uid" => meta.uid.clone().unwrap_or_default(),
+        "metadata.name" => meta.name().to_owned(),
+        "metadata.namespace" => meta.namespace().to_owned(),
+        "metadata.uid" => meta.uid().to_owned(),
         "metadata.labels" => lines(&meta.labels),
         "metadata.annotations" => lines(&meta.annotations),
         "spec.nodeName" => facts.node.clone(),

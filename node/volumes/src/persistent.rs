@@ -6,6 +6,7 @@
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Pod, Volume};
 
 use crate::deadline::Operation;
@@ -73,7 +74,7 @@ pub fn source(
     name: &str,
     objects: &Objects,
 ) -> Result<(PersistentVolumeSpec, String), Cause> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.metadata.namespace();
     let claim = format!("{namespace}/{name}");
     let refused = |why: String| {
         Err(Cause::Claim {
@@ -95,7 +96,7 @@ pub fn source(
         owners.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
     };
     if volume.ephemeral.is_some() && !owner() {
-        let pod = pod.metadata.name.as_deref().unwrap_or_default();
+        let pod = pod.metadata.name();
         return refused(format!(
             "PVC {claim} was not created for pod {namespace}/{pod} (pod is not owner)"
         ));
@@ -127,7 +128,7 @@ pub fn source(
             volume.name
         ));
     }
-    Ok((spec, bound.metadata.name.clone().unwrap_or_default()))
+    Ok((spec, bound.metadata.name().to_owned()))
 }
 
 /// Whether a container wants the volume as a device, and whether one wants to mount it.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -74,7 +75,7 @@ impl Peer {
             })
         });
         Self {
-            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            namespace: pod.metadata.namespace().to_owned(),
             ip,
             second_ip,
             labels: pod.metadata.labels.clone().unwrap_or_default(),

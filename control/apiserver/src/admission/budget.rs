@@ -2,7 +2,7 @@
 //! Upstream: pkg/registry/core/pod/storage/eviction.go.
 
 use super::{Admission, New, Old};
-use caravel_api::{ApiError, Selector};
+use caravel_api::{ApiError, ObjectMetaExt, Selector};
 use caravel_pod::status::{is_active, is_ready, phase};
 use caravel_store::{Index, label_term, required_terms};
 use k8s_openapi::api::core::v1::Pod;
@@ -60,7 +60,7 @@ pub(super) fn spend(
             ));
         }
     };
-    let name = budget.metadata.name.as_deref().unwrap_or_default();
+    let name = budget.metadata.name();
     let status = budget.status.get_or_insert_default();
     let [healthy, desired, allowed] = [
         status.current_healthy,

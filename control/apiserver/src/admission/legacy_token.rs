@@ -1,18 +1,14 @@
 //! `--legacy-token-secrets`: a Secret `NAME-token-xxxxx` for each new service account, mounted by its pods.
 
 use super::{Admission, New, Old};
-use caravel_api::{ApiError, Kind, generate, time};
+use caravel_api::{ApiError, Kind, ObjectMetaExt, generate, time};
 use k8s_openapi::api::core::v1::{
     ObjectReference, Secret, SecretVolumeSource, ServiceAccount, Volume,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 fn prefix(account: &ServiceAccount) -> String {
-    format!(
-        "{:.50}-token-",
-        account.metadata.name.as_deref().unwrap_or_default()
-    )
-    .replace(".-", "-")
+    format!("{:.50}-token-", account.metadata.name()).replace(".-", "-")
 }
 
 /// The Secret is made empty; the token controller fills it, and deletes it with its account.

@@ -3,7 +3,7 @@
 use super::{Admission, New, Old, growth};
 use caravel_api::pod_preset::PodPreset;
 use caravel_api::storage::annotation;
-use caravel_api::{ApiError, Selector};
+use caravel_api::{ApiError, ObjectMetaExt, Selector};
 use caravel_pod::spec::containers_mut;
 use k8s_openapi::api::core::v1::{EnvFromSource, Pod};
 use std::collections::{HashMap, HashSet};
@@ -35,7 +35,7 @@ pub(super) fn apply(
     growth::check(write, pod, "PodPreset", &specs)?;
     let mut changed = pod.clone();
     for preset in presets {
-        let name = preset.metadata.name.as_deref().unwrap_or_default();
+        let name = preset.metadata.name();
         if let Err(what) = add(&mut changed, &preset) {
             write.warnings.push(format!(
                 "no PodPreset was applied: {name} conflicts with the pod on {what:?}"

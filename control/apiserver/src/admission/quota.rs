@@ -4,7 +4,7 @@
 //! The quota controller lowers it.
 
 use super::{Admission, New, Old};
-use caravel_api::{ApiError, Kind, ObjectName, time};
+use caravel_api::{ApiError, Kind, ObjectMetaExt, ObjectName, time};
 use caravel_pod::resources::{self, ResourceList, limited, requested};
 use caravel_pod::spec::containers;
 use caravel_registry::policy::{extended_usage, usage};
@@ -33,7 +33,7 @@ pub(super) fn charge(
         if !usage::covers(&scopes, object.as_any()) {
             continue;
         }
-        let name = quota.metadata.name.as_deref().unwrap_or_default();
+        let name = quota.metadata.name();
         let hard = resources::read(quota.spec.as_ref().and_then(|spec| spec.hard.as_ref()));
         if old.is_none()
             && let Some(pod) = object.typed::<Pod>().and_then(|pod| pod.spec.as_ref())

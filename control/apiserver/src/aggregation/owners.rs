@@ -2,6 +2,7 @@
 //!
 //! Follows `pkg/controller/garbagecollector`. An owner counts as gone only if it was looked for and not found.
 
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -25,7 +26,7 @@ pub(super) enum Chore {
 
 impl Held {
     pub fn uid(&self) -> &str {
-        self.meta.uid.as_deref().unwrap_or_default()
+        self.meta.uid()
     }
 
     pub fn owners(&self) -> &[OwnerReference] {

@@ -16,7 +16,9 @@ use crate::request::negotiate::{self, Shape};
 use crate::server::ApiServer;
 use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
 use bytes::Bytes;
-use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path, ResourceType, time};
+use caravel_api::{
+    ApiError, FieldError, FieldErrors, Kind, ObjectMetaExt, Path, ResourceType, time,
+};
 use caravel_codec::Codec;
 use http::{Response, StatusCode};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Pod, PodCondition};
@@ -120,7 +122,7 @@ pub(crate) async fn binding(
     };
     let meta = &binding.metadata;
     if target.name.is_empty() {
-        target.name = meta.name.clone().unwrap_or_default();
+        target.name = meta.name().to_owned();
     }
     same(
         &target,
@@ -204,7 +206,7 @@ pub(crate) async fn bind(
                 .filter(|uid| !uid.is_empty())
                 && pod.metadata.uid.as_deref() != Some(uid)
             {
-                let is = pod.metadata.uid.as_deref().unwrap_or_default();
+                let is = pod.metadata.uid();
                 return Err(refuse(format!(
                     "Precondition failed: UID in precondition: {uid}, UID in object meta: {is}"
                 )));

@@ -2,7 +2,7 @@
 //!
 //! An object that cannot be decoded counts as absent, which can only reduce access.
 
-use caravel_api::Kind;
+use caravel_api::{Kind, ObjectMetaExt};
 use caravel_auth::authn::BoundObject;
 use caravel_auth::rbac::{subject_terms, user_terms};
 use caravel_auth::{IdentityView, NodeView, RbacView, UserInfo};
@@ -17,7 +17,7 @@ static CLUSTER_BINDINGS: Index<ClusterRoleBinding> =
     Index::new(|binding| subject_terms(binding.subjects.as_deref().unwrap_or_default(), ""));
 
 static BINDINGS: Index<RoleBinding> = Index::new(|binding| {
-    let namespace = binding.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = binding.metadata.namespace();
     subject_terms(binding.subjects.as_deref().unwrap_or_default(), namespace)
 });
 

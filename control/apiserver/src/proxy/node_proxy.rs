@@ -12,7 +12,7 @@ use crate::request::context::RequestContext;
 use crate::request::query::{Query, escape};
 use crate::request::target::Target;
 use crate::server::ApiServer;
-use caravel_api::{ApiError, FieldError, FieldErrors, Kind, ObjectName, Path};
+use caravel_api::{ApiError, FieldError, FieldErrors, Kind, ObjectMetaExt, ObjectName, Path};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -59,7 +59,7 @@ fn passed_on(mut response: Response<Body>) -> Response<Body> {
 
 /// Which container is meant: the named one, else the only one.
 fn container(pod: &Pod, asked: Option<&str>) -> Result<String, ApiError> {
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
+    let name = pod.metadata.name();
     let Some(spec) = pod.spec.as_ref() else {
         return Err(ApiError::internal("a pod without a spec"));
     };

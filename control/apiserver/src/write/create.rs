@@ -5,7 +5,7 @@ use super::{ATTEMPTS, Target, Writer, Written, place};
 use crate::admission::dynamic::Review;
 use crate::admission::{Operation, lists};
 use crate::conversion;
-use caravel_api::{ApiError, generate, time};
+use caravel_api::{ApiError, ObjectMetaExt, generate, time};
 use caravel_registry::Object;
 use caravel_store::{Change, Expect, Snapshot};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -89,7 +89,7 @@ impl Writer<'_> {
             target.resource().apply_defaults(&mut *object);
         }
         if let Some(review) = review.filter(|review| review.mutates(Some(&*object), None)) {
-            target.name = object.meta().name.clone().unwrap_or_default();
+            target.name = object.meta().name().to_owned();
             // The writer does not own what a mutation adds.
             if std::mem::take(&mut tracked) {
                 self.track(&target, &mut *object, None, time::now())?;
@@ -102,7 +102,7 @@ impl Writer<'_> {
             (meta.uid, meta.creation_timestamp) = stamped;
         }
         name(object.meta_mut(), last_name);
-        target.name = object.meta().name.clone().unwrap_or_default();
+        target.name = object.meta().name().to_owned();
         let resource = target.resource();
         resource.apply_defaults(&mut *object);
         resource.prepare_create(&mut *object);

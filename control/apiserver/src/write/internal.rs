@@ -10,7 +10,7 @@ use crate::request::options::{Validation, WriteOptions};
 use crate::server::ApiServer;
 use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
 use bytes::Bytes;
-use caravel_api::{ApiError, ResourceType, ResourceTypeRef};
+use caravel_api::{ApiError, ObjectMetaExt, ResourceType, ResourceTypeRef};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_store::Epoch;
@@ -157,12 +157,7 @@ impl Internal {
         offload::scope(async move {
             offload::reserve(offload::cost_of(&object)).await;
             let object = Self::decode(&row, object)?;
-            let target = target(
-                row,
-                namespace,
-                object.meta().name.as_deref().unwrap_or_default(),
-                "",
-            );
+            let target = target(row, namespace, object.meta().name(), "");
             self.writer().create(target, object, true).await
         })
         .await
@@ -205,12 +200,7 @@ impl Internal {
         let row = row.into();
         offload::reserve(offload::cost_of(&object)).await;
         let object = Self::decode(&row, object)?;
-        let target = target(
-            row,
-            namespace,
-            object.meta().name.as_deref().unwrap_or_default(),
-            subresource,
-        );
+        let target = target(row, namespace, object.meta().name(), subresource);
         if part == Part::Main && conversion::applies(&target.row) {
             return Box::pin(self.replace_metadata(target, &*object)).await;
         }
@@ -325,7 +315,7 @@ impl Internal {
     /// # Errors
     /// 404, 409.
     pub async fn finalize(&self, namespace: &Namespace) -> Result<Written, ApiError> {
-        let name = namespace.metadata.name.as_deref().unwrap_or_default();
+        let name = namespace.metadata.name();
         let target = target(
             <Namespace as caravel_api::Kind>::row().into(),
             "",

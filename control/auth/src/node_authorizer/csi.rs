@@ -1,5 +1,6 @@
 //! The secrets and token audiences that a pod's CSI volumes need on its node.
 
+use caravel_api::ObjectMetaExt;
 use caravel_api::storage::claims_of;
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Pod};
 
@@ -10,7 +11,7 @@ fn sources<V: NodeView + ?Sized>(
     pod: &Pod,
     view: &V,
 ) -> impl Iterator<Item = CSIPersistentVolumeSource> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.metadata.namespace();
     claims_of(pod).filter_map(|claim| view.csi_source(namespace, &claim))
 }
 

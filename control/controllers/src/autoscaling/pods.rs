@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_api::quantity::Quantity;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -47,7 +48,7 @@ pub fn grouped(
 ) -> Groups {
     let mut groups = Groups::default();
     for pod in pods {
-        let name = pod.metadata.name.clone().unwrap_or_default();
+        let name = pod.metadata.name().to_owned();
         if !is_active(pod) {
             groups.ignored.insert(name);
         } else if phase(pod) == "Pending" {
@@ -100,7 +101,7 @@ pub fn requests(
     resource: &str,
 ) -> Result<BTreeMap<String, i64>, String> {
     let of = |pod: &Arc<Pod>| {
-        let name = pod.metadata.name.clone().unwrap_or_default();
+        let name = pod.metadata.name().to_owned();
         let request = request(pod, &name, container, resource)?;
         Ok((name, request))
     };

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use caravel_api::cron::{self, Schedule};
-use caravel_api::{Kind, ObjectName, Uid, time};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName, Uid, time};
 use caravel_store::Undecodable;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
@@ -85,7 +85,7 @@ fn reconcile(
 
 /// Jobs that the CronJob controls, whoever made them.
 fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Result<Vec<Arc<Job>>, Undecodable> {
-    let uid = cron.metadata.uid.as_deref().unwrap_or_default();
+    let uid = cron.metadata.uid();
     OwnerId::from(&cron.metadata)
         .entries::<Job>(cluster)
         .filter(|entry| {
@@ -99,7 +99,7 @@ fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Result<Vec<Arc<Job>>, Undecodab
 }
 
 fn uid(job: &Job) -> &str {
-    job.metadata.uid.as_deref().unwrap_or_default()
+    job.metadata.uid()
 }
 
 /// When this controller meant the Job to run; nothing for one that somebody else made.
@@ -127,7 +127,7 @@ impl Cron<'_> {
         let (active, mut ended_jobs) = (self.listed(), BTreeSet::new());
         let jobs = self.jobs.clone();
         for job in &jobs {
-            let name = job.metadata.name.clone().unwrap_or_default();
+            let name = job.metadata.name().to_owned();
             let due = due(job);
             // Said here and not when the Job is created: whoever takes over in between finds it too.
             if let Some(due) = due
@@ -342,7 +342,7 @@ impl Cron<'_> {
         };
         let mut annotations = from.annotations.unwrap_or_default();
         annotations.insert(DUE.to_owned(), written);
-        let name = metadata.name.as_deref().unwrap_or_default();
+        let name = metadata.name();
         Job {
             metadata: ObjectMeta {
                 name: Some(format!("{name}-{}", due.as_second() / 60)),

@@ -2,7 +2,7 @@
 //!
 //! Follows `pkg/controller/ttlafterfinished`: in the foreground, so that the Job is there until its pods are gone.
 
-use caravel_api::{Kind, ObjectName, Uid, time};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName, Uid, time};
 use caravel_store::Undecodable;
 use k8s_openapi::api::batch::v1::Job;
 
@@ -46,7 +46,7 @@ fn reconcile(
         row: Job::row().into(),
         name: key.clone(),
         how: Deletion {
-            uid: Uid::from(job.metadata.uid.as_deref().unwrap_or_default()),
+            uid: Uid::from(job.metadata.uid()),
             propagation: Some(Propagation::Foreground),
             // The time may have been lengthened meanwhile.
             revision: cluster

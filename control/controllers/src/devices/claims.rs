@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use caravel_api::{Kind, ObjectName};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName};
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
@@ -137,7 +137,7 @@ pub fn reserved_for(claim: &ResourceClaim, pod: &Pod) -> ResourceClaim {
             api_group: None,
             resource: "pods".to_owned(),
             name: name_of(pod).name,
-            uid: pod.metadata.uid.clone().unwrap_or_default(),
+            uid: pod.metadata.uid().to_owned(),
         });
     claim
 }

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName};
 use caravel_store::{Index, Undecodable};
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
@@ -118,7 +118,7 @@ fn reconcile(
     if !claims::is_bound(&pod) {
         return Ok(plan);
     }
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.metadata.uid();
     for name in claims::names(&pod) {
         if let Some(claim) =
             cluster.get::<ResourceClaim>(&ObjectName::new(key.namespace.clone(), name))?
@@ -203,7 +203,7 @@ fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
 /// The names of the pod's generated claims, by entry.
 fn owned(cluster: &Cluster, pod: &Pod) -> HashMap<String, String> {
     let range = ResourceClaim::row().prefix(pod.metadata.namespace.as_deref());
-    let dependents = cluster.owned_by(pod.metadata.uid.as_deref().unwrap_or_default());
+    let dependents = cluster.owned_by(pod.metadata.uid());
     let mut all = HashMap::new();
     for claim in decoded::<ResourceClaim, _>(dependents.filter(|entry| range.contains(&entry.key)))
     {

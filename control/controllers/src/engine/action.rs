@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use caravel_api::{Kind, NodeName, ObjectName, ResourceTypeRef, Revision, Uid};
+use caravel_api::{Kind, NodeName, ObjectMetaExt, ObjectName, ResourceTypeRef, Revision, Uid};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use serde_json::Value;
@@ -146,7 +146,7 @@ impl fmt::Debug for Deferred {
 
 impl Action {
     pub fn create<K: Kind>(object: &K) -> Self {
-        let namespace = object.metadata().namespace.clone().unwrap_or_default();
+        let namespace = object.metadata().namespace().to_owned();
         Action::Create {
             row: K::row().into(),
             namespace,
@@ -180,7 +180,7 @@ impl Action {
 
     /// Deletes exactly this object, by its uid, with the kind's own propagation.
     pub fn delete<K: Kind>(object: &K) -> Self {
-        let uid = Uid::from(object.metadata().uid.as_deref().unwrap_or_default());
+        let uid = Uid::from(object.metadata().uid());
         Action::Delete {
             row: K::row().into(),
             name: name_of(object),
@@ -214,10 +214,7 @@ fn value<K: Kind>(object: &K) -> Value {
 
 pub fn name_of<K: Kind>(object: &K) -> ObjectName {
     let metadata = object.metadata();
-    ObjectName::new(
-        metadata.namespace.clone().unwrap_or_default(),
-        metadata.name.clone().unwrap_or_default(),
-    )
+    ObjectName::new(metadata.namespace().to_owned(), metadata.name().to_owned())
 }
 
 /// A reference to `object`, as events and notes carry it.

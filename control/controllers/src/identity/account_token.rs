@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName};
 use caravel_auth::token::MAX_TTL;
 use caravel_auth::{Bound, TokenSpec};
 use caravel_store::{Entry, Index, Undecodable};
@@ -117,7 +117,7 @@ fn reconcile(
             ttl: MAX_TTL,
             bound: Some(Bound::Secret {
                 name: key.name.clone(),
-                uid: secret.metadata.uid.clone().unwrap_or_default(),
+                uid: secret.metadata.uid().to_owned(),
             }),
         };
         let Some(token) = (signer.0)(&spec) else {

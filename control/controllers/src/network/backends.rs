@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use caravel_api::{Meta, ObjectName, Selector};
+use caravel_api::{Meta, ObjectMetaExt, ObjectName, Selector};
 use caravel_net::Family;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodSpec, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -139,10 +139,7 @@ pub fn find(
 ) -> Vec<Backend> {
     let mut backends = Vec::new();
     let mut known = BTreeSet::<Arc<[Port]>>::new();
-    let selected = cluster.select::<Pod>(
-        service.metadata.namespace.as_deref().unwrap_or_default(),
-        selector,
-    );
+    let selected = cluster.select::<Pod>(service.metadata.namespace(), selector);
     for pod in selected.filter_map(|entry| entry.decode::<Pod>().ok()) {
         if !pods::is_terminal(&pod)
             && let Some(mut backend) = backend(&pod, service, family)

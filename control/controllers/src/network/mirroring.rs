@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use caravel_api::ObjectName;
+use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_net::SERVICE_NAME_LABEL;
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
@@ -135,7 +135,7 @@ fn shape(slice: &EndpointSlice) -> Shape {
 /// Every slice gets all labels of the Endpoints, so they are copied only when it is created.
 fn create(endpoints: Arc<Endpoints>, slice: EndpointSlice) -> Action {
     Action::create_later(move || {
-        let name = endpoints.metadata.name.clone().unwrap_or_default();
+        let name = endpoints.metadata.name().to_owned();
         let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
         labels.insert(SERVICE_NAME_LABEL.to_owned(), name.clone());
         labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());

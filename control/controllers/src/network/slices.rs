@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName};
 use caravel_net::{Family, SERVICE_NAME_LABEL, balancer};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
@@ -216,7 +216,7 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = backends::labels(service);
     labels.insert(
         SERVICE_NAME_LABEL.to_owned(),
-        service.metadata.name.clone().unwrap_or_default(),
+        service.metadata.name().to_owned(),
     );
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
     labels
@@ -231,10 +231,7 @@ fn slice(
     EndpointSlice {
         address_type: family.to_string(),
         metadata: ObjectMeta {
-            generate_name: Some(format!(
-                "{}-",
-                service.metadata.name.as_deref().unwrap_or_default()
-            )),
+            generate_name: Some(format!("{}-", service.metadata.name())),
             namespace: service.metadata.namespace.clone(),
             labels: Some(labels(service)),
             owner_references: Some(vec![adoption::controller_reference(service)]),

@@ -6,7 +6,7 @@
 
 mod allocated;
 
-use caravel_api::ObjectName;
+use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_net::node::pod_ranges;
 use caravel_store::{Index, Undecodable};
 use ipnet::IpNet;
@@ -64,7 +64,7 @@ fn reconcile(
         let Some(parts) = parts.collect::<Option<Vec<String>>>() else {
             let message = format!(
                 "Node {} status is now: CIDRNotAvailable",
-                node.metadata.name.as_deref().unwrap_or_default()
+                node.metadata.name()
             );
             plan.push(Action::Emit(EventRecord::normal(
                 reference(&*node),
@@ -81,7 +81,7 @@ fn reconcile(
         spec.pod_cidrs = Some(parts);
         plan.push(Action::update(&node));
         // This happens to a node once, which is when upstream's life-cycle controller sees it first.
-        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let name = node.metadata.name();
         plan.push(Action::Emit(EventRecord::normal(
             reference(&node),
             IDENTITY,

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use caravel_api::time;
+use caravel_api::{ObjectMetaExt, time};
 use caravel_net::node::is_ready;
 use caravel_store::{Entry, View};
 use imbl::{OrdMap, OrdSet};
@@ -80,7 +80,7 @@ pub struct Zones {
 
 impl Zones {
     fn count(&mut self, node: &Node, is_added: bool) {
-        let name = node.metadata.name.clone().unwrap_or_default();
+        let name = node.metadata.name().to_owned();
         let labels = node.metadata.labels.as_ref();
         let counts = labels.is_none_or(|labels| !labels.contains_key(EXCLUDED));
         let step = if is_added {

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, time};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
 use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -166,7 +166,7 @@ pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
 /// When the node was last heard of: when this server saw its Lease change, or its status where it says to be newer. What the
 /// node's clock says makes that no later: it may be wrong.
 fn heard(cluster: &Cluster, node: &Node, context: &ReconcileContext<'_>) -> Timestamp {
-    let name = node.metadata.name.as_deref().unwrap_or_default();
+    let name = node.metadata.name();
     let seen = |entry: Option<Arc<Entry>>| entry.map(|entry| (context.seen)(entry.revision));
     let renewed = seen(cluster.entry(&Lease::row().key(LEASES, name)));
     let changed = seen(cluster.entry(&Node::row().key("", name)));

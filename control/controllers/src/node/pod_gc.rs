@@ -2,7 +2,7 @@
 //!
 //! Follows `pkg/controller/podgc`: 40 s of quarantine, in which a node may come back.
 
-use caravel_api::{Kind, ObjectName, time};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
@@ -120,7 +120,7 @@ fn is_out_of_service(node: &Node) -> bool {
 
 /// Nobody is there to end it gently.
 fn force(pod: &Pod) -> Action {
-    let uid = caravel_api::Uid::from(pod.metadata.uid.as_deref().unwrap_or_default());
+    let uid = caravel_api::Uid::from(pod.metadata.uid());
     Action::Delete {
         row: Pod::row().into(),
         name: name_of(pod),

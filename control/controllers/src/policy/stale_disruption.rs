@@ -3,7 +3,7 @@
 //!
 //! Follows `syncStalePodDisruption` of `pkg/controller/disruption`.
 
-use caravel_api::{ObjectName, time};
+use caravel_api::{ObjectMetaExt, ObjectName, time};
 use caravel_pod::status::{condition, is_active};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
@@ -47,7 +47,7 @@ fn reconcile(
     }) {
         return Ok(plan);
     }
-    let uid = pod.metadata.uid.clone().unwrap_or_default();
+    let uid = pod.metadata.uid().to_owned();
     let waited = context
         .last
         .waited

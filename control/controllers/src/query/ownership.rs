@@ -5,7 +5,7 @@
 use crate::cluster::{Cluster, decoded};
 use std::sync::Arc;
 
-use caravel_api::{Kind, Meta};
+use caravel_api::{Kind, Meta, ObjectMetaExt};
 use caravel_store::Entry;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -29,8 +29,8 @@ impl<'a> From<&'a Meta> for OwnerId<'a> {
 impl<'a> From<&'a ObjectMeta> for OwnerId<'a> {
     fn from(metadata: &'a ObjectMeta) -> Self {
         OwnerId {
-            namespace: metadata.namespace.as_deref().unwrap_or_default(),
-            uid: metadata.uid.as_deref().unwrap_or_default(),
+            namespace: metadata.namespace(),
+            uid: metadata.uid(),
         }
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use caravel_api::csi::{attachment_name, split_unique_name, unique_name};
 use caravel_api::storage::claims_of;
-use caravel_api::{Kind, ObjectName, time};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
 use caravel_store::{Index, Undecodable};
 use k8s_openapi::api::core::v1::{
     AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
@@ -122,7 +122,7 @@ fn reconcile(
         }
     }
     for (id, it) in &wanted {
-        let volume = it.volume.metadata.name.as_deref().unwrap_or_default();
+        let volume = it.volume.metadata.name();
         let unique = unique_name(&it.source.driver, &it.source.volume_handle);
         let outcome = match here.get(id) {
             Some(attachment) if is_attached(attachment) => {

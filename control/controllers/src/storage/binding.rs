@@ -3,6 +3,7 @@
 //! The volume is written first and at the revision it was read at, so that of two claims one is refused. Follows
 //! `GetBindVolumeToClaim`, `bindClaimToVolume` and `updateClaimStatus` of upstream's binder.
 
+use caravel_api::ObjectMetaExt;
 use caravel_api::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER, annotation};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -72,7 +73,7 @@ pub fn claim_to_volume(
     volume: &PersistentVolume,
 ) -> Option<PersistentVolumeClaim> {
     let mut tied = claim.clone();
-    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    let name = volume.metadata.name();
     if volume_of(claim) != Some(name) {
         tied.spec.get_or_insert_default().volume_name = Some(name.to_owned());
         annotate(&mut tied.metadata, BOUND_BY_CONTROLLER, "yes");

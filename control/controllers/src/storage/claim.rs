@@ -7,7 +7,7 @@ use caravel_api::storage::{
     BIND_COMPLETED, LOCAL_PATH, OLD_PROVISIONER, PROVISIONED_BY, PROVISIONER, SELECTED_NODE,
     annotation, claim_class, claims_of, default_class, has_class, waits_for_consumer,
 };
-use caravel_api::{ObjectName, time};
+use caravel_api::{ObjectMetaExt, ObjectName, time};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -220,7 +220,7 @@ fn requested(
     volume: &PersistentVolume,
     context: &ReconcileContext<'_>,
 ) -> Plan {
-    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    let name = volume.metadata.name();
     let refusal = if matching::is_reserved(volume, claim) {
         None
     } else if volume

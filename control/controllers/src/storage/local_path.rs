@@ -12,7 +12,7 @@ use caravel_api::storage::{
     LOCAL_PATH, NODE_PATH, PROVISIONED_BY, SELECTED_NODE, SIZE_ENFORCED, annotation, claim_bytes,
     local_path_parameters, volume_bytes, volume_class,
 };
-use caravel_api::{ObjectName, time};
+use caravel_api::{ObjectMetaExt, ObjectName, time};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{
     LocalVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
@@ -45,7 +45,7 @@ pub fn provision(
     class: &StorageClass,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let name = class.metadata.name.as_deref().unwrap_or_default();
+    let name = class.metadata.name();
     let told = |why: String| {
         warning(
             claim,
@@ -77,14 +77,14 @@ pub fn provision(
         (Err(why), _) => return Ok(given_up(claim, told(why), context)),
         (_, Some(error)) => return Ok(given_up(claim, told(error.to_string()), context)),
     };
-    let on = node.metadata.name.as_deref().unwrap_or_default();
+    let on = node.metadata.name();
     let mut volume = volume(claim, class, &node);
     if !request.node_path.is_empty() {
         annotate(&mut volume.metadata, NODE_PATH, &request.node_path);
     }
     let message = format!(
         "Successfully provisioned volume {} using {LOCAL_PATH}",
-        volume.metadata.name.as_deref().unwrap_or_default()
+        volume.metadata.name()
     );
     let mut plan = Plan::of(vec![
         Action::provision(on, &volume),
@@ -135,7 +135,7 @@ pub fn expand(
     }
     let mut resized = claim.clone();
     resized.status.get_or_insert_default().capacity = capacity.clone();
-    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    let name = volume.metadata.name();
     let mut plan = Plan::of(vec![
         match annotation(&volume.metadata, SIZE_ENFORCED) {
             Some("true") => Action::provision(node, &larger),
@@ -292,7 +292,7 @@ pub fn allowed(class: &StorageClass, labels: &BTreeMap<String, String>) -> bool 
 }
 
 fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> PersistentVolume {
-    let uid = claim.metadata.uid.as_deref().unwrap_or_default();
+    let uid = claim.metadata.uid();
     let name = format!("pvc-{uid}");
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let on = text(&node.metadata.name);

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use caravel_api::Quantity;
 use caravel_api::selector::Selector;
 use caravel_api::storage::{claim_class, volume_class};
+use caravel_api::{ObjectMetaExt, Quantity};
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec,
 };
@@ -69,7 +69,7 @@ pub fn unfit(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option
     let attributes = |name: &Option<String>| name.clone().unwrap_or_default();
     let offered = has.access_modes.as_deref().unwrap_or_default();
     if volume.metadata.deletion_timestamp.is_some() {
-        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        let name = volume.metadata.name();
         Some(format!("the volume is marked for deletion {name:?}"))
     } else if capacity(volume) < requested(claim) {
         Some("requested PV is too small".to_owned())

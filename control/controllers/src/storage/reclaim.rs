@@ -4,7 +4,7 @@
 //! theirs to delete.
 
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation};
-use caravel_api::{Kind, NodeName};
+use caravel_api::{Kind, NodeName, ObjectMetaExt};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 
@@ -100,7 +100,7 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
         (Some(foreign), _) if !foreign.starts_with("kubernetes.io/") => return Plan::nothing(),
         (None, _) if spec.csi.is_some() => return Plan::nothing(),
         _ => {
-            let name = volume.metadata.name.as_deref().unwrap_or_default();
+            let name = volume.metadata.name();
             let why = format!(
                 "error getting deleter volume plugin for volume {name:?}: no deletable volume plugin matched"
             );

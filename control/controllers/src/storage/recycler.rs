@@ -4,7 +4,7 @@
 //! provisioners can be emptied: paths of machines and NFS.
 
 use caravel_api::storage::annotation;
-use caravel_api::{ObjectName, time};
+use caravel_api::{ObjectMetaExt, ObjectName, time};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{
     Affinity, Container, NodeAffinity, PersistentVolume, Pod, PodSpec, Volume, VolumeMount,
@@ -48,7 +48,7 @@ pub fn recycle(
         let why = "No recycler plugin found for the volume!";
         return Ok(reclaim::failed(volume, "VolumeFailedRecycle", why));
     };
-    let name = wanted.metadata.name.clone().unwrap_or_default();
+    let name = wanted.metadata.name().to_owned();
     let Some(pod) = cluster.get::<Pod>(&ObjectName::new(NAMESPACE, name))? else {
         return Ok(Plan::of(vec![Action::create(&wanted)]));
     };
@@ -119,10 +119,7 @@ fn pod(volume: &PersistentVolume) -> Option<Pod> {
     });
     Some(Pod {
         metadata: ObjectMeta {
-            name: Some(format!(
-                "{PREFIX}{}",
-                volume.metadata.name.as_deref().unwrap_or_default()
-            )),
+            name: Some(format!("{PREFIX}{}", volume.metadata.name())),
             namespace: Some(NAMESPACE.to_owned()),
             annotations: Some([(CLAIM.to_owned(), claim_uid)].into()),
             owner_references: Some(vec![adoption::controller_reference(volume)]),

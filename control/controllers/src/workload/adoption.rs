@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, Selector};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName, Selector};
 use caravel_store::Entry;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
@@ -37,8 +37,8 @@ pub fn controller_reference<O: Kind>(owner: &O) -> OwnerReference {
     OwnerReference {
         api_version: O::row().api_version(),
         kind: O::row().kind.to_string(),
-        name: metadata.name.clone().unwrap_or_default(),
-        uid: metadata.uid.clone().unwrap_or_default(),
+        name: metadata.name().to_owned(),
+        uid: metadata.uid().to_owned(),
         controller: Some(true),
         block_owner_deletion: Some(true),
     }
@@ -90,7 +90,7 @@ pub fn claim_held<K: Kind, O: Kind>(
     adoptable: fn(&K) -> bool,
     finalizer: Option<&'static str>,
 ) -> Claimed<K> {
-    let uid = owner.metadata().uid.as_deref().unwrap_or_default();
+    let uid = owner.metadata().uid();
     let owner_lives = owner.metadata().deletion_timestamp.is_none();
     let mut claimed = Claimed {
         mine: Vec::new(),

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName};
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
@@ -155,7 +155,7 @@ impl<'a> Rollout<'a> {
         set.object.spec.replicas = Some(target);
         set.changed = true;
         let direction = if target > before { "up" } else { "down" };
-        let name = set.object.metadata.name.as_deref().unwrap_or_default();
+        let name = set.object.metadata.name();
         let message = format!("Scaled {direction} replica set {name} from {before} to {target}");
         self.events.push(EventRecord::normal(
             reference(self.deployment),
@@ -212,14 +212,7 @@ impl<'a> Rollout<'a> {
 
     /// Asks for a set with the present template. Upstream's `getNewReplicaSet` where there is none.
     fn create_new(&mut self, cluster: &Cluster, context: &ReconcileContext<'_>) -> Plan {
-        if !is_active(
-            cluster,
-            self.deployment
-                .metadata
-                .namespace
-                .as_deref()
-                .unwrap_or_default(),
-        ) {
+        if !is_active(cluster, self.deployment.metadata.namespace()) {
             return Plan::nothing();
         }
         let replicas = scaling::new_set_replicas(self.deployment, self.total(), 0);

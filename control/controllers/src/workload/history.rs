@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use caravel_api::generate;
+use caravel_api::{ObjectMetaExt, generate};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -113,7 +113,7 @@ pub fn new_set(deployment: &Deployment, replicas: i32) -> ReplicaSet {
         .get_or_insert_default()
         .insert(HASH.to_owned(), hash.clone());
     // A name has 253 characters at most.
-    let base = deployment.metadata.name.as_deref().unwrap_or_default();
+    let base = deployment.metadata.name();
     let base = &base[..base.floor_char_boundary(252 - hash.len())];
     let mut set = ReplicaSet {
         metadata: ObjectMeta {

@@ -2,7 +2,7 @@
 //!
 //! Follows `pkg/controller/deployment/progress.go` and `sync.go`, in reasons and messages.
 
-use caravel_api::time;
+use caravel_api::{ObjectMetaExt, time};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus};
 
@@ -203,24 +203,15 @@ pub fn conclude(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>, plan:
     let deployment = rollout.deployment;
     let old = deployment.status.clone().unwrap_or_default();
     let subject = match rollout.new_set() {
-        Some(set) => format!(
-            "ReplicaSet {:?}",
-            set.metadata.name.as_deref().unwrap_or_default()
-        ),
-        None => format!(
-            "Deployment {:?}",
-            deployment.metadata.name.as_deref().unwrap_or_default()
-        ),
+        Some(set) => format!("ReplicaSet {:?}", set.metadata.name()),
+        None => format!("Deployment {:?}", deployment.metadata.name()),
     };
     if let (Some(set_found), true, None) = (
         rollout.new_set(),
         has_deadline(deployment),
         find(&rollout.status, "Progressing"),
     ) {
-        let message = format!(
-            "Found new replica set {:?}",
-            set_found.metadata.name.as_deref().unwrap_or_default()
-        );
+        let message = format!("Found new replica set {:?}", set_found.metadata.name());
         set(
             &mut rollout.status,
             condition(

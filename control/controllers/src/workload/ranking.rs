@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -79,7 +80,7 @@ fn key(pod: &Pod, on_its_node: usize, now: Timestamp) -> Key {
             .creation_timestamp
             .as_ref()
             .map_or(0, |created| magnitude(created.0, now)),
-        pod.metadata.uid.clone().unwrap_or_default(),
+        pod.metadata.uid().to_owned(),
     )
 }
 

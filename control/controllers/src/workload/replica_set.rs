@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, Selector, time};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName, Selector, time};
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::Pod;
@@ -105,10 +105,7 @@ fn scale<O: Kind>(
         failed: ("FailedCreate", "Error creating: {error}".to_owned()),
     };
     // A namespace on its way out refuses every pod.
-    let room = if is_active(
-        cluster,
-        set.metadata.namespace.as_deref().unwrap_or_default(),
-    ) {
+    let room = if is_active(cluster, set.metadata.namespace()) {
         wanted.min(active.len() + BURST)
     } else {
         0

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, Selector};
+use caravel_api::{Kind, ObjectMetaExt, Selector};
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -50,7 +50,7 @@ pub struct RevisionSpec<'a> {
 /// Finds the revisions of `owner`, and makes, renumbers or adopts them where that is due.
 pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) -> SetChange {
     let metadata = owner.metadata();
-    let namespace = metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = metadata.namespace();
     let candidates = adoption::candidates::<ControllerRevision, O>(cluster, owner, wanted.selector);
     let claimed = adoption::claim(candidates, owner, wanted.selector, |_| true);
     if !claimed.actions.is_empty() {
@@ -68,7 +68,7 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
         .saturating_add(1);
     let Some(current) = current else {
         let new = new(owner, wanted, next);
-        let name = new.metadata.name.as_deref().unwrap_or_default();
+        let name = new.metadata.name();
         let taken = cluster.entry(&ControllerRevision::row().key(namespace, name));
         return match taken {
             Some(_) => SetChange::Collision,
@@ -110,7 +110,7 @@ fn new<O: Kind>(owner: &O, wanted: &RevisionSpec<'_>, number: i64) -> Controller
     labels.insert(wanted.label.to_owned(), hash.clone());
     ControllerRevision {
         metadata: ObjectMeta {
-            name: Some(name(metadata.name.as_deref().unwrap_or_default(), &hash)),
+            name: Some(name(metadata.name(), &hash)),
             namespace: metadata.namespace.clone(),
             labels: Some(labels),
             annotations: metadata.annotations.clone(),

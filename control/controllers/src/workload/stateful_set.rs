@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use caravel_api::ObjectName;
+use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_store::{Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{
@@ -54,9 +54,9 @@ const HASH: &str = "controller.kubernetes.io/hash";
 
 /// Sets by the names of their claims, without the ordinal.
 static BY_CLAIM_PREFIX: Index<StatefulSet> = Index::new(|set| {
-    let name = set.metadata.name.as_deref().unwrap_or_default();
+    let name = set.metadata.name();
     let templates = set.spec.volume_claim_templates.iter().flatten();
-    let templates = templates.map(|template| template.metadata.name.as_deref().unwrap_or_default());
+    let templates = templates.map(|template| template.metadata.name());
     templates
         .map(|template| format!("{template}-{name}"))
         .collect()
@@ -145,8 +145,7 @@ fn reconcile(
     };
     let spec = &set.spec;
     let selector = set.selector();
-    let ordinal =
-        |pod: &Pod| member::ordinal(&set, pod.metadata.name.as_deref().unwrap_or_default());
+    let ordinal = |pod: &Pod| member::ordinal(&set, pod.metadata.name());
     let mut candidates = adoption::candidates::<Pod, _>(cluster, &*set, &selector);
     candidates.retain(|pod| ordinal(pod).is_some());
     let claimed = adoption::claim(candidates, &*set, &selector, |_| true);

@@ -2,7 +2,7 @@
 //!
 //! Follows `GetPodFromTemplate` of `pkg/controller/controller_utils.go`.
 
-use caravel_api::{Kind, names};
+use caravel_api::{Kind, ObjectMetaExt, names};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -11,7 +11,7 @@ use crate::workload::adoption;
 /// A new pod that `owner` controls, to be named after it.
 pub fn pod<O: Kind>(owner: &O, template: &PodTemplateSpec) -> Pod {
     let metadata = owner.metadata();
-    let name = metadata.name.as_deref().unwrap_or_default();
+    let name = metadata.name();
     // A name that may not be followed by '-' is followed by nothing.
     let base = if names::dns_subdomain(&format!("{name}-a")).is_empty() {
         format!("{name}-")

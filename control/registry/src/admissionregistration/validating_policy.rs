@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use caravel_api::FieldErrors;
+use caravel_api::{FieldErrors, ObjectMetaExt};
 use k8s_openapi::api::admissionregistration::v1::{
     AuditAnnotation, ValidatingAdmissionPolicy, ValidatingAdmissionPolicySpec, Validation,
 };
@@ -46,7 +46,7 @@ impl Strategy for ValidatingAdmissionPolicy {
     );
 
     fn validate(&self) -> FieldErrors {
-        let name = self.metadata.name.as_deref().unwrap_or_default();
+        let name = self.metadata.name();
         blocking(|| validate(name, &self.spec.clone().unwrap_or_default()))
     }
 

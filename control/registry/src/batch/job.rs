@@ -2,7 +2,7 @@
 //!
 //! Follows `pkg/registry/batch/job/strategy.go`, `pkg/apis/batch/v1/defaults.go` and `pkg/apis/batch/validation`.
 
-use caravel_api::{FieldErrors, Selector};
+use caravel_api::{FieldErrors, ObjectMetaExt, Selector};
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::{Affinity, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
@@ -148,8 +148,8 @@ fn carry_labels(metadata: &mut ObjectMeta, spec: &JobSpec) {
 
 /// Gives the pods labels that only this Job's have, and selects by them. What the user set stays, and is judged later.
 fn generate_selector(metadata: &ObjectMeta, spec: &mut JobSpec) {
-    let name = metadata.name.clone().unwrap_or_default();
-    let uid = metadata.uid.clone().unwrap_or_default();
+    let name = metadata.name().to_owned();
+    let uid = metadata.uid().to_owned();
     let template = spec.template.metadata.get_or_insert_default();
     let labels = template.labels.get_or_insert_default();
     for (key, value) in [

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use caravel_api::FieldErrors;
+use caravel_api::{FieldErrors, ObjectMetaExt};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 
 use super::{signers, x509};
@@ -27,7 +27,7 @@ impl Strategy for ClusterTrustBundle {
             At::Root.child("spec"),
             At::Root.child("metadata"),
         );
-        let name = self.metadata.name.as_deref().unwrap_or_default();
+        let name = self.metadata.name();
         let problems = match &self.spec.signer_name {
             None => names::dns_subdomain(name),
             Some(signer) => {

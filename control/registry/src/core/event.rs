@@ -2,7 +2,7 @@
 //!
 //! Follows `pkg/registry/core/event` and `pkg/apis/core/validation/events.go`.
 
-use caravel_api::FieldErrors;
+use caravel_api::{FieldErrors, ObjectMetaExt};
 use k8s_openapi::api::core::v1::Event;
 
 use crate::strategy::Strategy;
@@ -106,7 +106,7 @@ pub fn field(event: &Event, path: &str) -> Option<String> {
 /// What is wrong with an Event; those with an `eventTime` are of the new make and checked in full.
 pub fn validate(event: &Event, names: Names) -> FieldErrors {
     let mut errors = ErrorList::new();
-    let namespace = event.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = event.metadata.namespace();
     let about = event
         .involved_object
         .namespace

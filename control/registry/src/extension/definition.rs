@@ -2,7 +2,7 @@
 //!
 //! Follows `apiextensions-apiserver/pkg/registry/customresourcedefinition` and `pkg/apis/apiextensions/v1/defaults.go`.
 
-use caravel_api::{FieldErrors, time};
+use caravel_api::{FieldErrors, ObjectMetaExt, time};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceConversion, CustomResourceDefinition, CustomResourceDefinitionCondition,
     CustomResourceDefinitionSpec, CustomResourceDefinitionStatus, JSONSchemaProps,
@@ -212,7 +212,7 @@ pub fn set_condition(
 
 fn named(found: &mut ErrorList, definition: &CustomResourceDefinition) {
     let spec = &definition.spec;
-    let name = definition.metadata.name.as_deref().unwrap_or_default();
+    let name = definition.metadata.name();
     if name != format!("{}.{}", spec.names.plural, spec.group) {
         let at = At::Root.child("metadata");
         found.invalid(

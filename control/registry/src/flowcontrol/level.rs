@@ -1,6 +1,6 @@
 //! PriorityLevelConfigurations.
 
-use caravel_api::FieldErrors;
+use caravel_api::{FieldErrors, ObjectMetaExt};
 use k8s_openapi::api::flowcontrol::v1::{
     LimitedPriorityLevelConfiguration, PriorityLevelConfiguration, QueuingConfiguration,
 };
@@ -48,7 +48,7 @@ impl Strategy for PriorityLevelConfiguration {
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
-        let name = self.metadata.name.as_deref().unwrap_or_default();
+        let name = self.metadata.name();
         errors.one_of(&at.child("type"), Some(&spec.type_), &["Exempt", "Limited"]);
         let is_exempt = spec.type_ == "Exempt";
         if (name == EXEMPT) != is_exempt {

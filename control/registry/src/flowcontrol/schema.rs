@@ -1,6 +1,6 @@
 //! FlowSchemas.
 
-use caravel_api::FieldErrors;
+use caravel_api::{FieldErrors, ObjectMetaExt};
 use k8s_openapi::api::flowcontrol::v1::{
     FlowSchema, PolicyRulesWithSubjects, ResourcePolicyRule, Subject,
 };
@@ -46,7 +46,7 @@ impl Strategy for FlowSchema {
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
-        let name = self.metadata.name.as_deref().unwrap_or_default();
+        let name = self.metadata.name();
         let precedence_at = at.child("matchingPrecedence");
         match spec.matching_precedence.unwrap_or(0) {
             1 if name != EXEMPT => errors.invalid(

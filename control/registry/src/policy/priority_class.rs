@@ -1,6 +1,6 @@
 //! PriorityClasses. Follows `pkg/apis/scheduling/validation`.
 
-use caravel_api::FieldErrors;
+use caravel_api::{FieldErrors, ObjectMetaExt};
 use caravel_pod::spec::CRITICAL;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
@@ -29,10 +29,7 @@ impl Strategy for PriorityClass {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let (name, value) = (
-            self.metadata.name.as_deref().unwrap_or_default(),
-            self.value.unwrap_or(0),
-        );
+        let (name, value) = (self.metadata.name(), self.value.unwrap_or(0));
         if name.starts_with("system-") {
             if !SYSTEM.contains(&(name, value)) || self.global_default == Some(true) {
                 errors.forbidden(

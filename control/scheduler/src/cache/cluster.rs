@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use caravel_api::{ObjectName, Quantity, Selector};
+use caravel_api::{ObjectMetaExt, ObjectName, Quantity, Selector};
 use caravel_pod::placement::is_tolerated;
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Node, Taint};
@@ -201,7 +201,7 @@ impl Cluster {
 
     /// A node appeared or changed. Returns it as it was, if the change matters to scheduling.
     pub fn set_node(&mut self, node: &Node) -> Option<NodeView> {
-        let name = node.metadata.name.clone().unwrap_or_default();
+        let name = node.metadata.name().to_owned();
         let view = self.nodes.entry(name.clone()).or_insert_with(|| NodeView {
             name,
             ..NodeView::default()

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use caravel_api::selector::Selector;
-use caravel_api::{Kind, Meta, ObjectName};
+use caravel_api::{Kind, Meta, ObjectMetaExt, ObjectName};
 use caravel_controllers::query::selectors::selecting;
 use caravel_store::Snapshot;
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
@@ -42,7 +42,7 @@ pub fn namespaces(selector: &Selector, cluster: &Snapshot) -> Vec<String> {
 /// The pods that do the same work as this one; none where nothing says so.
 fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     let meta = Meta {
-        namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+        namespace: pod.metadata.namespace().to_owned(),
         labels: pod.metadata.labels.clone().unwrap_or_default(),
         ..Meta::default()
     };

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::ObjectName;
 use caravel_api::selector::Selector;
 use caravel_api::storage::claims_of;
+use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_controllers::devices::claims;
 use caravel_pod::placement::NodeRules;
 use caravel_pod::spec::{long_running, priority};
@@ -82,7 +82,7 @@ impl PodView {
         let empty = Default::default();
         let reserved = caravel_pod::resize::reserved(pod);
         let spec = reserved.as_deref().unwrap_or(&empty);
-        let namespace = metadata.namespace.clone().unwrap_or_default();
+        let namespace = metadata.namespace().to_owned();
         let labels = metadata.labels.clone().unwrap_or_default();
         let ports = long_running(spec)
             .flat_map(|container| container.ports.iter().flatten())
@@ -95,7 +95,7 @@ impl PodView {
             })
             .collect();
         PodView {
-            uid: metadata.uid.clone().unwrap_or_default(),
+            uid: metadata.uid().to_owned(),
             created: metadata.creation_timestamp.as_ref().map(|time| time.0),
             priority: priority(spec),
             preempts: spec.preemption_policy.as_deref() != Some("Never"),
@@ -114,7 +114,7 @@ impl PodView {
             devices: Devices::default(),
             volumes: Volumes::default(),
             args: args::DEFAULT.clone(),
-            name: ObjectName::new(namespace, metadata.name.clone().unwrap_or_default()),
+            name: ObjectName::new(namespace, metadata.name().to_owned()),
             labels,
         }
     }
@@ -243,7 +243,7 @@ pub fn nominated_node(pod: &Pod) -> Option<&str> {
 }
 
 pub fn uid_of(pod: &Pod) -> &str {
-    pod.metadata.uid.as_deref().unwrap_or_default()
+    pod.metadata.uid()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::ObjectName;
+use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_controllers::devices::claims::{FINALIZER, generated};
 use caravel_pod::spec::is_sidecar;
 use caravel_registry::policy::extended_usage::{ANNOTATION, IMPLICIT};
@@ -50,7 +50,7 @@ pub fn claim(
                     }),
             );
             let exactly = ExactDeviceRequest {
-                device_class_name: class.metadata.name.clone().unwrap_or_default(),
+                device_class_name: class.metadata.name().to_owned(),
                 allocation_mode: Some("ExactCount".to_owned()),
                 count: Some(count),
                 ..ExactDeviceRequest::default()

@@ -1,5 +1,6 @@
 //! The writes that give a pod its claims, or take them back. Pure.
 
+use caravel_api::ObjectMetaExt;
 use caravel_controllers::Action;
 use caravel_controllers::devices::claims::{
     FINALIZER, allocation, consumers, has_finalizer, is_reserved_for, reserved_for, results,
@@ -49,9 +50,7 @@ impl Grant {
         }
         match allocation(stored) {
             Some(other) if !is_same(other, &self.allocation) => meanwhile("allocated elsewhere"),
-            Some(_) if is_reserved_for(stored, pod.metadata.uid.as_deref().unwrap_or_default()) => {
-                Ok(None)
-            }
+            Some(_) if is_reserved_for(stored, pod.metadata.uid()) => Ok(None),
             Some(_) => Ok(Some(Action::update_status(&reserved_for(stored, pod)))),
             None if !self.is_new => meanwhile("deallocated elsewhere"),
             None if !has_finalizer(stored) => {

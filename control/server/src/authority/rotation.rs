@@ -1,7 +1,7 @@
 //! Starts and finishes a CA rotation, each by one write of the authority's record, and reports its progress (docs/adr/029).
 
 use super::{KEY, encoded, stored};
-use caravel_api::{Key, Revision};
+use caravel_api::{Key, ObjectMetaExt, Revision};
 use caravel_auth::authority::DEFAULT_ISSUER;
 use caravel_auth::certificate::{TRUSTED_CAS, hashes};
 use caravel_auth::{Authority, AuthorityPem};
@@ -152,7 +152,7 @@ async fn observe(membership: &Membership) -> Result<Observed, Status> {
             None => State::OldCertificates,
         };
         Ok(CaHolder {
-            name: meta.name.clone().unwrap_or_default(),
+            name: meta.name().to_owned(),
             state: state.into(),
         })
     });

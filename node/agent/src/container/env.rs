@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use caravel_volumes::{Facts, Objects, downward};
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, Service};
@@ -46,7 +47,7 @@ pub(crate) fn environment(
     services: &[Arc<Service>],
     facts: &Facts,
 ) -> Result<Environment, EnvError> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.metadata.namespace();
     let links = pod
         .spec
         .as_ref()
@@ -225,7 +226,7 @@ fn service_variables(
         else {
             continue;
         };
-        let name = upper(service.metadata.name.as_deref().unwrap_or_default());
+        let name = upper(service.metadata.name());
         let Some(ports) = spec.ports.as_ref().filter(|p| !p.is_empty()) else {
             continue;
         };

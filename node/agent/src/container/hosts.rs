@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use caravel_api::ObjectMetaExt;
 use caravel_net::{Nameserver, ResolvConf};
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
@@ -136,7 +137,7 @@ fn seen_from_pod(mut host: ResolvConf, around: &Surroundings<'_>) -> ResolvConf 
 }
 
 fn in_cluster(host: ResolvConf, pod: &Pod, around: &Surroundings<'_>) -> ResolvConf {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.metadata.namespace();
     let domain = around.cluster_domain;
     let mut search = vec![
         format!("{namespace}.svc.{domain}"),

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use caravel_api::ObjectMetaExt;
 use caravel_images::Image;
 use caravel_pod::spec::BIND_MOUNT_OPTIONS;
 use caravel_runtime::{
@@ -63,7 +64,7 @@ pub(crate) fn sandbox(pod: &Pod, hostname: String) -> SandboxSpec {
         .as_ref()
         .and_then(|s| s.sysctls.as_ref());
     SandboxSpec {
-        pod_uid: pod.metadata.uid.clone().unwrap_or_default(),
+        pod_uid: pod.metadata.uid().to_owned(),
         labels: pod_labels(pod),
         hostname,
         host_network: spec.host_network == Some(true),
@@ -212,7 +213,7 @@ pub(crate) fn container(
     }
     Ok(ContainerSpec {
         id: parts.id,
-        pod_uid: pod.metadata.uid.clone().unwrap_or_default(),
+        pod_uid: pod.metadata.uid().to_owned(),
         labels,
         lower: parts.image.layers.clone(),
         args,

@@ -1,7 +1,7 @@
 //! The node's step of growing a volume, after the driver's resizer has done its own. Follows `operationexecutor/node_expander.go`.
 
 use caravel_api::storage::annotation;
-use caravel_api::{Quantity, time};
+use caravel_api::{ObjectMetaExt, Quantity, time};
 use caravel_kubelet::csi::expand::Size;
 use caravel_kubelet::csi::{Expand, Feature};
 use caravel_volumes::Claimed;
@@ -180,8 +180,8 @@ async fn report(
     if let Some(size) = capacity {
         patch["status"]["capacity"] = json!({STORAGE: size.0});
     }
-    let claims = (world.api).namespaced::<Claim>(meta.namespace.as_deref().unwrap_or_default());
+    let claims = (world.api).namespaced::<Claim>(meta.namespace());
     let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
-    let written = claims.patch_status(meta.name.as_deref().unwrap_or_default(), &params, &patch);
+    let written = claims.patch_status(meta.name(), &params, &patch);
     world.api.request(written).await.map_err(|it| told(&it))
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_kubelet::csi::{Feature, Location, Stats, Unit};
 use caravel_volumes::Objects;
 use k8s_openapi::api::core::v1::Pod;
@@ -27,7 +28,7 @@ const LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns once the pod has no such volume.
 pub(crate) async fn keep(world: &NodeContext, pod: &Pod) {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.metadata.uid();
     let each = world.csi.uses_of(uid).into_iter();
     let each = each.map(|(target, used)| async move {
         let mut size = None;
@@ -56,7 +57,7 @@ async fn once(
     is_slow_round: bool,
     size: &mut Option<Quantity>,
 ) -> Result<(), String> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.metadata.uid();
     let driver = driver::find(world, &used.driver).await?;
     let (features, mut client) = (driver.features().await?, driver.client());
     let mut settings = Default::default();

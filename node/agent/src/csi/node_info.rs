@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_kubelet::csi::Empty;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, VolumeNodeResources};
@@ -117,7 +118,7 @@ async fn write(world: &NodeContext, node: &Node, only_add: bool) -> kube::Result
         api_version: "v1".into(),
         kind: "Node".into(),
         name: name.clone(),
-        uid: node.metadata.uid.clone().unwrap_or_default(),
+        uid: node.metadata.uid().to_owned(),
         ..OwnerReference::default()
     }]);
     let mut object = match api.request(objects.get(name)).await {

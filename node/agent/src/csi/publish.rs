@@ -5,6 +5,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use caravel_kubelet::csi::{Publish, Stage};
 use caravel_volumes::{KernelMounter, Mounter as _, Objects};
 use k8s_openapi::api::core::v1::Pod;
@@ -24,7 +25,7 @@ pub(crate) async fn all(
     pod: &Arc<Pod>,
     objects: &Objects,
 ) -> Result<BTreeMap<String, PathBuf>, String> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.metadata.uid();
     let mut paths = BTreeMap::new();
     for (target, used) in world.csi.uses_of(uid) {
         if is_usable(world, &target, &used) {
@@ -86,10 +87,7 @@ async fn one(
 ) -> Result<PathBuf, (&'static str, String)> {
     let at = |step| move |why: String| (step, why);
     let set_up = at("MountVolume.SetUp");
-    let (uid, source) = (
-        pod.metadata.uid.as_deref().unwrap_or_default(),
-        &volume.source,
-    );
+    let (uid, source) = (pod.metadata.uid(), &volume.source);
     let settings = request::settings(world, &source.driver).await;
     let settings = settings.map_err(set_up)?;
     let mode = volume

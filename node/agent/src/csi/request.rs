@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use caravel_api::ObjectMetaExt;
 use caravel_kubelet::csi::{Feature, Publish};
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Pod, Secret, SecretReference, ServiceAccount};
@@ -103,7 +104,7 @@ async fn tokens(
     settings: &CSIDriverSpec,
 ) -> Result<Option<String>, String> {
     let (meta, mut tokens) = (&pod.metadata, BTreeMap::new());
-    let namespace = meta.namespace.as_deref().unwrap_or_default();
+    let namespace = meta.namespace();
     let accounts = world.api.namespaced::<ServiceAccount>(namespace);
     for wanted in settings.token_requests.iter().flatten() {
         let audiences = Vec::from_iter(Some(&wanted.audience).filter(|it| !it.is_empty()));

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use caravel_api::ObjectMetaExt;
 use caravel_kubelet::csi::Location;
 use caravel_volumes::{KernelMounter, Mounter as _};
 use k8s_openapi::api::core::v1::Pod;
@@ -17,7 +18,7 @@ use crate::world::NodeContext;
 
 /// The pod's containers are gone. After an error, trying again is right.
 pub(crate) async fn all(world: &NodeContext, pod: &Pod) -> Result<(), String> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.metadata.uid();
     let uses = world.csi.uses_of(uid);
     if uses.is_empty() {
         return Ok(());

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use caravel_api::ObjectMetaExt;
 use caravel_api::csi::{digest, inline_handle};
 use caravel_api::storage::claim_of;
 use caravel_kubelet::csi::access::{Kind, Mount, Sharing};
@@ -37,7 +38,7 @@ pub(super) fn of_pod(
     for volume in all.filter(|it| wanted(&it.name)) {
         let names = vec![volume.name.clone()];
         if let Some(inline) = volume.csi.clone() {
-            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+            let uid = pod.metadata.uid();
             let secret = inline.node_publish_secret_ref.map(|it| SecretReference {
                 name: Some(it.name),
                 namespace: pod.metadata.namespace.clone(),

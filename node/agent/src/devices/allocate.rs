@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_kubelet::device_plugin::{Choice, Choices, Selection, Selections};
 use caravel_pod::resources::limited;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -31,7 +32,7 @@ pub(crate) async fn of_container(
             continue;
         }
         let wanted = Allocation {
-            pod: pod.metadata.uid.clone().unwrap_or_default(),
+            pod: pod.metadata.uid().to_owned(),
             container: container.name.clone(),
             resource: resource.clone(),
             reusable: is_init_that_ends(pod, container),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use caravel_kubelet::pod_resources::devices::{NumaNode, Topology};
 use caravel_kubelet::pod_resources::pod_resources_lister_server::{
     PodResourcesLister, PodResourcesListerServer,
@@ -61,8 +62,8 @@ impl Lister {
             .iter()
             .flat_map(caravel_pod::spec::long_running);
         Pod {
-            name: view.pod.metadata.name.clone().unwrap_or_default(),
-            namespace: view.pod.metadata.namespace.clone().unwrap_or_default(),
+            name: view.pod.metadata.name().to_owned(),
+            namespace: view.pod.metadata.namespace().to_owned(),
             containers: containers.map(container).collect(),
         }
     }

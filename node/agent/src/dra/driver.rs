@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use kube::api::{DeleteParams, ListParams};
 use tokio::time::Instant;
@@ -112,7 +113,7 @@ async fn delete_slices(world: &NodeContext, driver: &str) -> kube::Result<()> {
     let api = caravel_client::Api::<ResourceSlice>::all(world.api.client());
     let all = slices(world).await?;
     for slice in all.iter().filter(|it| it.spec.driver == driver) {
-        let name = slice.metadata.name.as_deref().unwrap_or_default();
+        let name = slice.metadata.name();
         match (world
             .api
             .request(api.delete(name, &DeleteParams::default())))

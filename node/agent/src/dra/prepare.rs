@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use caravel_api::ObjectMetaExt;
 use caravel_kubelet::dra::v1;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
@@ -14,7 +15,7 @@ use crate::world::NodeContext;
 pub(crate) async fn all(world: &NodeContext, pod: &Pod) -> Result<(), String> {
     let api = world
         .api
-        .namespaced::<ResourceClaim>(pod.metadata.namespace.as_deref().unwrap_or_default());
+        .namespaced::<ResourceClaim>(pod.metadata.namespace());
     let mut claims = Vec::new();
     for (name, is_generated) in references::of_pod(pod)? {
         let claim = world.api.request(api.get(name)).await;
@@ -29,7 +30,7 @@ pub(crate) async fn all(world: &NodeContext, pod: &Pod) -> Result<(), String> {
 }
 
 fn check(pod: &Pod, claim: &ResourceClaim, is_generated: bool) -> Result<(), &'static str> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.metadata.uid();
     let mut owners = claim.metadata.owner_references.iter().flatten();
     if is_generated && !owners.any(|it| it.uid == uid && it.controller == Some(true)) {
         return Err("was not created for this pod (pod is not owner)");
@@ -67,13 +68,13 @@ fn check_predecessor(
 
 async fn prepare(world: &NodeContext, pod: &Pod, claim: &ResourceClaim) -> Result<(), String> {
     let (dra, meta) = (&world.dra, &claim.metadata);
-    let uid = meta.uid.clone().unwrap_or_default();
+    let uid = meta.uid().to_owned();
     let _turn = dra.turns.lock(&uid).await;
     check_predecessor(&dra.claims.lock(), claim)?;
     let known = dra.claims.lock().get(&uid).cloned();
     let mut record = known.unwrap_or_else(|| Claim {
-        namespace: meta.namespace.clone().unwrap_or_default(),
-        name: meta.name.clone().unwrap_or_default(),
+        namespace: meta.namespace().to_owned(),
+        name: meta.name().to_owned(),
         ..Claim::default()
     });
     let (names, allocation) = allocated(claim);
@@ -127,7 +128,7 @@ fn allocated(claim: &ResourceClaim) -> (BTreeSet<String>, BTreeSet<String>) {
 
 /// The pod's containers are gone.
 pub(crate) async fn release(world: &NodeContext, pod: &Pod) -> Result<(), String> {
-    let pod_uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let pod_uid = pod.metadata.uid();
     let used = {
         let all = world.dra.claims.lock();
         let used = all.iter().filter(|it| it.1.pods.contains(pod_uid));

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_runtime::{Container as Found, ContainerExit};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
@@ -165,7 +166,7 @@ impl Actor {
             .adopt(&pod, found.iter().map(Found::labels));
         seen.resize.pending.clone_from(&handed.pending);
         if seen.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
-            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+            let uid = pod.metadata.uid();
             seen.termination =
                 caravel_threads::blocking(|| marker::termination(&world.config.data_dir, uid));
         }
@@ -289,7 +290,7 @@ impl Actor {
     }
 
     fn uid(&self) -> &str {
-        self.pod.metadata.uid.as_deref().unwrap_or_default()
+        self.pod.metadata.uid()
     }
 
     fn wake(&self, again: Option<Timestamp>, now: Timestamp) -> Instant {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_runtime::{ContainerState, PidMode, RuntimeError, Started};
 use caravel_volumes::{KernelMounter, sub_path};
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -332,8 +333,8 @@ fn container_log_link(world: &NodeContext, order: &Start) -> PathBuf {
     let meta = &order.pod.metadata;
     let name = format!(
         "{}_{}_{}-{}",
-        meta.name.clone().unwrap_or_default(),
-        meta.namespace.clone().unwrap_or_default(),
+        meta.name().to_owned(),
+        meta.namespace().to_owned(),
         order.container.name,
         order.id
     );

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_network::PodNetwork;
 use caravel_volumes::KernelMounter;
 use k8s_openapi::api::core::v1::Pod;
@@ -192,7 +193,7 @@ async fn clean_up_once(
     pod: &Pod,
     containers: &[String],
 ) -> Result<(), String> {
-    let uid = pod.metadata.uid.clone().unwrap_or_default();
+    let uid = pod.metadata.uid().to_owned();
     for id in containers {
         world.runtime.remove(id).await.map_err(|e| e.to_string())?;
     }
@@ -239,9 +240,7 @@ async fn clean_up_once(
 /// Takes the object away, if it is still this pod.
 pub(crate) async fn delete(world: &NodeContext, pod: &Pod) {
     let meta = &pod.metadata;
-    let pods = world
-        .api
-        .namespaced::<Pod>(meta.namespace.as_deref().unwrap_or_default());
+    let pods = world.api.namespaced::<Pod>(meta.namespace());
     let params = DeleteParams {
         grace_period_seconds: Some(0),
         preconditions: Some(Preconditions {
@@ -251,11 +250,7 @@ pub(crate) async fn delete(world: &NodeContext, pod: &Pod) {
         ..DeleteParams::default()
     };
     loop {
-        match world
-            .api
-            .request(pods.delete(meta.name.as_deref().unwrap_or_default(), &params))
-            .await
-        {
+        match world.api.request(pods.delete(meta.name(), &params)).await {
             Ok(_) => return,
             Err(error) if matches!(code(&error), Some(404 | 409)) => return,
             Err(error) => {

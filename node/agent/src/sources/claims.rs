@@ -5,6 +5,7 @@ pub(crate) mod exclusive;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use caravel_pod::placement::NodeTerm;
 use caravel_volumes::{Claimed, needs};
 use k8s_openapi::api::core::v1::{
@@ -16,7 +17,7 @@ use crate::sources::objects::FetchError;
 
 /// By name; what the API server says is not there is left out.
 pub(crate) async fn of_pod(api: &Api, pod: &Pod) -> Result<BTreeMap<String, Claimed>, FetchError> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.metadata.namespace();
     let mut found = BTreeMap::new();
     for name in needs(pod).claims {
         let claims = api.namespaced::<PersistentVolumeClaim>(namespace);
@@ -69,7 +70,7 @@ pub(crate) async fn check_node_affinity(
     match pinned.into_iter().find(|volume| !allows(volume, &own)) {
         Some(volume) => Err(format!(
             "MountVolume.NodeAffinity check failed for volume {:?} : no matching NodeSelectorTerms",
-            volume.metadata.name.as_deref().unwrap_or_default()
+            volume.metadata.name()
         )),
         None => Ok(()),
     }
@@ -85,7 +86,7 @@ fn terms(volume: &PersistentVolume) -> &[NodeSelectorTerm] {
 }
 
 fn allows(volume: &PersistentVolume, node: &Node) -> bool {
-    let name = node.metadata.name.as_deref().unwrap_or_default();
+    let name = node.metadata.name();
     let labels = node.metadata.labels.clone().unwrap_or_default();
     let mut terms = terms(volume).iter().map(NodeTerm::read);
     terms.any(|term| term.matches(name, &labels))

@@ -1,6 +1,7 @@
 //! The registry credentials that a pod has for an image, in the kubelet's order: its pull secrets, the node's Docker configuration,
 //! credential provider plugins. A source that fails is reported in an event and passed over.
 
+use caravel_api::ObjectMetaExt;
 use caravel_images::{Account, Credential, Keyring, KeyringError, Owner, Provider, Reference};
 use k8s_openapi::api::core::v1::{Pod, Secret, ServiceAccount};
 
@@ -40,9 +41,7 @@ pub(crate) async fn of_pod(world: &NodeContext, pod: &Pod, image: &Reference) ->
 
 async fn pull_secrets(world: &NodeContext, pod: &Pod) -> Keyring {
     let mut keyring = Keyring::default();
-    let secrets = world
-        .api
-        .namespaced::<Secret>(pod.metadata.namespace.as_deref().unwrap_or_default());
+    let secrets = world.api.namespaced::<Secret>(pod.metadata.namespace());
     let references = pod
         .spec
         .iter()
@@ -82,7 +81,7 @@ async fn pull_secrets(world: &NodeContext, pod: &Pod) -> Keyring {
 
 fn add_secret(keyring: &mut Keyring, secret: &Secret) -> Result<(), KeyringError> {
     let data = |key: &str| secret.data.as_ref()?.get(key);
-    let owner = Owner::Secret(secret.metadata.uid.clone().unwrap_or_default());
+    let owner = Owner::Secret(secret.metadata.uid().to_owned());
     match (data(".dockerconfigjson"), data(".dockercfg")) {
         (Some(config), _) => keyring.add_config_json(&config.0, &owner),
         (None, Some(config)) => keyring.add_dockercfg(&config.0, &owner),
@@ -108,7 +107,7 @@ async fn provided(
     };
     let accounts = world
         .api
-        .namespaced::<ServiceAccount>(pod.metadata.namespace.as_deref().unwrap_or_default());
+        .namespaced::<ServiceAccount>(pod.metadata.namespace());
     let metadata = world.api.request(accounts.get(name)).await?.metadata;
     let Some(annotations) = attributes.annotations(&metadata.annotations.unwrap_or_default())
     else {

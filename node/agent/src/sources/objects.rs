@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use caravel_volumes::{Needs, Objects, TokenRequest};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::authentication::v1::{
@@ -54,7 +55,7 @@ impl ObjectCache {
     /// What the pod's volumes are made from.
     pub async fn of_volumes(&self, api: &Api, pod: &Pod) -> Result<Objects, FetchError> {
         let needs = caravel_volumes::needs(pod);
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.metadata.uid();
         // Followed before they are read: no change falls between the two.
         let held = held(pod, &needs);
         self.followed.hold(api, uid, &held);
@@ -136,7 +137,7 @@ impl ObjectCache {
         pod: &Pod,
         request: TokenRequest,
     ) -> (TokenRequest, Result<String, String>) {
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let uid = pod.metadata.uid().to_owned();
         let key = (uid.clone(), request.clone());
         let now = caravel_api::time::now();
         if let Some(token) = self.tokens.lock().get(&key).filter(|t| t.renew > now) {
@@ -166,8 +167,7 @@ impl ObjectCache {
             }),
             ..ApiTokenRequest::default()
         };
-        let accounts =
-            api.namespaced::<ServiceAccount>(pod.metadata.namespace.as_deref().unwrap_or_default());
+        let accounts = api.namespaced::<ServiceAccount>(pod.metadata.namespace());
         let result = match api
             .request(accounts.create_subresource("token", &account, &PostParams::default(), &body))
             .await
@@ -202,7 +202,7 @@ impl ObjectCache {
 fn held(pod: &Pod, needs: &Needs) -> BTreeSet<Key> {
     let key = |kind, name: &String| Key {
         kind,
-        namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+        namespace: pod.metadata.namespace().to_owned(),
         name: name.clone(),
     };
     let maps = needs.config_maps.iter().filter(|name| *name != ROOT_CA);
@@ -225,7 +225,7 @@ async fn fetch(
     maps: BTreeSet<String>,
     secrets: BTreeSet<String>,
 ) -> Result<Objects, FetchError> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = pod.metadata.namespace();
     let maps = maps
         .into_iter()
         .map(|name| get::<ConfigMap>(api, namespace, name, "configmap"));

@@ -9,6 +9,7 @@ pub(crate) mod sources;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use caravel_api::storage::annotation;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use serde_json::Value;
@@ -65,10 +66,7 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, String> {
             "a static pod may not refer to objects of the API, as {field} does"
         ));
     }
-    let name = format!(
-        "{}-{node}",
-        pod.metadata.name.as_deref().unwrap_or_default()
-    );
+    let name = format!("{}-{node}", pod.metadata.name());
     let identity = serde_json::json!([
         name,
         source,

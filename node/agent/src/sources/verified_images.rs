@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use caravel_api::ObjectMetaExt;
 use caravel_images::{Image, ImageStore, StoreError};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
@@ -16,7 +17,7 @@ pub(crate) struct VerifiedImages(Mutex<BTreeMap<String, BTreeMap<String, String>
 
 impl VerifiedImages {
     pub fn insert(&self, pod: &Pod, name: &str, image: &Image) {
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let uid = pod.metadata.uid().to_owned();
         self.0
             .lock()
             .entry(uid)
@@ -38,7 +39,7 @@ impl VerifiedImages {
                 labels.get(label::IMAGE_ID)?,
             ))
         });
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let uid = pod.metadata.uid().to_owned();
         let mut pods = self.0.lock();
         for (_, name, id) in BTreeSet::from_iter(runs) {
             pods.entry(uid.clone())
@@ -58,7 +59,7 @@ impl VerifiedImages {
         pod: &Pod,
         name: &str,
     ) -> impl FnOnce() -> Result<Option<Image>, StoreError> + Send + use<> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = pod.metadata.uid();
         let verified = self
             .0
             .lock()

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::RwLock;
 
@@ -126,7 +127,7 @@ impl Pods {
     }
 
     pub(crate) fn count_probe(&self, pod: &Pod, result: ProbeResult) {
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let uid = pod.metadata.uid().to_owned();
         *self
             .probes
             .write()

@@ -9,7 +9,7 @@ use crate::filters::rights;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use crate::write::DeleteOptions;
-use caravel_api::{ApiError, Kind, ObjectName, ResourceType};
+use caravel_api::{ApiError, Kind, ObjectMetaExt, ObjectName, ResourceType};
 use caravel_auth::UserInfo;
 use caravel_registry::aggregation::{group_version, is_managed};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
@@ -74,7 +74,7 @@ async fn remove(
     };
     let (verbs, name) = (
         api.internal(UserInfo::apiserver(), None),
-        entry.metadata.name.as_deref().unwrap_or_default(),
+        entry.metadata.name(),
     );
     match verbs.delete(APIService::row(), "", name, &options).await {
         Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error),

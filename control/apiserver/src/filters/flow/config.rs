@@ -3,7 +3,7 @@
 use super::fair::Level;
 use super::schema::Schema;
 use crate::request::info::RequestInfo;
-use caravel_api::{Kind, Revision};
+use caravel_api::{Kind, ObjectMetaExt, Revision};
 use caravel_auth::UserInfo;
 use caravel_registry::flowcontrol::defaults::{CATCH_ALL, LEVELS, SCHEMAS};
 use caravel_store::Snapshot;
@@ -99,7 +99,7 @@ fn level(object: &PriorityLevelConfiguration) -> Level {
     );
     let queuing = limited.limit_response.queuing.unwrap_or_default();
     Level {
-        name: object.metadata.name.clone().unwrap_or_default().into(),
+        name: object.metadata.name().to_owned().into(),
         shares: count(
             limited
                 .nominal_concurrency_shares

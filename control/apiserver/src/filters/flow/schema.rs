@@ -1,6 +1,7 @@
 //! Matches requests against a FlowSchema. Follows `apiserver/pkg/util/flowcontrol/rule.go`.
 
 use crate::request::info::RequestInfo;
+use caravel_api::ObjectMetaExt;
 use caravel_auth::UserInfo;
 use http::{HeaderMap, HeaderValue};
 use k8s_openapi::api::flowcontrol::v1::{
@@ -22,7 +23,7 @@ pub(crate) struct Schema {
 impl Schema {
     pub(super) fn new(object: Arc<FlowSchema>, level: &PriorityLevelConfiguration) -> Self {
         Self {
-            name: object.metadata.name.clone().unwrap_or_default(),
+            name: object.metadata.name().to_owned(),
             level: object.spec.priority_level_configuration.name.clone(),
             exempt: level.spec.limited.is_none(),
             uids: [&object.metadata, &level.metadata].map(|meta| meta.uid.as_ref()?.parse().ok()),

@@ -2,6 +2,7 @@
 //!
 //! Follows `pkg/controller/job/pod_failure_policy.go`: the first rule that matches decides.
 
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::batch::v1::{
     PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule,
 };
@@ -37,8 +38,8 @@ pub fn judge(policy: Option<&PodFailurePolicy>, pod: &Pod) -> Verdict {
 /// What made the rule match.
 fn matches(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
+    let namespace = pod.metadata.namespace();
+    let name = pod.metadata.name();
     if let Some(codes) = &rule.on_exit_codes {
         let main = status.container_statuses.iter().flatten();
         let mut all = main.chain(status.init_container_statuses.iter().flatten());

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::batch::v1::JobStatus;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -85,7 +86,7 @@ impl Staffing {
         if self.started.is_empty() {
             return (stops, Vec::new());
         }
-        let job = work.job.metadata.name.clone().unwrap_or_default();
+        let job = work.job.metadata.name().to_owned();
         let shared = Arc::new((member::new(work), job, created));
         let starts = self.started.into_iter().map(|indexed| {
             let shared = shared.clone();

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::batch::v1::{JobStatus, UncountedTerminatedPods};
 use k8s_openapi::api::core::v1::Pod;
 
@@ -79,7 +80,7 @@ pub fn track(
             if full || !may_go(work, tally, end, pod) {
                 continue;
             }
-            let uid = pod.metadata.uid.clone().unwrap_or_default();
+            let uid = pod.metadata.uid().to_owned();
             if pods::phase(pod) == "Succeeded" {
                 match work.index(pod) {
                     Some(index) => done.push(index),

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use caravel_api::time;
+use caravel_api::{ObjectMetaExt, time};
 use caravel_store::Entry;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
@@ -27,7 +27,7 @@ pub fn left(
     plan: &mut Plan,
 ) -> Duration {
     // By UID: a new pod of the same name starts at zero.
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.metadata.uid();
     let (last, now) = (context.last, context.now);
     let mut waited = |timer: &str| {
         let name = format!("{uid} {timer}");

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use caravel_pod::placement::{NodeRules, is_tolerated};
 use caravel_store::{Entry, View};
 use k8s_openapi::api::apps::v1::DaemonSet;
@@ -81,7 +82,7 @@ impl Rules {
 
     pub fn judge(&self, node: &Node) -> Fitness {
         static NONE: BTreeMap<String, String> = BTreeMap::new();
-        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let name = node.metadata.name();
         let labels = node.metadata.labels.as_ref().unwrap_or(&NONE);
         if self.node.as_deref().is_some_and(|only| only != name) || !self.rules.allow(name, labels)
         {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use caravel_api::{Kind, ObjectName};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName};
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
@@ -66,7 +66,7 @@ pub fn prepare(
             let about = format!(
                 "create Claim {name} Pod {} in StatefulSet {}",
                 member::name(&set, ordinal),
-                set.metadata.name.as_deref().unwrap_or_default()
+                set.metadata.name()
             );
             let note = Note {
                 about: reference(&*set),

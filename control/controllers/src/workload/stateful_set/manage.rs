@@ -2,6 +2,7 @@
 //!
 //! Follows `processReplica` and `processCondemned` of `pkg/controller/statefulset/stateful_set_control.go`.
 
+use caravel_api::ObjectMetaExt;
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
@@ -116,8 +117,8 @@ pub fn delete(stateful: &Stateful<'_>, pod: &Pod) -> Action {
 fn note(set: &StatefulSet, verb: &str, pod: &Pod, reasons: (&'static str, &'static str)) -> Note {
     let about = format!(
         "{verb} Pod {} in StatefulSet {}",
-        pod.metadata.name.as_deref().unwrap_or_default(),
-        set.metadata.name.as_deref().unwrap_or_default()
+        pod.metadata.name(),
+        set.metadata.name()
     );
     Note {
         about: reference(set),

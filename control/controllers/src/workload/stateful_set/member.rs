@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume};
 
@@ -16,10 +17,7 @@ const NAME: &str = "statefulset.kubernetes.io/pod-name";
 const INDEX: &str = "apps.kubernetes.io/pod-index";
 
 pub fn name(set: &StatefulSet, ordinal: i64) -> String {
-    format!(
-        "{}-{ordinal}",
-        set.metadata.name.as_deref().unwrap_or_default()
-    )
+    format!("{}-{ordinal}", set.metadata.name())
 }
 
 /// The number of the pod that has this name; `None` if it is none of the set's.
@@ -63,7 +61,7 @@ pub fn pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i64) -> Po
     labels.extend(identity(&name, ordinal));
     labels.insert(
         revision::HASH.to_owned(),
-        revision.metadata.name.clone().unwrap_or_default(),
+        revision.metadata.name().to_owned(),
     );
     let spec = pod.spec.get_or_insert_default();
     spec.hostname = Some(name);
@@ -93,7 +91,7 @@ fn identity(name: &str, ordinal: i64) -> BTreeMap<String, String> {
 
 /// The update that gives a pod the labels of its identity, if it lacks one: adopted pods do.
 pub fn identify(pod: &Arc<Pod>, ordinal: i64) -> Option<Action> {
-    let wanted = identity(pod.metadata.name.as_deref().unwrap_or_default(), ordinal);
+    let wanted = identity(pod.metadata.name(), ordinal);
     let label = |key: &String| pod.metadata.labels.as_ref()?.get(key);
     if wanted.iter().all(|(key, value)| label(key) == Some(value)) {
         return None;

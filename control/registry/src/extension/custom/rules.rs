@@ -4,7 +4,7 @@
 
 use caravel_api::definition::Made;
 use caravel_api::jsonpath::JsonPath;
-use caravel_api::{FieldError, FieldErrors, Path, ResourceType};
+use caravel_api::{FieldError, FieldErrors, ObjectMetaExt, Path, ResourceType};
 use caravel_cel::{Budget, with_stack};
 use caravel_schema::structural::TooManyDefaults;
 use caravel_schema::tree::{Schema, TypeRef};
@@ -417,9 +417,9 @@ impl Resource for Rules {
 
     fn field(&self, object: &dyn Object, path: &str) -> Option<String> {
         match path {
-            "metadata.name" => return Some(object.meta().name.clone().unwrap_or_default()),
+            "metadata.name" => return Some(object.meta().name().to_owned()),
             "metadata.namespace" if self.namespaced => {
-                return Some(object.meta().namespace.clone().unwrap_or_default());
+                return Some(object.meta().namespace().to_owned());
             }
             _ => {}
         }

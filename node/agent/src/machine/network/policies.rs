@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_network::Monitor;
 use caravel_network::policy::{Enforcer, Machine, Objects};
 use caravel_network::services::Nft;
@@ -38,7 +39,7 @@ pub(crate) async fn cover(
     attached: caravel_network::Attached,
 ) -> Result<(), String> {
     let ip = attached.ip;
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = pod.metadata.uid();
     let revision = match is_static(uid) {
         true => 1,
         false => number(pod.metadata.resource_version.as_deref()),

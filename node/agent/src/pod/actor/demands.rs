@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
@@ -24,7 +25,7 @@ impl Actor {
                     let message = termination.message.clone();
                     (self.world.events).pod(&self.pod, Kind::Warning, "Evicted", message);
                 }
-                let uid = self.pod.metadata.uid.as_deref().unwrap_or_default();
+                let uid = self.pod.metadata.uid();
                 caravel_threads::blocking(|| {
                     marker::save_termination(&self.world.config.data_dir, uid, &termination)
                 });

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_runtime::{ContainerState, Exit};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -543,11 +544,7 @@ pub(super) async fn write(
     }
     world
         .api
-        .patch_status::<Pod>(
-            meta.namespace.as_deref().unwrap_or_default(),
-            meta.name.as_deref().unwrap_or_default(),
-            &body,
-        )
+        .patch_status::<Pod>(meta.namespace(), meta.name(), &body)
         .await
         .map(drop)
 }

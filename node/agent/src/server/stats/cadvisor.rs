@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
+use caravel_api::ObjectMetaExt;
 use caravel_exporter::text::{family, labels};
 use caravel_runtime::Stats;
 use caravel_runtime::cgroup::details::{Details, DeviceIo};
@@ -48,11 +49,7 @@ pub(crate) fn seconds(nanos: u64) -> String {
 
 pub(crate) fn pod_labels(pod: &PodUse) -> String {
     let meta = &pod.view.pod.metadata;
-    format!(
-        "namespace=\"{}\",pod=\"{}\"",
-        meta.namespace.as_deref().unwrap_or_default(),
-        meta.name.as_deref().unwrap_or_default()
-    )
+    format!("namespace=\"{}\",pod=\"{}\"", meta.namespace(), meta.name())
 }
 
 struct Page<'a> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
+use caravel_api::ObjectMetaExt;
 use caravel_api::storage::claim_of;
 use caravel_exporter::text::family;
 use caravel_runtime::Written;
@@ -89,8 +90,8 @@ pub(crate) async fn log_page(state: &State) -> String {
     let deadline = Instant::now() + PATIENCE;
     let mut samples = String::new();
     for view in state.pods.list() {
-        let namespace = view.pod.metadata.namespace.as_deref().unwrap_or_default();
-        let pod = view.pod.metadata.name.as_deref().unwrap_or_default();
+        let namespace = view.pod.metadata.namespace();
+        let pod = view.pod.metadata.name();
         for container in view.containers.keys() {
             if let Some(Written { bytes, .. }) = logs(state, &view, container, deadline).await {
                 let uid = &view.uid;

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use caravel_api::ObjectMetaExt;
 use caravel_exporter::text::family;
 
 use crate::Pods;
@@ -12,8 +13,8 @@ pub(crate) fn render(pods: &Pods) -> String {
     family(&mut out, "prober_probe_total", "counter", help);
     for view in pods.list() {
         let (meta, uid) = (&view.pod.metadata, &view.uid);
-        let namespace = meta.namespace.as_deref().unwrap_or_default();
-        let pod = meta.name.as_deref().unwrap_or_default();
+        let namespace = meta.namespace();
+        let pod = meta.name();
         for ((container, kind, good), count) in pods.probes(uid) {
             let result = if good { "successful" } else { "failed" };
             let _ = writeln!(

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_api::storage::claim_of;
 use caravel_exporter::text::family;
 use caravel_volumes::{Operation, detached, space};
@@ -58,7 +59,7 @@ pub(crate) async fn of_claims(pods: &Pods) -> BTreeMap<PathBuf, VolumeUsage> {
 fn claims(pods: &Pods) -> Vec<(String, PathBuf)> {
     let mut found = Vec::new();
     for view in pods.list().into_iter().filter(|view| !view.cleaned) {
-        let namespace = view.pod.metadata.namespace.as_deref().unwrap_or_default();
+        let namespace = view.pod.metadata.namespace();
         for volume in view
             .pod
             .spec

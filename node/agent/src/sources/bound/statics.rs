@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use caravel_pod::status::is_terminal;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
@@ -11,7 +12,7 @@ use crate::sources::static_pods::{is_static, mirror};
 
 impl Bound {
     pub(super) async fn mirrored(&mut self, pod: Pod, exists: bool) {
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let uid = pod.metadata.uid().to_owned();
         self.mirrors.send_modify(|known| {
             let known = known.get_or_insert_default();
             match exists {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use caravel_volumes::{Claimed, needs};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
@@ -37,7 +38,7 @@ impl ExclusiveClaims {
         pods.retain(|view| !view.cleaned);
         holders.retain(|uid| pods.iter().any(|view| view.uid == *uid));
         pods.retain(|view| holders.contains(&view.uid) || !view.containers.is_empty());
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let uid = pod.metadata.uid().to_owned();
         if pods.iter().any(|view| view.uid == uid) {
             return Ok(());
         }

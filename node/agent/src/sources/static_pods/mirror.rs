@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_api::ObjectMetaExt;
 use caravel_api::storage::annotation;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -31,14 +32,8 @@ pub(crate) fn shows(pod: &Pod) -> Option<&str> {
 /// The UID of a static pod's mirror. Another pod may have the name.
 pub(crate) async fn uid_of(world: &NodeContext, pod: &Pod) -> kube::Result<Option<String>> {
     let meta = &pod.metadata;
-    let pods = world
-        .api
-        .namespaced::<Pod>(meta.namespace.as_deref().unwrap_or_default());
-    match world
-        .api
-        .request(pods.get(meta.name.as_deref().unwrap_or_default()))
-        .await
-    {
+    let pods = world.api.namespaced::<Pod>(meta.namespace());
+    match world.api.request(pods.get(meta.name())).await {
         Ok(found) if shows(&found) == meta.uid.as_deref() => Ok(found.metadata.uid),
         // A node may read no pod that is not its own.
         Err(error) if !matches!(code(&error), Some(403 | 404)) => Err(error),
@@ -96,9 +91,7 @@ async fn settle(
         if mirrors.values().any(|mirror| shows(mirror) == Some(uid)) {
             continue;
         }
-        let pods = world
-            .api
-            .namespaced::<Pod>(pod.metadata.namespace.as_deref().unwrap_or_default());
+        let pods = world.api.namespaced::<Pod>(pod.metadata.namespace());
         if let Err(error) = world
             .api
             .request(pods.create(&PostParams::default(), &of(pod, node)))
@@ -107,7 +100,7 @@ async fn settle(
             settled = false;
             // One of that name is on its way out, or on its way here.
             if code(&error) != Some(409) {
-                let name = pod.metadata.name.as_deref().unwrap_or_default();
+                let name = pod.metadata.name();
                 let message = format!("the static pod {name} has no mirror pod: {}", told(&error));
                 world
                     .events
@@ -120,15 +113,12 @@ async fn settle(
 
 fn of(pod: &Pod, node: &Node) -> Pod {
     let mut annotations = pod.metadata.annotations.clone().unwrap_or_default();
-    annotations.insert(
-        MIRROR.to_owned(),
-        pod.metadata.uid.clone().unwrap_or_default(),
-    );
+    annotations.insert(MIRROR.to_owned(), pod.metadata.uid().to_owned());
     let owner = OwnerReference {
         api_version: "v1".into(),
         kind: "Node".into(),
-        name: node.metadata.name.clone().unwrap_or_default(),
-        uid: node.metadata.uid.clone().unwrap_or_default(),
+        name: node.metadata.name().to_owned(),
+        uid: node.metadata.uid().to_owned(),
         controller: Some(true),
         block_owner_deletion: None,
     };
