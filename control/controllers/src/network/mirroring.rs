@@ -8,7 +8,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use caravel_api::{ObjectMetaExt, ObjectName};
-use caravel_net::SERVICE_NAME_LABEL;
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
@@ -18,9 +17,8 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::deferred::BURST;
-use crate::network::service_slices::{self, MANAGED_BY};
+use crate::network::service_slices;
 use crate::query::summary::versions;
-use crate::workload::adoption;
 
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice-mirroring",
@@ -135,18 +133,10 @@ fn shape(slice: &EndpointSlice) -> Shape {
 /// Every slice gets all labels of the Endpoints, so they are copied only when it is created.
 fn create(endpoints: Arc<Endpoints>, slice: EndpointSlice) -> Action {
     Action::create_later(move || {
-        let name = endpoints.metadata.name().to_owned();
-        let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
-        labels.insert(SERVICE_NAME_LABEL.to_owned(), name.clone());
-        labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
+        let inherited = endpoints.metadata.labels.clone().unwrap_or_default();
+        let labels = service_slices::labels(inherited, endpoints.metadata.name(), MANAGER);
         Action::create(&EndpointSlice {
-            metadata: ObjectMeta {
-                generate_name: Some(format!("{name}-")),
-                namespace: endpoints.metadata.namespace.clone(),
-                labels: Some(labels),
-                owner_references: Some(vec![adoption::controller_reference(&*endpoints)]),
-                ..ObjectMeta::default()
-            },
+            metadata: service_slices::metadata(&*endpoints, labels),
             ..slice.clone()
         })
     })

@@ -1,15 +1,18 @@
-//! Finds the EndpointSlices of a Service, and the Service of an EndpointSlice, by the label that links them.
+//! Finds the EndpointSlices of a Service, and the Service of an EndpointSlice, by the label that links them. Labels new slices.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::{Meta, ObjectName};
+use caravel_api::{Kind, Meta, ObjectMetaExt, ObjectName};
 use caravel_net::SERVICE_NAME_LABEL;
 use caravel_store::{Entry, Index};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cluster::Cluster;
 use crate::engine::controller::Changed;
 use crate::query::summary::entries;
+use crate::workload::adoption;
 
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 
@@ -42,6 +45,28 @@ pub fn services(changed: &Changed<'_>, manager: Option<&str>) -> Vec<ObjectName>
         .collect();
     names.dedup();
     names
+}
+
+/// `inherited`, and the labels that link a slice to its Service and its manager.
+pub fn labels(
+    mut inherited: BTreeMap<String, String>,
+    service: &str,
+    manager: &str,
+) -> BTreeMap<String, String> {
+    inherited.insert(SERVICE_NAME_LABEL.to_owned(), service.to_owned());
+    inherited.insert(MANAGED_BY.to_owned(), manager.to_owned());
+    inherited
+}
+
+/// The metadata of a new slice. Its owner is a Service or that Service's Endpoints.
+pub fn metadata(owner: &impl Kind, labels: BTreeMap<String, String>) -> ObjectMeta {
+    ObjectMeta {
+        generate_name: Some(format!("{}-", owner.metadata().name())),
+        namespace: owner.metadata().namespace.clone(),
+        labels: Some(labels),
+        owner_references: Some(vec![adoption::controller_reference(owner)]),
+        ..ObjectMeta::default()
+    }
 }
 
 fn is_managed_by(meta: &Meta, manager: &str) -> bool {

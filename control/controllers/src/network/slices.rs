@@ -7,21 +7,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectMetaExt, ObjectName};
-use caravel_net::{Family, SERVICE_NAME_LABEL, balancer};
+use caravel_net::{Family, balancer};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::network::backends::{self, Backend, Port};
-use crate::network::service_slices::{self, MANAGED_BY};
+use crate::network::service_slices;
 use crate::query::summary::entries;
-use crate::workload::adoption;
 
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice",
@@ -213,13 +211,7 @@ fn slice_port(port: Port) -> EndpointPort {
 }
 
 fn labels(service: &Service) -> BTreeMap<String, String> {
-    let mut labels = backends::labels(service);
-    labels.insert(
-        SERVICE_NAME_LABEL.to_owned(),
-        service.metadata.name().to_owned(),
-    );
-    labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
-    labels
+    service_slices::labels(backends::labels(service), service.metadata.name(), MANAGER)
 }
 
 fn slice(
@@ -230,13 +222,7 @@ fn slice(
 ) -> EndpointSlice {
     EndpointSlice {
         address_type: family.to_string(),
-        metadata: ObjectMeta {
-            generate_name: Some(format!("{}-", service.metadata.name())),
-            namespace: service.metadata.namespace.clone(),
-            labels: Some(labels(service)),
-            owner_references: Some(vec![adoption::controller_reference(service)]),
-            ..ObjectMeta::default()
-        },
+        metadata: service_slices::metadata(service, labels(service)),
         endpoints: Some(endpoints),
         ports: Some(ports),
     }
