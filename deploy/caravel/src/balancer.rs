@@ -1,11 +1,11 @@
 //! `caravel balancer`: this node's way to the API, for the daemon and for pods, balanced over the servers that are ready.
 //!
 //! A process of its own, so that pods reach the API while the daemon is restarted. Who the servers are the daemon writes down
-//! ([`crate::servers`]).
+//! ([`caravel_bootstrap::servers`]).
 
 use crate::cli::BalancerArgs;
-use crate::servers;
 use anyhow::Context as _;
+use caravel_bootstrap::servers;
 use caravel_client::{Kubeconfig, balance};
 use caravel_lab::process::Process;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -35,7 +35,7 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     let listeners = listeners.collect::<anyhow::Result<_>>()?;
     raise_files();
     let end = CancellationToken::new();
-    crate::signals::cancel_after(crate::signals::terminated(), end.clone());
+    caravel_bootstrap::signals::cancel_after(caravel_bootstrap::signals::terminated(), end.clone());
     tokio::select! {
         () = balance::run_with_changing_ca(listeners, list.subscribe(), ca.subscribe(), end.clone()) => {}
         () = follow(|| servers::read(&args.servers), &list, LOOK) => {}

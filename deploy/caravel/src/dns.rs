@@ -4,9 +4,9 @@
 //! predecessor exits. So no query is lost, also when the predecessor is of release 0.3.0 and listens on port 53 itself.
 
 use crate::cli::DnsArgs;
-use crate::resident::{Resident, failures};
 use anyhow::Context as _;
 use caravel_agent::NodeConfig;
+use caravel_bootstrap::resident::{Resident, failures};
 use caravel_client::{Kubeconfig, connect};
 use caravel_dns::{DnsConfig, Nameservers, Status};
 use caravel_exporter::warnings::Warning;
@@ -53,7 +53,7 @@ pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
     crate::balancer::raise_files();
     let status = watch::Sender::default();
     tokio::select! {
-        result = Box::pin(caravel_dns::run(dns, &status, crate::signals::terminated())) => Ok(result?),
+        result = Box::pin(caravel_dns::run(dns, &status, caravel_bootstrap::signals::terminated())) => Ok(result?),
         result = publish(&args, status.subscribe()) => result,
     }
 }

@@ -2,11 +2,11 @@
 
 use crate::cli::{ExplainPendingArgs, Output};
 use crate::member;
-use crate::plain::plain;
 use anyhow::{Context as _, Result, anyhow};
 use caravel_api::{Kind, ObjectName};
 use caravel_client::Api;
 use caravel_client::connect::connect;
+use caravel_diagnostics::plain::plain;
 use caravel_scheduler::Config;
 use caravel_scheduler::cache::listed::Listed;
 use caravel_scheduler::pending::{Report, explain};

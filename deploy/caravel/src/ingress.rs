@@ -1,9 +1,9 @@
 //! `caravel ingress`: the node's Ingress proxy, a process of its own that outlives the node daemon, and its keeper in that daemon.
 
 use crate::cli::IngressArgs;
-use crate::resident::Resident;
 use anyhow::Context as _;
 use caravel_agent::NodeConfig;
+use caravel_bootstrap::resident::Resident;
 use caravel_client::{Kubeconfig, connect};
 use caravel_lab::process::Process;
 use futures::StreamExt as _;
@@ -25,7 +25,7 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
     };
     crate::balancer::raise_files();
     let shutdown = async {
-        crate::signals::terminated().await;
+        caravel_bootstrap::signals::terminated().await;
         let newest = Process::load(&run_dir.join("ingress.pid"));
         newest.is_some_and(|it| it.pid.unsigned_abs() != std::process::id())
     };

@@ -7,8 +7,10 @@ mod proxy;
 pub mod settings;
 
 use crate::cli::{Command, InstallArgs, Part};
-use crate::{check, file, joining, server, up};
+use crate::{file, server, up};
 use anyhow::Context as _;
+use caravel_bootstrap::joining;
+use caravel_diagnostics::check;
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};

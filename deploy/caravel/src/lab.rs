@@ -129,7 +129,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             let layout = layout(&dir)?;
             tokio::select! {
                 result = caravel_lab::balance::run(&layout) => result?,
-                () = crate::signals::terminated() => {}
+                () = caravel_bootstrap::signals::terminated() => {}
             }
         }
         LabCommand::Image(LabImageCommand::Import { dir, files }) => {

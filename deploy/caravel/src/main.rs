@@ -2,7 +2,6 @@
 //!
 //! Commands read flags, files and the environment, and hand plain configurations to the crates that do the work.
 
-mod address;
 mod admission;
 mod api_address;
 mod audit;
@@ -11,7 +10,6 @@ mod balancer;
 mod certificate;
 mod check;
 mod cli;
-mod control_plane_label;
 mod data_directory;
 mod dns;
 mod doctor;
@@ -23,7 +21,6 @@ mod image;
 mod image_flags;
 mod ingress;
 mod install;
-mod joining;
 mod kubeconfig;
 mod lab;
 mod manifests;
@@ -31,16 +28,11 @@ mod member;
 mod metrics;
 mod node;
 mod nss;
-mod plain;
 mod progress;
 mod reference;
-mod renewal;
-mod resident;
 mod server;
-mod servers;
 mod shutdown;
 mod sign_in;
-mod signals;
 mod snapshot;
 mod snapshot_s3;
 mod token;
@@ -112,7 +104,7 @@ fn main() -> ExitCode {
 async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
     use cli::Command;
     match command {
-        Command::Server(args) => server::run(*args, signals::terminated())
+        Command::Server(args) => server::run(*args, caravel_bootstrap::signals::terminated())
             .await
             .map(|()| ExitCode::SUCCESS),
         Command::Node(args) => Box::pin(node::run(*args)).await.map(|()| ExitCode::SUCCESS),
@@ -193,7 +185,7 @@ fn log_to_stderr(cli: &cli::Cli, file: &file::Merged) {
     };
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| plain::Records(std::io::stderr()))
+        .with_writer(|| caravel_diagnostics::plain::Records(std::io::stderr()))
         // A process that outlives its terminal has nobody to tell, and telling of that would panic.
         .log_internal_errors(false)
         .with_ansi(false);
@@ -212,11 +204,11 @@ fn log_to_stderr(cli: &cli::Cli, file: &file::Merged) {
 fn fail(error: &anyhow::Error) -> ExitCode {
     // Whoever closed it does not want to know.
     let said = format!("{error:#}");
-    resident::failures::record(&said);
+    caravel_bootstrap::resident::failures::record(&said);
     let _ = writeln!(
         std::io::stderr(),
         "caravel: {}",
-        plain::plain(said.trim_end())
+        caravel_diagnostics::plain::plain(said.trim_end())
     );
     ExitCode::FAILURE
 }

@@ -5,6 +5,8 @@ use crate::token;
 use anyhow::Context as _;
 use caravel_auth::join::Scope;
 use caravel_client::{Kubeconfig, grpc};
+use caravel_diagnostics::member::is_there;
+pub use caravel_diagnostics::member::refused;
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
 use caravel_rpc::cluster::v1::member::Role;
 use caravel_rpc::cluster::v1::{
@@ -37,7 +39,7 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
             let shared: String = members
                 .shared_flags
                 .iter()
-                .map(|it| format!(" {}", crate::plain::plain(it)))
+                .map(|it| format!(" {}", caravel_diagnostics::plain::plain(it)))
                 .collect();
             let flags = format!("--join {urls} --token {token}{shared}");
             let ttl = match ttl_hours.as_secs() / 60 {
@@ -90,11 +92,6 @@ pub fn kubeconfig(admin: &AdminArgs) -> anyhow::Result<Kubeconfig> {
     Kubeconfig::parse(&text).with_context(|| format!("{path}"))
 }
 
-/// Is it a server of the cluster now?
-pub fn is_there(member: &Member) -> bool {
-    matches!(member.role(), Role::Voter | Role::Learner)
-}
-
 pub async fn connect(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, ClusterClient<Channel>)> {
     let kubeconfig = kubeconfig(admin)?;
     let channel = grpc::channel(&kubeconfig.config()).await?;
@@ -104,10 +101,6 @@ pub async fn connect(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, ClusterCl
 async fn members(client: &mut ClusterClient<Channel>) -> anyhow::Result<MembersResponse> {
     let answer = client.members(MembersRequest {}).await;
     Ok(answer.map_err(|status| refused(&status))?.into_inner())
-}
-
-pub fn refused(status: &tonic::Status) -> anyhow::Error {
-    anyhow::anyhow!("{} ({:?})", status.message(), status.code())
 }
 
 fn voters(members: &MembersResponse) -> impl Iterator<Item = &Member> {

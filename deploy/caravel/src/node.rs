@@ -1,17 +1,17 @@
 //! `caravel node`: joins, and hands the node daemon its configuration.
 
-use crate::address::{lasting, own_address};
 use crate::balancer::DRAIN;
 use crate::cli::{NodeArgs, NodeSettings, Overlay};
-use crate::joining::{Identity, Joining, identity};
-use crate::renewal::Renewal;
-use crate::resident::Resident;
 use crate::server::host_name;
-use crate::servers::Servers;
-use crate::signals;
 use anyhow::Context as _;
 use caravel_agent::{Drain, ImageThresholds, NodeConfig, Sysctls};
 use caravel_auth::join::JoinToken;
+use caravel_bootstrap::address::{lasting, own_address};
+use caravel_bootstrap::joining::{Identity, Joining, identity};
+use caravel_bootstrap::renewal::Renewal;
+use caravel_bootstrap::resident::Resident;
+use caravel_bootstrap::servers::Servers;
+use caravel_bootstrap::signals;
 use caravel_client::{Config, Credential};
 use caravel_net::{Cidrs, Family};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
@@ -77,7 +77,7 @@ pub async fn join_and_run(
         servers,
         token,
     };
-    let tls = crate::joining::directory(&settings.node_data_dir);
+    let tls = caravel_bootstrap::joining::directory(&settings.node_data_dir);
     let mut identity = tokio::select! {
         identity = identity(&tls, joining) => identity?,
         () = shutdown.cancelled() => return Ok(()),
@@ -111,10 +111,10 @@ pub async fn join_and_run(
         let mut running = Box::pin(running);
         let next = async {
             let next = tokio::select! {
-                () = crate::address::second_moved(address, second_ip), if detects => (identity.clone(), address),
+                () = caravel_bootstrap::address::second_moved(address, second_ip), if detects => (identity.clone(), address),
                 new = renewal.when_due(&identity) => (new, address),
                 new = Box::pin(renewal.when_ca_changes(&identity, settings.balancer_port)) => (new, address),
-                new = crate::address::moved(address, first, towards), if settings.node_ip.is_empty() => (identity.clone(), new),
+                new = caravel_bootstrap::address::moved(address, first, towards), if settings.node_ip.is_empty() => (identity.clone(), new),
             };
             // A daemon that is stopping its pods is not interrupted.
             match drain.is_requested() {

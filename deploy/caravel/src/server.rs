@@ -1,9 +1,9 @@
 //! `caravel server`: from flags to a server's configuration.
 
-use crate::address::own_address;
 use crate::cli::ServerArgs;
-use crate::signals;
 use anyhow::Context as _;
+use caravel_bootstrap::address::own_address;
+use caravel_bootstrap::signals;
 use caravel_net::Cidrs;
 use caravel_server::ServerConfig;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ pub async fn run(
     let shutdown = CancellationToken::new();
     signals::cancel_after(end, shutdown.clone());
     let server = crate::api_address::run_server(config, shutdown.clone());
-    crate::address::restart_on_move(detected, shutdown, server).await
+    caravel_bootstrap::address::restart_on_move(detected, shutdown, server).await
 }
 
 /// Whether no flag gives the server's address.

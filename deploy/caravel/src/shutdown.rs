@@ -2,8 +2,8 @@
 //!
 //! systemd sends SIGTERM for both, and is asked which it is. Other init systems, and the lab, send SIGPWR for a shutdown.
 
-use crate::signals;
 use caravel_agent::Drain;
+use caravel_bootstrap::signals;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! `caravel token`: join tokens, kept by the cluster as hashed Secrets.
 
 use crate::cli::{AdminArgs, TokenCommand, TokenRole};
-use crate::plain::plain;
 use anyhow::{Context as _, bail, ensure};
 use caravel_auth::join::{self, DESCRIPTION, SECRET_NAMESPACE, SECRET_TYPE, Scope, StoredToken};
 use caravel_client::Api;
 use caravel_client::{Kubeconfig, connect, grpc};
+use caravel_diagnostics::plain::plain;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use std::time::{Duration, SystemTime};

@@ -61,7 +61,7 @@ pub async fn run(args: UiArgs) -> Result<()> {
     tokio::select! {
         () = caravel_client::balance::run(vec![balancer], servers, config.ca.clone(), CancellationToken::new()) => {}
         () = listener::serve(listener, relay) => {}
-        () = crate::signals::terminated() => {}
+        () = caravel_bootstrap::signals::terminated() => {}
     }
     Ok(())
 }

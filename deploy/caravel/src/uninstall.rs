@@ -5,8 +5,8 @@
 
 use crate::cli::{Command, Part, UninstallArgs};
 use crate::install::{COPIED, PROGRAM, UNITS, settings};
-use crate::joining;
 use anyhow::Context as _;
+use caravel_bootstrap::joining;
 use caravel_lab::{cgroups, mounts};
 use caravel_runtime::state::Process;
 use owned::Owned;

@@ -1,10 +1,11 @@
 //! `caravel up`: a server and a node on this machine, in one process. The node joins like any other, by a token.
 
 use crate::cli::UpArgs;
-use crate::{control_plane_label, node, server, signals};
+use crate::{node, server};
 use anyhow::Context as _;
 use caravel_agent::Drain;
 use caravel_auth::join::JoinToken;
+use caravel_bootstrap::{control_plane_label, signals};
 use caravel_client::{Kubeconfig, connect};
 use std::path::Path;
 use std::time::Duration;
@@ -38,7 +39,7 @@ pub async fn run(args: UpArgs) -> anyhow::Result<()> {
             .node_name
             .clone()
             .map_or_else(server::host_name, Ok)?;
-        let identity = crate::joining::identity_file(&args.node.node_data_dir);
+        let identity = caravel_bootstrap::joining::identity_file(&args.node.node_data_dir);
         let label = Box::pin(control_plane_label::keep(
             &kubeconfig,
             &own,
@@ -76,7 +77,7 @@ pub async fn run(args: UpArgs) -> anyhow::Result<()> {
         server.context("the server")?;
         node.context("the node")
     };
-    crate::address::restart_on_move(detected, shutdown.clone(), both).await
+    caravel_bootstrap::address::restart_on_move(detected, shutdown.clone(), both).await
 }
 
 /// Waits for the server, and reads the join token that it keeps for its machine.

@@ -1,7 +1,5 @@
 //! How many async worker threads a process has (ADR 40).
 
-use std::sync::OnceLock;
-
 use crate::cli::{Cli, Command};
 
 /// One worker would stop the whole process during any slow poll.
@@ -9,12 +7,10 @@ const MIN: usize = 2;
 /// For daemons that serve one machine: more would only hold memory.
 const MAX_PER_NODE: usize = 8;
 
-static CONFIGURED: OnceLock<u16> = OnceLock::new();
-
 /// Builds the runtime of this process.
 pub fn runtime(cli: &Cli) -> std::io::Result<tokio::runtime::Runtime> {
-    if let Some(workers) = cli.worker_threads {
-        CONFIGURED.get_or_init(|| workers);
+    if let Some(workers) = cli.worker_threads.filter(|workers| *workers > 0) {
+        caravel_bootstrap::resident::inherit(format!("--worker-threads={workers}"));
     }
     if cli.command.is_daemon()
         && let Err(error) = caravel_threads::watchdog::start_from_environment()
@@ -22,12 +18,6 @@ pub fn runtime(cli: &Cli) -> std::io::Result<tokio::runtime::Runtime> {
         tracing::warn!(%error, "slow polls are not reported");
     }
     caravel_threads::runtime("worker", count(cli, caravel_threads::cores()))
-}
-
-/// The flag that passes this daemon's setting on to the daemons that it starts.
-pub fn inherited_flag() -> Option<String> {
-    let workers = CONFIGURED.get().filter(|workers| **workers > 0)?;
-    Some(format!("--worker-threads={workers}"))
 }
 
 fn count(cli: &Cli, cores: usize) -> usize {

@@ -2,8 +2,8 @@
 
 use crate::cli::{AdminArgs, Output};
 use crate::member::{self, refused};
-use crate::plain::plain;
 use anyhow::bail;
+use caravel_diagnostics::plain::plain;
 use caravel_rpc::cluster::v1::ca_holder::State;
 use caravel_rpc::cluster::v1::{
     CaHolder, CaStatusRequest, CaStatusResponse, FinishCaRotationRequest, RotateCaRequest,

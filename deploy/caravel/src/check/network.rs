@@ -64,8 +64,11 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
 
 /// The ranges of pods and of Services in the cluster that this node has joined.
 fn joined_ranges(node: &NodeSettings) -> Option<[Cidrs; 2]> {
-    let bytes = std::fs::read(crate::joining::identity_file(&node.node_data_dir)).ok()?;
-    let identity: crate::joining::Identity = serde_json::from_slice(&bytes).ok()?;
+    let bytes = std::fs::read(caravel_bootstrap::joining::identity_file(
+        &node.node_data_dir,
+    ))
+    .ok()?;
+    let identity: caravel_bootstrap::joining::Identity = serde_json::from_slice(&bytes).ok()?;
     Some([
         identity.cluster_cidr.parse().ok()?,
         identity.service_cidr.parse().ok()?,

@@ -1,8 +1,9 @@
 //! Flags as lines of the configuration file. Pure: text in, text out.
 
 use crate::cli::{Cli, Command};
-use crate::{file, joining};
+use crate::file;
 use anyhow::Context as _;
+use caravel_bootstrap::joining;
 use clap::parser::ValueSource;
 use clap::{ArgAction, CommandFactory as _, FromArgMatches as _};
 use serde_json::{Map, Value, json};

@@ -1,7 +1,8 @@
 //! The web UI's bundle, built from `ui/` by `make ui`, and the checks that its overview shows.
 
 use crate::cli::AdminArgs;
-use crate::{doctor, member};
+use crate::member;
+use caravel_diagnostics::doctor;
 use caravel_server::{UiConfig, UiFile};
 use futures::FutureExt as _;
 use std::sync::OnceLock;

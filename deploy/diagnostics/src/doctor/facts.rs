@@ -1,6 +1,6 @@
-//! What a doctor looks at: every server by itself, nodes and their leases, certificates, clocks, this machine.
+//! Gathers the facts for a diagnosis: each server, nodes and their leases, certificates, clocks and this machine.
 //!
-//! Nothing that cannot be had is an error here: that it cannot is a fact.
+//! A failed request is recorded as a fact, not returned as an error.
 
 use crate::certificate::{self, Shown, Span};
 use crate::{check, member};

@@ -1,4 +1,4 @@
-//! Notices that a resident process keeps exiting, and carries its last error from the process to its keeper.
+//! Detects a crash loop of a resident process, and passes its last error to the supervising daemon.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

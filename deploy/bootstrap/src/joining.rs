@@ -1,4 +1,4 @@
-//! A node's identity: taken from its data directory, or got from a server by the join token at the first start.
+//! Loads a node's identity from its data directory, or at the first start requests one from a server with the join token.
 
 use anyhow::Context as _;
 use caravel_auth::certificate;

@@ -1,5 +1,4 @@
-//! Text that others chose (paths of requests, names, descriptions), for the log and for a terminal: what would begin a line of its own
-//! or move the cursor is shown, not done.
+//! Escapes line breaks and control characters in untrusted text (request paths, names, descriptions), for logs and terminals.
 
 use std::borrow::Cow;
 use std::io::{self, Write};

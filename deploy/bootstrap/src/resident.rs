@@ -1,8 +1,8 @@
-//! Keeps a process of this program running beside the node daemon, and after it: the DNS server, the Ingress proxy, the way to the API servers.
+//! Supervises the processes that outlive the node daemon: the DNS server, the Ingress proxy and the API load balancer.
 //!
-//! A daemon that starts finds the process that an earlier one left, and keeps it if it is the same program with the same
-//! settings; otherwise it starts a new one beside it (both may listen, by SO_REUSEPORT) and then ends the old one. Which is which lies
-//! in files, so that a daemon killed in between is no matter.
+//! A starting daemon adopts the running process if it is the same program with the same settings. Otherwise it starts a new one
+//! (both can listen, by SO_REUSEPORT) and then terminates the old one. The state is stored in files, so the daemon may be killed
+//! at any step.
 
 pub mod failures;
 
@@ -20,6 +20,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
+
+static INHERITED: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
+/// Passes a flag of this daemon on to every process that it starts. Only the first call counts.
+pub fn inherit(flag: String) {
+    INHERITED.get_or_init(|| flag);
+}
 
 /// How often it is looked whether the process lives.
 const LOOK: Duration = Duration::from_secs(1);
@@ -225,7 +232,7 @@ impl Resident {
         let kubeconfig = format!("--kubeconfig={}", self.file("kubeconfig").display());
         let mut arguments = vec![self.command.to_owned(), kubeconfig];
         arguments.extend((self.arguments)());
-        arguments.extend(crate::workers::inherited_flag());
+        arguments.extend(INHERITED.get().cloned());
         arguments
     }
 

@@ -1,4 +1,4 @@
-//! The objects of the network test, and what their status says. Pure.
+//! Builds the objects of the network test, and interprets their status. Pure.
 
 use caravel_net::{Family, host_port, node};
 use k8s_openapi::api::core::v1::{ContainerState, Node, Pod, Service};

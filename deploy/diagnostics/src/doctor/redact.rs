@@ -1,6 +1,6 @@
-//! Takes out of a text what looks like a secret. Pure.
+//! Redacts text that looks like a secret. Pure.
 //!
-//! A last net: what holds secrets (Secrets, ConfigMaps, pods' specs) is never put into a bundle to begin with.
+//! Defence in depth: Secrets, ConfigMaps and pod specs are never put into a bundle.
 
 /// What stands in its place.
 const TAKEN: &str = "<redacted>";

@@ -1,9 +1,8 @@
-//! The list of the cluster's servers, as a node knows it: kept true by the daemon, in a file that the balancer reads.
+//! A node's list of API servers. The daemon keeps it up to date in a file that the load balancer reads.
 //!
-//! It is learnt from the cluster (the endpoints of `default/kubernetes`), so that servers may come and go without
-//! anybody telling the nodes. The endpoints are those that the cluster knows to live,
-//! which a server that just came or just returned is not yet: whoever was known before stays behind them on the list, as
-//! a server that is not ready costs nothing. As k3s' agent load balancer.
+//! It follows the endpoints of `default/kubernetes`, so servers can be added and removed without reconfiguring nodes. A server that
+//! has just joined or restarted is not among those yet, so previously known servers stay at the end of the list: one that is not
+//! ready costs nothing. As k3s's agent load balancer.
 
 use anyhow::Context as _;
 use caravel_client::Api;

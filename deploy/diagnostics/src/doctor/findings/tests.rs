@@ -1,4 +1,4 @@
-//! Sick clusters, and what is said of each.
+//! Tests the findings for unhealthy clusters.
 
 use super::*;
 use caravel_rpc::cluster::v1::{Alarm, HealthResponse, Member, SavedSnapshot};

@@ -1,4 +1,4 @@
-//! What is wrong, from what was seen, and what to do about it. Pure.
+//! Derives problems and their remedies from the gathered facts. Pure.
 
 use super::facts::{Facts, NodeFacts, Server};
 use super::node_remedies;

@@ -1,4 +1,4 @@
-//! Signals that end a daemon.
+//! Handles the signals that terminate a daemon.
 
 use tokio::signal::unix::{SignalKind, signal};
 

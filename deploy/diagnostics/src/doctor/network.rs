@@ -39,7 +39,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, image: &str) -> Vec<Finding> {
             observed = tokio::time::timeout(START + RUN + START, Box::pin(observe(&client, &name, image))) => {
                 observed.context("the API server stopped answering").flatten()
             }
-            () = crate::signals::terminated() => Err(anyhow::anyhow!("it was interrupted")),
+            () = caravel_bootstrap::signals::terminated() => Err(anyhow::anyhow!("it was interrupted")),
         };
         let deleted =
             tokio::time::timeout(REQUEST, namespaces.delete(&name, &DeleteParams::default())).await;

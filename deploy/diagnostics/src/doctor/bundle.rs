@@ -1,5 +1,5 @@
-//! A support bundle: what is known of a cluster in one file, for who is to help. Without secrets: it holds how things are
-//! and what happened, never what pods, ConfigMaps and Secrets say; and every text goes through `redact`.
+//! Writes a support bundle: a cluster's status and events in one file. It never contains the contents of pods, ConfigMaps or
+//! Secrets, and all text passes through `redact`.
 
 use super::facts::Facts;
 use super::redact::redact;

@@ -1,0 +1,173 @@
+//! Reads the validity of the cluster's certificates: from a kubeconfig, and by TLS handshakes with servers and nodes.
+
+use crate::member;
+use anyhow::Context as _;
+use caravel_client::connect::Credential;
+use caravel_client::{Api, Kubeconfig, connect};
+use caravel_rpc::cluster::v1::MembersRequest;
+use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
+use k8s_openapi::api::core::v1::Node;
+use kube::api::ListParams;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Whoever does not show a certificate by then does not.
+const SHOW: Duration = Duration::from_secs(3);
+/// The node's own port.
+const NODE_PORT: u16 = 10250;
+
+/// How long a certificate is good for, in seconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span {
+    pub from: i64,
+    pub until: i64,
+}
+
+/// Somebody's certificate, or why it was not seen.
+pub struct Shown {
+    pub whose: String,
+    pub span: Result<Span, String>,
+}
+
+/// The certificates of the administrator, the authority, the servers and the nodes.
+pub async fn all(kubeconfig: &Kubeconfig) -> Vec<Shown> {
+    let mut shown = own(kubeconfig);
+    let config = kubeconfig.config();
+    let mut urls = Vec::new();
+    match caravel_client::grpc::channel(&config).await {
+        Ok(channel) => match ClusterClient::new(channel).members(MembersRequest {}).await {
+            Ok(answer) => {
+                let members = answer.into_inner().members.into_iter();
+                urls.extend(
+                    members
+                        .filter(member::is_there)
+                        .map(|member| (member.name, member.api_url)),
+                );
+            }
+            Err(status) => shown.push(failed("servers", status.message())),
+        },
+        Err(error) => shown.push(failed("servers", &error.to_string())),
+    }
+    for (name, url) in urls {
+        let span = of_url(&url, &kubeconfig.ca).await;
+        shown.push(Shown {
+            whose: format!("server {name}"),
+            span,
+        });
+    }
+    for (name, address) in nodes(kubeconfig).await {
+        let span = match address {
+            Some(address) => at(address, NODE_PORT, &kubeconfig.ca).await,
+            None => Err("it has no address".to_owned()),
+        };
+        shown.push(Shown {
+            whose: format!("node {name}"),
+            span,
+        });
+    }
+    shown
+}
+
+/// What the kubeconfig holds.
+pub fn own(kubeconfig: &Kubeconfig) -> Vec<Shown> {
+    let mut shown = vec![Shown {
+        whose: "the cluster's authority".to_owned(),
+        span: of_pem(&kubeconfig.ca),
+    }];
+    if let Credential::Certificate { cert, .. } = &kubeconfig.credential {
+        shown.push(Shown {
+            whose: format!("user {}", kubeconfig.user),
+            span: of_pem(cert),
+        });
+    }
+    shown
+}
+
+async fn nodes(kubeconfig: &Kubeconfig) -> Vec<(String, Option<IpAddr>)> {
+    let Ok(client) = connect::connect(&kubeconfig.config()).await else {
+        return Vec::new();
+    };
+    let listed = Api::<Node>::all(client).list(&ListParams::default()).await;
+    let nodes = listed.map(|list| list.items).unwrap_or_default();
+    nodes
+        .into_iter()
+        .map(|node| {
+            (
+                node.metadata.name.clone().unwrap_or_default(),
+                address(&node),
+            )
+        })
+        .collect()
+}
+
+/// Where a node is reached.
+pub fn address(node: &Node) -> Option<IpAddr> {
+    let addresses = node.status.as_ref()?.addresses.as_ref()?;
+    let internal = addresses.iter().find(|one| one.type_ == "InternalIP")?;
+    internal.address.parse().ok()
+}
+
+fn failed(whose: &str, why: &str) -> Shown {
+    Shown {
+        whose: whose.to_owned(),
+        span: Err(why.to_owned()),
+    }
+}
+
+/// The certificate that a server of this URL shows.
+pub async fn of_url(url: &str, ca: &str) -> Result<Span, String> {
+    let address = url.strip_prefix("https://").unwrap_or(url);
+    let address: std::net::SocketAddr = address
+        .parse()
+        .map_err(|_| format!("{url} is not an address and port"))?;
+    at(address.ip(), address.port(), ca).await
+}
+
+/// The certificate shown at an address; it must be the cluster's.
+pub async fn at(ip: IpAddr, port: u16, ca: &str) -> Result<Span, String> {
+    let shown = timeout(SHOW, show(ip, port, ca)).await;
+    match shown {
+        Ok(Ok(span)) => Ok(span),
+        Ok(Err(error)) => Err(format!("{error:#}")),
+        Err(_) => Err(format!("no answer within {} s", SHOW.as_secs())),
+    }
+}
+
+async fn show(ip: IpAddr, port: u16, ca: &str) -> anyhow::Result<Span> {
+    let mut roots = rustls::RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
+        roots.add(certificate?)?;
+    }
+    let config = rustls::ClientConfig::builder()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let stream = tokio::net::TcpStream::connect((ip, port)).await?;
+    let stream = tokio_rustls::TlsConnector::from(Arc::new(config))
+        .connect(ServerName::from(ip), stream)
+        .await?;
+    let chain = stream.get_ref().1.peer_certificates();
+    let leaf = chain
+        .and_then(|chain| chain.first())
+        .context("it showed no certificate")?;
+    span(leaf)
+}
+
+fn of_pem(pem: &str) -> Result<Span, String> {
+    let first = CertificateDer::from_pem_slice(pem.as_bytes());
+    let first = first.map_err(|error| error.to_string())?;
+    span(&first).map_err(|error| error.to_string())
+}
+
+fn span(certificate: &[u8]) -> anyhow::Result<Span> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate)
+        .map_err(|error| anyhow::anyhow!("the certificate cannot be read: {error}"))?;
+    let validity = certificate.validity();
+    Ok(Span {
+        from: validity.not_before.timestamp(),
+        until: validity.not_after.timestamp(),
+    })
+}

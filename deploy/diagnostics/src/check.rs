@@ -1,0 +1,329 @@
+//! Checks the kernel and the machine for what pods need, with a remedy for each thing that is missing.
+//!
+//! Tests run in temporary namespaces and leave nothing behind, except that on cgroup v2 controllers stay enabled at the root.
+
+mod link;
+
+use caravel_runtime::cgroup::Hierarchy;
+use caravel_runtime::trial::{MINIMUM_KERNEL, Trial};
+use nix::sched::{CloneFlags, unshare};
+use serde::Serialize;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+#[derive(Debug, Serialize)]
+pub struct Finding {
+    pub name: &'static str,
+    pub ok: bool,
+    /// Caravel cannot run pods without it.
+    pub required: bool,
+    pub found: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<String>,
+}
+
+/// What this machine lacks to run pods, and what to do. Starts no container.
+pub fn lacking() -> Vec<(String, String)> {
+    missing(all())
+}
+
+/// The same, with a container in the node's data directory, if there is a node.
+pub async fn lacking_for(data: Option<PathBuf>) -> Vec<(String, String)> {
+    let mut findings = all();
+    if let Some(data) = data {
+        findings.extend(container(Ok(data)).await);
+    } else {
+        // Only containers need a recent kernel.
+        findings.retain(|finding| finding.name != "kernel");
+    }
+    missing(findings)
+}
+
+fn missing(findings: Vec<Finding>) -> Vec<(String, String)> {
+    let missing = findings.into_iter().filter(|one| one.required && !one.ok);
+    missing
+        .map(|one| {
+            (
+                one.name.to_owned(),
+                format!("{}; {}", one.found, one.remedy.unwrap_or_default()),
+            )
+        })
+        .collect()
+}
+
+/// Runs a container in the data directory. Only root can.
+pub async fn container(data: anyhow::Result<PathBuf>) -> Option<Finding> {
+    if !nix::unistd::geteuid().is_root() {
+        return None;
+    }
+    let outcome = |ok, found: String, remedy| Some(finding("container", ok, true, &found, remedy));
+    let (data, program) = match data.and_then(|data| Ok((data, caravel_lab::daemon::program()?))) {
+        Ok(paths) => paths,
+        Err(error) => {
+            return outcome(
+                false,
+                format!("{error:#}"),
+                "correct the configuration file",
+            );
+        }
+    };
+    let trial = Trial {
+        data,
+        cgroup_parent: String::new(),
+        root_only: false,
+    };
+    match caravel_runtime::try_container(&program, &trial).await {
+        Ok(()) => outcome(true, format!("runs in {}", trial.data.display()), ""),
+        Err(error) => outcome(false, error.to_string(), error.remedy()),
+    }
+}
+
+/// In the order in which a machine is set up.
+pub fn all() -> Vec<Finding> {
+    let root = nix::unistd::geteuid().is_root();
+    let mut findings = vec![finding(
+        "root",
+        root,
+        true,
+        if root { "yes" } else { "no" },
+        "run as root: containers need namespaces, mounts and cgroups",
+    )];
+    findings.push(kernel());
+    for (name, path) in [
+        ("pid namespaces", "pid"),
+        ("network namespaces", "net"),
+        ("mount namespaces", "mnt"),
+        ("uts namespaces", "uts"),
+        ("ipc namespaces", "ipc"),
+    ] {
+        let there = Path::new("/proc/self/ns").join(path).exists();
+        findings.push(finding(
+            name,
+            there,
+            true,
+            if there { "yes" } else { "not in this kernel" },
+            "use a kernel with namespaces (CONFIG_NAMESPACES)",
+        ));
+    }
+    findings.push(cgroups());
+    for controller in ["cpu", "memory", "pids", "cpuset", "devices"] {
+        findings.push(controller_there(controller));
+    }
+    let overlay = filesystem("overlay");
+    findings.push(finding(
+        "overlayfs",
+        overlay,
+        true,
+        if overlay { "yes" } else { "not in this kernel" },
+        "modprobe overlay; or a kernel with CONFIG_OVERLAY_FS",
+    ));
+    if root {
+        for (name, kind, remedy) in [
+            (
+                "bridge",
+                "bridge",
+                "modprobe bridge; or a kernel with CONFIG_BRIDGE",
+            ),
+            (
+                "veth",
+                "veth",
+                "modprobe veth; or a kernel with CONFIG_VETH",
+            ),
+        ] {
+            findings.push(link(name, kind, true, remedy));
+        }
+        findings.push(link(
+            "vxlan",
+            "vxlan",
+            false,
+            "not needed: pod traffic is routed, so all nodes must share a network segment",
+        ));
+        findings.push(nftables());
+    }
+    for (name, needed, remedy) in [
+        ("nft", true, "install the package nftables"),
+        (
+            "ip",
+            false,
+            "only for `caravel lab`: install the package iproute2",
+        ),
+        (
+            "nsenter",
+            false,
+            "only for `caravel lab`: install the package util-linux",
+        ),
+    ] {
+        let path = program(name);
+        findings.push(finding(
+            name,
+            path.is_some(),
+            needed,
+            path.as_deref().unwrap_or("not in PATH"),
+            remedy,
+        ));
+    }
+    findings
+}
+
+pub fn finding(
+    name: &'static str,
+    ok: bool,
+    required: bool,
+    found: &str,
+    remedy: &'static str,
+) -> Finding {
+    Finding {
+        name,
+        ok,
+        required,
+        found: found.to_owned(),
+        remedy: (!ok).then(|| remedy.to_owned()),
+    }
+}
+
+fn kernel() -> Finding {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let mut parts = release
+        .split(['.', '-'])
+        .map(|p| p.parse::<u32>().unwrap_or(0));
+    let version = (parts.next().unwrap_or(0), parts.next().unwrap_or(0));
+    finding(
+        "kernel",
+        version >= MINIMUM_KERNEL,
+        true,
+        release.trim(),
+        caravel_runtime::trial::TrialError::Kernel.remedy(),
+    )
+}
+
+fn cgroups() -> Finding {
+    let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
+    let mounts = String::from_utf8_lossy(&mounts);
+    let kinds: Vec<&str> = mounts
+        .lines()
+        .filter_map(|l| l.split(' ').nth(2))
+        .filter(|k| k.starts_with("cgroup"))
+        .collect();
+    let (one, two) = (kinds.contains(&"cgroup"), kinds.contains(&"cgroup2"));
+    let found = match (one, two) {
+        (true, true) if matches!(Hierarchy::detect(), Hierarchy::V2 { .. }) => {
+            "v1 and v2 (v2 is used)"
+        }
+        (true, true) => "v1 and v2 (v1 is used)",
+        (true, false) => "v1",
+        (false, true) => "v2",
+        (false, false) => "not mounted",
+    };
+    finding(
+        "cgroups",
+        one || two,
+        true,
+        found,
+        "mount -t cgroup2 cgroup2 /sys/fs/cgroup, or boot with systemd",
+    )
+}
+
+fn controller_there(name: &'static str) -> Finding {
+    let v1 = fs::read_to_string("/proc/cgroups")
+        .unwrap_or_default()
+        .lines()
+        .any(|l| {
+            let mut words = l.split_whitespace();
+            words.next() == Some(name) && words.nth(2) == Some("1")
+        });
+    // v2 has no devices controller: programs of BPF do it.
+    let v2 = name == "devices"
+        || fs::read_to_string("/sys/fs/cgroup/cgroup.controllers")
+            .is_ok_and(|t| t.split_whitespace().any(|c| c == name));
+    let there = v1 || v2;
+    let label = match name {
+        "cpu" => "cgroup cpu",
+        "memory" => "cgroup memory",
+        "pids" => "cgroup pids",
+        "cpuset" => "cgroup cpuset",
+        _ => "cgroup devices",
+    };
+    finding(
+        label,
+        there,
+        name != "cpuset",
+        if there { "yes" } else { "not enabled" },
+        "enable the controller: on Debian for ARM boards, cgroup_enable=memory on the kernel's command line",
+    )
+}
+
+fn filesystem(name: &str) -> bool {
+    let listed = || {
+        fs::read_to_string("/proc/filesystems")
+            .unwrap_or_default()
+            .lines()
+            .any(|l| l.split_whitespace().last() == Some(name))
+    };
+    listed() || (modprobe(name) && listed())
+}
+
+/// The kernel loads what is used; this only does it earlier.
+fn modprobe(name: &str) -> bool {
+    Command::new("modprobe")
+        .arg(name)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status()
+        .is_ok_and(|s| s.success())
+}
+
+/// Makes a link of this kind in a network namespace that ends with the thread.
+fn link(name: &'static str, kind: &str, required: bool, remedy: &'static str) -> Finding {
+    let created = caravel_bootstrap::signals::on_own_thread(|| {
+        Some(unshare(CloneFlags::CLONE_NEWNET).and_then(|()| link::create(kind)))
+    });
+    match created {
+        Some(Ok(())) => finding(name, true, required, "yes", remedy),
+        Some(Err(error)) => finding(
+            name,
+            false,
+            required,
+            &format!("cannot be created: {error}"),
+            remedy,
+        ),
+        None => finding(name, false, required, "cannot be created", remedy),
+    }
+}
+
+fn nftables() -> Finding {
+    let rules = "add table ip t; add map ip t m { type ipv4_addr . inet_proto . inet_service : verdict; }; add chain ip t n { type nat hook output priority -110; }";
+    let there = in_namespace(|| {
+        Command::new("nft")
+            .arg(rules)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status()
+            .is_ok_and(|s| s.success())
+    });
+    finding(
+        "nftables",
+        there,
+        true,
+        if there {
+            "yes"
+        } else {
+            "maps or NAT chains cannot be made"
+        },
+        "a kernel with CONFIG_NF_TABLES and CONFIG_NFT_NAT; modprobe nf_tables nft_chain_nat",
+    )
+}
+
+fn in_namespace(work: impl FnOnce() -> bool + Send) -> bool {
+    caravel_bootstrap::signals::on_own_thread(|| {
+        unshare(CloneFlags::CLONE_NEWNET).is_ok() && work()
+    })
+}
+
+fn program(name: &str) -> Option<String> {
+    let path = std::env::var("PATH").unwrap_or_default();
+    path.split(':')
+        .map(|dir| Path::new(dir).join(name))
+        .find(|p| p.is_file())
+        .map(|p| p.display().to_string())
+}

@@ -1,0 +1,121 @@
+//! Diagnoses a cluster: gathers facts, derives findings with remedies from them, and writes support bundles.
+//!
+//! Queries the cluster service, each server, the API and this machine, and changes nothing unless `--network` is given. `findings`
+//! evaluates the facts and is pure. No secret is requested, and text that looks like one is redacted from a bundle.
+
+mod api_services;
+mod bundle;
+mod facts;
+mod findings;
+mod network;
+mod node_remedies;
+pub mod quorum;
+mod redact;
+mod unsupported;
+mod warnings;
+mod webhooks;
+
+use crate::plain::plain;
+use caravel_client::Kubeconfig;
+use findings::{Finding, Severity};
+use serde_json::json;
+use std::path::Path;
+
+/// The facts about a cluster, and the findings that follow from them.
+pub struct Diagnosis {
+    facts: facts::Facts,
+    findings: Vec<Finding>,
+}
+
+impl Diagnosis {
+    /// Examines the cluster and this machine. With `probe_image`, also tests the network from pods of that image.
+    pub async fn of(kubeconfig: &Kubeconfig, probe_image: Option<&str>) -> Diagnosis {
+        let mut facts = facts::gather(kubeconfig).await;
+        facts.lacking = facts::lacking();
+        let mut findings = examine(kubeconfig, &facts).await;
+        if let Some(image) = probe_image.filter(|_| facts.nodes.is_ok()) {
+            findings.extend(Box::pin(network::findings(kubeconfig, image)).await);
+            findings.sort_by_key(|finding| finding.severity);
+        }
+        Diagnosis { facts, findings }
+    }
+
+    pub fn has_problems(&self) -> bool {
+        let is_problem = |finding: &Finding| finding.severity == Severity::Problem;
+        self.findings.iter().any(is_problem)
+    }
+
+    pub fn table(&self) -> String {
+        table(&self.facts, &self.findings)
+    }
+
+    pub fn document(&self) -> serde_json::Value {
+        document(&self.facts, &self.findings)
+    }
+
+    /// Writes a support bundle.
+    pub async fn write_bundle(&self, file: &Path, kubeconfig: &Kubeconfig) -> anyhow::Result<()> {
+        bundle::write(file, kubeconfig, &self.facts, &self.document()).await
+    }
+}
+
+/// What `caravel doctor -o json` prints, without the checks of this machine's kernel.
+pub async fn report(kubeconfig: &Kubeconfig) -> serde_json::Value {
+    let facts = facts::gather(kubeconfig).await;
+    document(&facts, &examine(kubeconfig, &facts).await)
+}
+
+async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> Vec<Finding> {
+    let mut findings = findings::findings(facts);
+    if facts.nodes.is_ok() {
+        findings.extend(unsupported::findings(kubeconfig).await);
+        findings.extend(webhooks::findings(kubeconfig, facts).await);
+        findings.extend(Box::pin(warnings::findings(kubeconfig, facts)).await);
+        findings.extend(api_services::findings(kubeconfig).await);
+        findings.sort_by_key(|finding| finding.severity);
+    }
+    findings
+}
+
+fn table(facts: &facts::Facts, findings: &[Finding]) -> String {
+    let mut text = String::new();
+    for finding in findings {
+        let word = match finding.severity {
+            Severity::Problem => "PROBLEM",
+            Severity::Notice => "notice",
+        };
+        text.push_str(&format!(
+            "{word:<8} {:<22} {}\n{:<31} -> {}\n",
+            finding.code,
+            plain(&finding.message),
+            "",
+            plain(&finding.remedy)
+        ));
+    }
+    let problems = findings
+        .iter()
+        .filter(|finding| finding.severity == Severity::Problem)
+        .count();
+    let seen = format!(
+        "{} server(s) and {} node(s) checked",
+        facts.servers.len(),
+        facts.nodes.as_ref().map_or(0, Vec::len)
+    );
+    text.push_str(&match problems {
+        0 => format!("nothing is wrong: {seen}\n"),
+        one => format!("{one} problem(s): {seen}\n"),
+    });
+    text
+}
+
+fn document(facts: &facts::Facts, findings: &[Finding]) -> serde_json::Value {
+    let healthy = findings
+        .iter()
+        .all(|finding| finding.severity != Severity::Problem);
+    json!({
+        "healthy": healthy,
+        "findings": findings,
+        "servers": facts.servers.len(),
+        "nodes": facts.nodes.as_ref().map_or(0, Vec::len),
+    })
+}

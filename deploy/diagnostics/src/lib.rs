@@ -1,0 +1,8 @@
+//! The checks behind `caravel check`, `doctor`, `certificate` and `upgrade check`. Nothing here reads flags.
+
+pub mod certificate;
+pub mod check;
+pub mod doctor;
+pub mod member;
+pub mod plain;
+pub mod upgrade;

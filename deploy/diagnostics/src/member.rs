@@ -1,0 +1,13 @@
+//! Reads responses of the cluster's membership service.
+
+use caravel_rpc::cluster::v1::Member;
+use caravel_rpc::cluster::v1::member::Role;
+
+/// Is it a server of the cluster now?
+pub fn is_there(member: &Member) -> bool {
+    matches!(member.role(), Role::Voter | Role::Learner)
+}
+
+pub fn refused(status: &tonic::Status) -> anyhow::Error {
+    anyhow::anyhow!("{} ({:?})", status.message(), status.code())
+}

@@ -1,0 +1,30 @@
+//! Checks whether this release can take over a running cluster, and lists what would change. It only reads.
+
+mod cluster;
+mod discovery;
+mod objects;
+mod release;
+mod report;
+
+use caravel_client::{Kubeconfig, connect, grpc};
+pub use report::{Report, Severity};
+
+/// Adds the cluster's blockers and warnings to `report`.
+pub async fn check(kubeconfig: &Kubeconfig, report: &mut Report) -> anyhow::Result<()> {
+    let mut config = kubeconfig.config();
+    config.servers = vec![grpc::answering(&config).await?];
+    let facts = cluster::observe(&config).await?;
+    cluster::judge(&facts, report);
+    let client = connect::client(&config, &config.servers[0])?;
+    let served = discovery::served(&client).await?;
+    let nodes = objects::nodes(&client, report).await?;
+    let oldest = facts.versions().chain(nodes).min();
+    let releases = release::after(oldest, facts.lacks_calls, |row| served.has(row));
+    if oldest == Some(release::Version::own()) && !releases.is_empty() {
+        let why =
+            "it runs an earlier build of this release, so some of the changes may already apply";
+        report.add(Severity::Warning, "earlier-build", "cluster", why);
+    }
+    discovery::removed(&client, &served, report).await?;
+    objects::check(&client, &served, &releases, report).await
+}
