@@ -1,13 +1,22 @@
 //! Every command and flag. Help texts are documentation: they say units, defaults and what a flag is for.
 
+pub(crate) mod admission;
+pub(crate) mod audit;
+pub(crate) mod autoscaler;
 mod certificate;
 mod doctor;
+pub(crate) mod duration;
+pub(crate) mod eviction;
+pub(crate) mod image_flags;
 mod install;
 mod kubeconfig;
 mod lab;
+pub(crate) mod metrics;
 mod node;
 mod quorum;
 mod resident;
+pub(crate) mod sign_in;
+pub(crate) mod snapshot_s3;
 mod ui;
 mod upgrade;
 
@@ -278,7 +287,7 @@ pub struct ServerArgs {
         long,
         env = "CARAVEL_SNAPSHOT_INTERVAL",
         default_value = "12",
-        value_parser = crate::duration::or_hours,
+        value_parser = crate::cli::duration::or_hours,
         value_name = "DURATION"
     )]
     pub snapshot_interval: std::time::Duration,
@@ -293,7 +302,7 @@ pub struct ServerArgs {
         long,
         env = "CARAVEL_HEARTBEAT_INTERVAL",
         default_value_t = Timing::HEARTBEAT_MS,
-        value_parser = crate::duration::milliseconds,
+        value_parser = crate::cli::duration::milliseconds,
         value_name = "DURATION"
     )]
     pub heartbeat_interval: u64,
@@ -303,7 +312,7 @@ pub struct ServerArgs {
         long,
         env = "CARAVEL_ELECTION_TIMEOUT",
         default_value_t = Timing::ELECTION_MS,
-        value_parser = crate::duration::milliseconds,
+        value_parser = crate::cli::duration::milliseconds,
         value_name = "DURATION"
     )]
     pub election_timeout: u64,
@@ -316,7 +325,7 @@ pub struct ServerArgs {
     )]
     pub server_token: Option<String>,
     #[command(flatten)]
-    pub admission: crate::admission::AdmissionArgs,
+    pub admission: crate::cli::admission::AdmissionArgs,
     /// KubeSchedulerConfiguration file with profiles, plugins and extenders. Use the same file on all servers.
     #[arg(long, env = "CARAVEL_SCHEDULER_CONFIG", value_name = "FILE")]
     pub scheduler_config: Option<PathBuf>,
@@ -335,15 +344,15 @@ pub struct ServerArgs {
     #[arg(long, env = "CARAVEL_MANIFESTS_DIR", value_name = "DIR")]
     pub manifests_dir: Option<PathBuf>,
     #[command(flatten)]
-    pub s3: crate::snapshot_s3::S3Args,
+    pub s3: crate::cli::snapshot_s3::S3Args,
     #[command(flatten)]
-    pub sign_in: crate::sign_in::SignInArgs,
+    pub sign_in: crate::cli::sign_in::SignInArgs,
     #[command(flatten)]
-    pub audit: crate::audit::AuditArgs,
+    pub audit: crate::cli::audit::AuditArgs,
     #[command(flatten)]
-    pub metrics: crate::metrics::MetricsArgs,
+    pub metrics: crate::cli::metrics::MetricsArgs,
     #[command(flatten)]
-    pub autoscaler: crate::autoscaler::AutoscalerArgs,
+    pub autoscaler: crate::cli::autoscaler::AutoscalerArgs,
 }
 
 #[derive(Args, Debug, Clone)]
@@ -378,7 +387,7 @@ pub struct ImageStoreArgs {
     )]
     pub registries: PathBuf,
     #[command(flatten)]
-    pub images: crate::image_flags::ImageFlags,
+    pub images: crate::cli::image_flags::ImageFlags,
 }
 
 #[derive(Subcommand, Debug)]

@@ -1,45 +1,14 @@
-//! The `caravel` program: every command, one file each, and the order in which a process comes to life.
+//! The `caravel` program: process start-up and command dispatch.
 //!
-//! Commands read flags, files and the environment, and hand plain configurations to the crates that do the work.
+//! `cli` defines the flags and `config_file` merges the configuration file into them. `commands` and `daemons` turn flags into plain
+//! configurations for the crates that do the work.
 
-mod admission;
-mod api_address;
-mod audit;
-mod autoscaler;
-mod balancer;
-mod certificate;
-mod check;
 mod cli;
-mod data_directory;
-mod dns;
-mod doctor;
-mod duration;
-mod eviction;
-mod explain_pending;
-mod file;
-mod image;
-mod image_flags;
-mod ingress;
-mod install;
-mod kubeconfig;
-mod lab;
-mod manifests;
-mod member;
-mod metrics;
-mod node;
+mod commands;
+mod config_file;
+mod daemons;
 mod nss;
-mod progress;
 mod reference;
-mod server;
-mod shutdown;
-mod sign_in;
-mod snapshot;
-mod snapshot_s3;
-mod token;
-mod ui;
-mod uninstall;
-mod up;
-mod upgrade;
 mod workers;
 
 use clap::{CommandFactory as _, Parser as _};
@@ -62,11 +31,11 @@ fn main() -> ExitCode {
         _ => {}
     }
     let env = |name: &str| std::env::var_os(name).is_some();
-    let mut file = match file::merge(args, &cli::Cli::command(), &env, &|path| {
+    let mut file = match config_file::merge(args, &cli::Cli::command(), &env, &|path| {
         caravel_yaml::read_file(path)
     }) {
         Ok(file) => file,
-        Err(file::FileError::Mistakes(mistakes)) => {
+        Err(config_file::FileError::Mistakes(mistakes)) => {
             for mistake in mistakes {
                 fail(&anyhow::anyhow!(mistake));
             }
@@ -76,17 +45,19 @@ fn main() -> ExitCode {
     };
     let cli = match cli::Cli::try_parse_from(std::mem::take(&mut file.args)) {
         Ok(cli) => cli,
-        Err(error) if error.use_stderr() && file.explain(&error) != file::one_line(&error) => {
+        Err(error)
+            if error.use_stderr() && file.explain(&error) != config_file::one_line(&error) =>
+        {
             return fail(&anyhow::anyhow!(file.explain(&error)));
         }
         Err(error) => error.exit(),
     };
     let fail = |error: &anyhow::Error| fail(&anyhow::anyhow!(file.locate(&format!("{error:#}"))));
     log_to_stderr(&cli, &file);
-    if let Err(error) = file::hazards::refuse_second_cluster(&cli.command, &file) {
+    if let Err(error) = config_file::hazards::refuse_second_cluster(&cli.command, &file) {
         return fail(&error);
     }
-    file::hazards::warn(&cli.command, &cli.config, &file);
+    config_file::hazards::warn(&cli.command, &cli.config, &file);
     caravel_client::connect::install_crypto();
     let runtime = match workers::runtime(&cli) {
         Ok(runtime) => runtime,
@@ -104,47 +75,69 @@ fn main() -> ExitCode {
 async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
     use cli::Command;
     match command {
-        Command::Server(args) => server::run(*args, caravel_bootstrap::signals::terminated())
+        Command::Server(args) => {
+            daemons::server::run(*args, caravel_bootstrap::signals::terminated())
+                .await
+                .map(|()| ExitCode::SUCCESS)
+        }
+        Command::Node(args) => Box::pin(daemons::node::run(*args))
             .await
             .map(|()| ExitCode::SUCCESS),
-        Command::Node(args) => Box::pin(node::run(*args)).await.map(|()| ExitCode::SUCCESS),
-        Command::Up(args) => Box::pin(up::run(*args)).await.map(|()| ExitCode::SUCCESS),
-        Command::Lab(command) => lab::run(command).await,
-        Command::Dns(args) => dns::run(args).await.map(|()| ExitCode::SUCCESS),
-        Command::Ingress(args) => ingress::run(args).await.map(|()| ExitCode::SUCCESS),
-        Command::Balancer(args) => balancer::run(args).await.map(|()| ExitCode::SUCCESS),
-        Command::Image(command) => image::run(command).await.map(|()| ExitCode::SUCCESS),
-        Command::Member(command) => member::run(command).await.map(|()| ExitCode::SUCCESS),
-        Command::Snapshot(command) => snapshot::run(command).await.map(|()| ExitCode::SUCCESS),
-        Command::Token(command) => token::run(command).await.map(|()| ExitCode::SUCCESS),
-        Command::Kubeconfig(args) => kubeconfig::run(&args).await.map(|()| ExitCode::SUCCESS),
-        Command::Upgrade(command) => Box::pin(upgrade::run(command, config)).await,
-        Command::Certificate(command) => {
-            certificate::run(command).await.map(|()| ExitCode::SUCCESS)
-        }
-        Command::Ui(args) => Box::pin(ui::run(args)).await.map(|()| ExitCode::SUCCESS),
-        Command::Doctor(args) => Box::pin(doctor::run(args)).await,
-        Command::ExplainPending(args) => Box::pin(explain_pending::run(args)).await,
+        Command::Up(args) => Box::pin(daemons::up::run(*args))
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Command::Lab(command) => commands::lab::run(command).await,
+        Command::Dns(args) => daemons::dns::run(args).await.map(|()| ExitCode::SUCCESS),
+        Command::Ingress(args) => daemons::ingress::run(args)
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Command::Balancer(args) => daemons::balancer::run(args)
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Command::Image(command) => commands::image::run(command)
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Command::Member(command) => commands::member::run(command)
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Command::Snapshot(command) => commands::snapshot::run(command)
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Command::Token(command) => commands::token::run(command)
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Command::Kubeconfig(args) => commands::kubeconfig::run(&args)
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Command::Upgrade(command) => Box::pin(commands::upgrade::run(command, config)).await,
+        Command::Certificate(command) => commands::certificate::run(command)
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Command::Ui(args) => Box::pin(commands::ui::run(args))
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Command::Doctor(args) => Box::pin(commands::doctor::run(args)).await,
+        Command::ExplainPending(args) => Box::pin(commands::explain_pending::run(args)).await,
         Command::Check(args) => {
             let text = caravel_yaml::read_file(config).unwrap_or_default();
-            let parse = |command| install::settings::daemon(command, &text, config).ok();
+            let parse = |command| commands::install::settings::daemon(command, &text, config).ok();
             let daemon = parse("up").or_else(|| parse("node"));
             // As before an installation, the file need not exist yet.
-            let configuration = if config.exists() || config == Path::new(file::DEFAULT) {
-                upgrade::configuration::mistakes(config)
+            let configuration = if config.exists() || config == Path::new(config_file::DEFAULT) {
+                commands::upgrade::configuration::mistakes(config)
             } else {
                 Ok(())
             };
-            Box::pin(check::run(
+            Box::pin(commands::check::run(
                 &args,
-                data_directory::configured(config),
+                commands::data_directory::configured(config),
                 daemon,
                 configuration,
             ))
             .await
         }
-        Command::Install(args) => Box::pin(install::run(&args, config)).await,
-        Command::Uninstall(args) => uninstall::run(&args, config).await,
+        Command::Install(args) => Box::pin(commands::install::run(&args, config)).await,
+        Command::Uninstall(args) => commands::uninstall::run(&args, config).await,
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut cli::Cli::command(), "caravel", &mut script);
@@ -165,7 +158,7 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn log_to_stderr(cli: &cli::Cli, file: &file::Merged) {
+fn log_to_stderr(cli: &cli::Cli, file: &config_file::Merged) {
     use tracing_subscriber::EnvFilter;
     // Lab commands speak to a person by themselves; each heartbeat that fails says nothing that is not said elsewhere.
     let default = if cli.command.is_daemon() {

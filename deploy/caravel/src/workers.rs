@@ -1,4 +1,4 @@
-//! How many async worker threads a process has (ADR 40).
+//! Chooses the number of async worker threads of a process (ADR 40).
 
 use crate::cli::{Cli, Command};
 

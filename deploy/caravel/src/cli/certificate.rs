@@ -32,7 +32,7 @@ pub enum CertificateCommand {
         #[arg(long, requires = "finish")]
         force: bool,
         /// Time to wait until every server and node has followed, such as 5m. A bare number is seconds. 0 returns at once.
-        #[arg(long, value_name = "DURATION", default_value_t = 120, value_parser = crate::duration::seconds::<u32>)]
+        #[arg(long, value_name = "DURATION", default_value_t = 120, value_parser = crate::cli::duration::seconds::<u32>)]
         wait: u32,
     },
     /// Show which key each server uses for encryption at rest.

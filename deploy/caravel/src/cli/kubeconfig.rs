@@ -23,7 +23,7 @@ pub struct KubeconfigArgs {
 
 /// Seconds.
 fn lifetime(text: &str) -> Result<i32, String> {
-    let seconds = i32::try_from(crate::duration::parse(text)?.as_secs()).ok();
+    let seconds = i32::try_from(crate::cli::duration::parse(text)?.as_secs()).ok();
     let seconds = seconds.filter(|seconds| (600..=365 * 24 * 3600).contains(seconds));
     seconds.ok_or_else(|| "must be between 10m and 8760h".to_owned())
 }

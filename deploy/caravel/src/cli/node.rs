@@ -88,7 +88,7 @@ pub struct NodeSettings {
     )]
     pub registries: PathBuf,
     #[command(flatten)]
-    pub images: crate::image_flags::ImageFlags,
+    pub images: crate::cli::image_flags::ImageFlags,
     /// Parent cgroup of all pods.
     #[arg(long, env = "CARAVEL_CGROUP_PARENT", default_value = "/caravel")]
     pub cgroup_parent: String,
@@ -132,9 +132,9 @@ pub struct NodeSettings {
     )]
     pub manifest_url: Option<url::Url>,
     #[command(flatten)]
-    pub eviction: crate::eviction::EvictionArgs,
+    pub eviction: crate::cli::eviction::EvictionArgs,
     /// Total time for pods to terminate when the machine shuts down. 0s disables graceful node shutdown.
-    #[arg(long, env = "CARAVEL_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", default_value = "1m30s", value_parser = crate::duration::parse)]
+    #[arg(long, env = "CARAVEL_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", default_value = "1m30s", value_parser = crate::cli::duration::parse)]
     pub shutdown_grace_period: std::time::Duration,
     /// Maximum number of processes and threads in one pod. -1: no limit.
     #[arg(long, env = "CARAVEL_POD_MAX_PIDS", default_value_t = -1, allow_negative_numbers = true)]

@@ -1,7 +1,7 @@
 //! Flags of the commands about servers: who joins, who is one, and backups of what they agree on.
 
 use super::{AdminArgs, Output, ServerArgs};
-use crate::snapshot_s3::Location;
+use crate::cli::snapshot_s3::Location;
 use clap::{Subcommand, ValueEnum};
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ pub enum TokenCommand {
         #[arg(long, value_enum, default_value_t = TokenRole::Node)]
         role: TokenRole,
         /// Time until the token expires, such as 30m or 7d. A bare number is hours. 0: never.
-        #[arg(long, visible_alias = "ttl", value_name = "DURATION", default_value = "24", value_parser = crate::duration::or_hours)]
+        #[arg(long, visible_alias = "ttl", value_name = "DURATION", default_value = "24", value_parser = crate::cli::duration::or_hours)]
         ttl_hours: std::time::Duration,
         /// Description of the token, shown by `caravel token list`.
         #[arg(long, default_value = "")]
@@ -142,7 +142,7 @@ pub enum SnapshotCommand {
 }
 
 fn expiring(text: &str) -> Result<std::time::Duration, String> {
-    let ttl = crate::duration::or_hours(text)?;
+    let ttl = crate::cli::duration::or_hours(text)?;
     if ttl.is_zero() {
         return Err("a server's join token must expire".to_owned());
     }

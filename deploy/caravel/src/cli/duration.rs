@@ -1,0 +1,96 @@
+//! Value parsers for duration flags. A flag that used to take a bare number still accepts one.
+
+use std::time::Duration;
+
+const EXPECTED: &str = "expected a duration such as 30s, 1h30m or 7d";
+/// Keeps every later sum of times in range.
+const LONGEST: Duration = Duration::from_secs(1000 * 365 * 86_400);
+
+/// As Go writes durations (`5m0s`), and days of 24 hours.
+pub fn parse(text: &str) -> Result<Duration, String> {
+    let text = text.trim();
+    if text == "0" {
+        return Ok(Duration::ZERO);
+    }
+    let with_days = || {
+        text.parse::<jiff::Span>()?
+            .to_duration(jiff::SpanRelativeTo::days_are_24_hours())
+    };
+    let signed = text
+        .parse::<jiff::SignedDuration>()
+        .or_else(|_| with_days())
+        .ok();
+    signed
+        .and_then(|signed| Duration::try_from(signed).ok())
+        .ok_or_else(|| EXPECTED.to_owned())
+}
+
+/// A bare number counts hours. Otherwise at least a minute, or zero.
+pub fn or_hours(text: &str) -> Result<Duration, String> {
+    let duration = match text.trim().parse::<u64>() {
+        Ok(hours) => Duration::from_secs(hours.saturating_mul(3600)),
+        Err(_) => parse(text)?,
+    };
+    if !duration.is_zero() && duration < Duration::from_secs(60) {
+        return Err("must be at least 1m".to_owned());
+    }
+    Ok(duration.min(LONGEST))
+}
+
+/// Whole seconds, from a duration or a bare number.
+pub fn seconds<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
+    count(text, Duration::from_secs(1), "seconds")
+}
+
+/// Whole milliseconds, from a duration or a bare number.
+pub fn milliseconds(text: &str) -> Result<u64, String> {
+    count(text, Duration::from_millis(1), "milliseconds")
+}
+
+fn count<T: TryFrom<i128>>(text: &str, unit: Duration, name: &str) -> Result<T, String> {
+    let count = match text.trim().parse::<i128>() {
+        Ok(count) => count,
+        Err(_) => match parse(text)?.as_nanos() {
+            nanos if nanos % unit.as_nanos() == 0 => (nanos / unit.as_nanos()).cast_signed(),
+            _ => return Err(format!("must be a whole number of {name}")),
+        },
+    };
+    T::try_from(count).or(Err("out of range".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_and_bare_numbers() {
+        for (text, expected) in [
+            ("12", Some(43_200)),
+            ("0", Some(0)),
+            ("30m", Some(1800)),
+            ("1d12h", Some(129_600)),
+            ("1.5h", Some(5400)),
+            ("5s", None),
+            ("-1", None),
+            ("1 month", None),
+            ("twice a day", None),
+        ] {
+            assert_eq!(
+                or_hours(text).ok().map(|duration| duration.as_secs()),
+                expected,
+                "{text}"
+            );
+        }
+        for (text, expected) in [
+            ("40", Some(40)),
+            ("-1", Some(-1)),
+            ("1m30s", Some(90)),
+            ("1500ms", None),
+            ("", None),
+        ] {
+            assert_eq!(seconds::<i64>(text).ok(), expected, "{text}");
+        }
+        assert_eq!((milliseconds("65"), milliseconds("2s")), (Ok(65), Ok(2000)));
+        assert!(seconds::<u32>("-1").is_err() && parse("5").is_err());
+    }
+}

@@ -1,0 +1,234 @@
+//! `caravel certificate`: lists the cluster's certificates with their expiry, and rotates the CA and the encryption keys.
+
+mod ca;
+
+use crate::cli::{CertificateCommand, Output};
+use crate::commands::member;
+use anyhow::bail;
+use caravel_diagnostics::certificate::{Shown, all};
+use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
+use caravel_rpc::cluster::v1::{RotateKeysRequest, SealingRequest, SealingResponse};
+use k8s_openapi::jiff::Timestamp;
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tonic::transport::Channel;
+
+/// How long `rotate-keys` waits for the servers, and how often it asks.
+const ROTATED_WITHIN: Duration = Duration::from_secs(600);
+const ASK: Duration = Duration::from_millis(500);
+
+pub async fn run(command: CertificateCommand) -> anyhow::Result<()> {
+    match command {
+        CertificateCommand::List { admin, output } => {
+            let shown = all(&member::kubeconfig(&admin)?).await;
+            match output {
+                Output::Table => print!("{}", table(&shown)),
+                Output::Json => println!("{:#}", document(&shown)),
+            }
+        }
+        CertificateCommand::Ca { admin, output } => ca::show(&admin, output).await?,
+        CertificateCommand::RotateCa {
+            admin,
+            finish,
+            force,
+            wait,
+        } => ca::rotate(&admin, finish, force, wait).await?,
+        CertificateCommand::Keys { admin, output } => {
+            let (_, mut client) = member::connect(&admin).await?;
+            let sealing = sealing(&mut client).await?;
+            match output {
+                Output::Table => print!("{}", keys_table(&sealing)),
+                Output::Json => println!("{:#}", keys_document(&sealing)),
+            }
+        }
+        CertificateCommand::RotateKeys { admin, no_wait } => {
+            let (_, mut client) = member::connect(&admin).await?;
+            let answer = client.rotate_keys(RotateKeysRequest {}).await;
+            let key = answer
+                .map_err(|status| member::refused(&status))?
+                .into_inner()
+                .key;
+            if !no_wait {
+                wait(&mut client, key).await?;
+            }
+            println!("key {key}");
+        }
+    }
+    Ok(())
+}
+
+async fn sealing(client: &mut ClusterClient<Channel>) -> anyhow::Result<SealingResponse> {
+    let answer = client.sealing(SealingRequest {}).await;
+    Ok(answer
+        .map_err(|status| member::refused(&status))?
+        .into_inner())
+}
+
+/// Waits until every server seals with `key`, or a later one, and needs no other.
+async fn wait(client: &mut ClusterClient<Channel>, key: u32) -> anyhow::Result<()> {
+    let deadline = Instant::now() + ROTATED_WITHIN;
+    let mut said = String::new();
+    loop {
+        let now = match sealing(client).await {
+            Ok(sealing) => progress(&sealing, key),
+            Err(error) => Some(format!("{error:#}")),
+        };
+        let Some(now) = now else { return Ok(()) };
+        if Instant::now() > deadline {
+            bail!(
+                "not done yet: {now}. It goes on by itself; `caravel certificate keys` shows how far it is"
+            );
+        }
+        if now != said {
+            eprintln!("{now}");
+            said = now;
+        }
+        sleep(ASK).await;
+    }
+}
+
+/// What a rotation to `key` still waits for; none: it is done.
+fn progress(sealing: &SealingResponse, key: u32) -> Option<String> {
+    let named = |pick: &dyn Fn(&caravel_rpc::cluster::v1::MemberSealing) -> bool| -> String {
+        let members = sealing.members.iter().filter(|member| pick(member));
+        let names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
+        names.join(", ")
+    };
+    if sealing.key < key {
+        let silent = named(&|member| !member.reached);
+        return Some(match silent.as_str() {
+            "" => "the new key is being handed to every server".to_owned(),
+            silent => {
+                format!("the new key is used once every server holds it; no answer from {silent}")
+            }
+        });
+    }
+    let behind = named(&|member| {
+        !member.reached || member.key < key || member.resealing || member.holds.len() > 1
+    });
+    (!behind.is_empty()).then(|| format!("what the old key sealed is sealed again on {behind}"))
+}
+
+fn keys_table(sealing: &SealingResponse) -> String {
+    let mut text = format!(
+        "{:<4} {:<16} {:<5} {:<12} SEALED\n",
+        "ID", "NAME", "KEY", "HOLDS"
+    );
+    for member in &sealing.members {
+        let holds: Vec<String> = member.holds.iter().map(u32::to_string).collect();
+        let (key, holds, state) = match (member.reached, member.resealing) {
+            (false, _) => ("-".to_owned(), "-".to_owned(), "no answer"),
+            (true, true) => (
+                member.key.to_string(),
+                holds.join(","),
+                "partly by an older key",
+            ),
+            (true, false) => (member.key.to_string(), holds.join(","), "all by this key"),
+        };
+        text.push_str(&format!(
+            "{:<4} {:<16} {key:<5} {holds:<12} {state}\n",
+            member.id, member.name
+        ));
+    }
+    if sealing.next > 0 {
+        text.push_str(&format!("key {} is being handed round\n", sealing.next));
+    }
+    text
+}
+
+fn keys_document(sealing: &SealingResponse) -> serde_json::Value {
+    let members = sealing.members.iter().map(|member| {
+        json!({
+            "id": member.id,
+            "name": member.name,
+            "reached": member.reached,
+            "key": member.key,
+            "holds": member.holds,
+            "resealing": member.resealing,
+        })
+    });
+    json!({
+        "key": sealing.key,
+        "next": sealing.next,
+        "members": members.collect::<Vec<_>>(),
+    })
+}
+
+fn when(seconds: i64) -> String {
+    Timestamp::from_second(seconds).map_or_else(|_| seconds.to_string(), |at| at.to_string())
+}
+
+fn table(shown: &[Shown]) -> String {
+    let now = Timestamp::now().as_second();
+    let mut text = format!("{:<28} {:<22} DAYS LEFT\n", "CERTIFICATE", "ENDS");
+    for one in shown {
+        let (ends, left) = match &one.span {
+            Ok(span) => (when(span.until), ((span.until - now) / 86_400).to_string()),
+            Err(why) => ("-".to_owned(), why.clone()),
+        };
+        text.push_str(&format!("{:<28} {ends:<22} {left}\n", one.whose));
+    }
+    text
+}
+
+fn document(shown: &[Shown]) -> serde_json::Value {
+    let all = shown.iter().map(|one| match &one.span {
+        Ok(span) => {
+            json!({ "certificate": one.whose, "begins": when(span.from), "ends": when(span.until) })
+        }
+        Err(why) => json!({ "certificate": one.whose, "error": why }),
+    });
+    json!({ "certificates": all.collect::<Vec<_>>() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_rpc::cluster::v1::MemberSealing;
+
+    #[test]
+    fn a_rotation_is_done_when_nobody_needs_the_old_key() {
+        let member = |name: &str, key: u32, holds: &[u32], resealing: bool| MemberSealing {
+            id: 1,
+            name: name.into(),
+            reached: key > 0,
+            key,
+            holds: holds.to_vec(),
+            resealing,
+        };
+        let sealing = |key, members: Vec<MemberSealing>| SealingResponse {
+            key,
+            next: 0,
+            members,
+        };
+        let cases = [
+            (
+                sealing(1, vec![member("a", 1, &[1], false)]),
+                Some("being handed"),
+            ),
+            (
+                sealing(1, vec![member("b", 0, &[], false)]),
+                Some("no answer from b"),
+            ),
+            (
+                sealing(
+                    2,
+                    vec![member("a", 2, &[1, 2], true), member("b", 2, &[2], false)],
+                ),
+                Some("again on a"),
+            ),
+            (sealing(2, vec![member("a", 2, &[2], false)]), None),
+        ];
+        for (sealing, expected) in cases {
+            let said = progress(&sealing, 2);
+            match expected {
+                Some(expected) => assert!(
+                    said.clone().is_some_and(|said| said.contains(expected)),
+                    "{said:?}"
+                ),
+                None => assert_eq!(said, None),
+            }
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! `caravel certificate rotate-ca` and `ca`: the two steps of a CA rotation, and its progress.
+
+use crate::cli::{AdminArgs, Output};
+use crate::commands::member::{self, refused};
+use anyhow::bail;
+use caravel_diagnostics::plain::plain;
+use caravel_rpc::cluster::v1::ca_holder::State;
+use caravel_rpc::cluster::v1::{
+    CaHolder, CaStatusRequest, CaStatusResponse, FinishCaRotationRequest, RotateCaRequest,
+};
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const POLL: Duration = Duration::from_millis(500);
+const RESPONSE_WITHIN: Duration = Duration::from_secs(30);
+/// Names in a line of progress.
+const NAMED: usize = 5;
+
+pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> anyhow::Result<()> {
+    let (_, mut client) = member::connect(admin).await?;
+    let done = match finish {
+        true => (client
+            .finish_ca_rotation(FinishCaRotationRequest { force })
+            .await)
+            .map(drop),
+        false => client.rotate_ca(RotateCaRequest {}).await.map(drop),
+    };
+    done.map_err(|status| explained(&status))?;
+    match finish {
+        true => println!(
+            "The old CA is dropped. Save a snapshot now: restoring an earlier one brings the old CA back."
+        ),
+        false => println!(
+            "The new CA signs, and the old one is still trusted. Replace every copy of /etc/caravel/kubeconfig.yaml and every user's \
+             certificate, then run `caravel certificate rotate-ca --finish`."
+        ),
+    }
+    if wait == 0 {
+        return Ok(());
+    }
+    let deadline = Instant::now() + Duration::from_secs(wait.into());
+    let mut said = String::new();
+    loop {
+        let now = match status(admin).await {
+            Ok(status) => pending(&status, finish),
+            Err(error) => Some(format!("{error:#}")),
+        };
+        let Some(now) = now else {
+            eprintln!("no server or node is left to wait for");
+            return Ok(());
+        };
+        if Instant::now() > deadline {
+            bail!(
+                "still {now}. They follow when they can; `caravel certificate ca` shows the progress"
+            );
+        }
+        if now != said {
+            eprintln!("{now}");
+            said = now;
+        }
+        sleep(POLL).await;
+    }
+}
+
+pub async fn show(admin: &AdminArgs, output: Output) -> anyhow::Result<()> {
+    let status = status(admin).await?;
+    match output {
+        Output::Table => print!("{}", table(&status)),
+        Output::Json => println!("{:#}", document(&status)),
+    }
+    Ok(())
+}
+
+/// On a new connection each time: a server may die, and the kubeconfig is rewritten meanwhile.
+async fn status(admin: &AdminArgs) -> anyhow::Result<CaStatusResponse> {
+    let (_, mut client) = member::connect(admin).await?;
+    let response = timeout(RESPONSE_WITHIN, client.ca_status(CaStatusRequest {})).await?;
+    Ok(response.map_err(|status| explained(&status))?.into_inner())
+}
+
+fn explained(status: &tonic::Status) -> anyhow::Error {
+    match status.code() {
+        tonic::Code::Unimplemented => {
+            anyhow::anyhow!(
+                "this server runs a release that cannot rotate the CA: upgrade every server first"
+            )
+        }
+        _ => refused(status),
+    }
+}
+
+fn holders(status: &CaStatusResponse) -> impl Iterator<Item = (&'static str, &CaHolder)> {
+    let servers = status.servers.iter().map(|it| ("server", it));
+    servers.chain(status.nodes.iter().map(|it| ("node", it)))
+}
+
+/// What the step still waits for. After the last one, a node with old certificates is locked out and never follows.
+fn pending(status: &CaStatusResponse, finished: bool) -> Option<String> {
+    let behind = holders(status).filter(|(_, it)| match it.state() {
+        State::Current => false,
+        State::OldCertificates => !finished,
+        _ => true,
+    });
+    let names = Vec::from_iter(behind.map(|(role, it)| format!("{role} {}", plain(&it.name))));
+    match names.len() {
+        0 => None,
+        1..=NAMED => Some(format!("waiting for {}", names.join(", "))),
+        all => Some(format!("waiting for {all} servers and nodes")),
+    }
+}
+
+fn word(state: State) -> &'static str {
+    match state {
+        State::Current => "Current",
+        State::OldCertificates => "OldCertificates",
+        State::TrustsOldCa => "TrustsOldCA",
+        State::Unreachable => "Unreachable",
+        State::OlderRelease => "OlderRelease",
+        State::Unspecified => "Unknown",
+    }
+}
+
+fn table(status: &CaStatusResponse) -> String {
+    let mut text = format!("CA:     {}\n", plain(&status.ca));
+    if !status.previous_ca.is_empty() {
+        let old = plain(&status.previous_ca);
+        text +=
+            &format!("Old CA: {old} (trusted until `caravel certificate rotate-ca --finish`)\n");
+    }
+    text += &format!("\n{:<7} {:<24} STATE\n", "ROLE", "NAME");
+    for (role, it) in holders(status) {
+        text += &format!("{role:<7} {:<24} {}\n", plain(&it.name), word(it.state()));
+    }
+    text
+}
+
+fn document(status: &CaStatusResponse) -> serde_json::Value {
+    let list = |all: &[CaHolder]| {
+        Vec::from_iter(
+            all.iter()
+                .map(|it| json!({"name": it.name, "state": word(it.state())})),
+        )
+    };
+    json!({
+        "ca": status.ca,
+        "previousCA": Some(&status.previous_ca).filter(|it| !it.is_empty()),
+        "servers": list(&status.servers),
+        "nodes": list(&status.nodes),
+    })
+}

@@ -1,0 +1,21 @@
+//! `caravel doctor`: prints what is wrong with a cluster and how to fix it.
+
+use crate::cli::{DoctorArgs, Output};
+use crate::commands::member;
+use caravel_diagnostics::doctor::Diagnosis;
+use std::process::ExitCode;
+
+pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
+    let kubeconfig = member::kubeconfig(&args.admin)?;
+    let probe_image = args.network.then_some(args.image.as_str());
+    let diagnosis = Diagnosis::of(&kubeconfig, probe_image).await;
+    match args.output {
+        Output::Table => print!("{}", diagnosis.table()),
+        Output::Json => println!("{:#}", diagnosis.document()),
+    }
+    if let Some(file) = &args.bundle {
+        diagnosis.write_bundle(file, &kubeconfig).await?;
+        eprintln!("{}: look through it before you send it", file.display());
+    }
+    Ok(ExitCode::from(u8::from(diagnosis.has_problems())))
+}

@@ -1,0 +1,89 @@
+//! `caravel image`: manages this node's image store, also while the node daemon runs.
+
+use anyhow::Context;
+
+use crate::cli::{ImageCommand, ImageStoreArgs, Output};
+use caravel_images::{Image, ImageStore, Keyring, Reference, Registries};
+
+pub async fn run(command: ImageCommand) -> anyhow::Result<()> {
+    match command {
+        ImageCommand::Import { store, files } => {
+            let store = open(&store)?;
+            for file in files {
+                for image in store.import(&file).await? {
+                    if image.references.is_empty() {
+                        println!("{}", image.id);
+                    }
+                    // The same image may be known by other names already: all of them are now good.
+                    for name in &image.references {
+                        println!("{name}");
+                    }
+                }
+            }
+            collect_leftovers(&store);
+        }
+        ImageCommand::List { store, output } => list(&open(&store)?, output)?,
+        ImageCommand::Pull { store, reference } => {
+            let store = open(&store)?;
+            let image = pull(&store, &reference).await;
+            collect_leftovers(&store);
+            println!("{}", image.with_context(|| format!("pull {reference}"))?.id);
+        }
+        ImageCommand::Remove { store, reference } => {
+            anyhow::ensure!(
+                open(&store)?.remove(&reference)?,
+                "there is no image {reference:?} here"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// With the node's own credentials, so every pod may use the image.
+async fn pull(store: &ImageStore, reference: &str) -> anyhow::Result<Image> {
+    let name = Reference::parse(reference)?;
+    let settings = store.settings();
+    let mut credentials = Keyring::of_node(&settings.docker_configs).lookup(&name);
+    for provider in settings.providers.matching(&name) {
+        match provider.credentials(&name, None).await {
+            Ok(provided) => credentials.extend(provided),
+            Err(error) => eprintln!("warning: credential provider {}: {error}", provider.name()),
+        }
+    }
+    Ok(store.pull(reference, &credentials).await?)
+}
+
+fn collect_leftovers(store: &ImageStore) {
+    if let Err(error) = store.collect_leftovers() {
+        eprintln!("warning: leftovers of earlier pulls not collected: {error}");
+    }
+}
+
+fn open(args: &ImageStoreArgs) -> anyhow::Result<ImageStore> {
+    let registries = Registries::load(&args.registries)?;
+    Ok(ImageStore::of_node(
+        &args.node_data_dir,
+        registries,
+        args.images.settings()?,
+    )?)
+}
+
+fn list(store: &ImageStore, output: Output) -> anyhow::Result<()> {
+    let images = store.list()?;
+    if output == Output::Json {
+        let rows: Vec<_> = images
+            .iter()
+            .map(|i| serde_json::json!({ "id": i.id, "references": i.references, "size": i.size }))
+            .collect();
+        println!("{}", serde_json::to_string(&rows)?);
+        return Ok(());
+    }
+    println!("{:<22} {:>9}  REFERENCES", "ID", "SIZE");
+    for image in images {
+        let id: String = image.id.chars().take(19).collect();
+        #[allow(clippy::cast_precision_loss)]
+        let size = image.size as f64 / 1e6;
+        println!("{id:<22} {size:>6.1} MB  {}", image.references.join(", "));
+    }
+    Ok(())
+}

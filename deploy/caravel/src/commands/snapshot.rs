@@ -1,0 +1,253 @@
+//! `caravel snapshot`: save, list, verify and restore backups.
+
+use crate::cli::{Output, SnapshotCommand};
+use crate::commands::progress::{self, Progress, mib};
+use crate::{commands::member, daemons::server};
+use anyhow::Context as _;
+use caravel_rpc::cluster::v1::{SaveSnapshotRequest, SnapshotInfo};
+use caravel_server::backups::s3::{Name, Remote, Stored};
+use caravel_server::backups::{self, Restore, S3Config, Stage};
+use caravel_store::backup::BackupHead;
+use serde_json::json;
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
+    match command {
+        SnapshotCommand::Save {
+            admin,
+            file,
+            location,
+        } => {
+            let bucket = location.into_config()?;
+            let (_, mut client) = member::connect(&admin).await?;
+            let answer = client.save_snapshot(SaveSnapshotRequest {}).await;
+            let pieces = answer
+                .map_err(|status| member::refused(&status))?
+                .into_inner();
+            let (head, path) = save(pieces, file).await?;
+            println!("{}", path.display());
+            if let Some(bucket) = bucket {
+                let name = Name::new(&head, None);
+                let upload = async { Remote::open(&bucket)?.upload(&name, &path).await };
+                let uploaded = Box::pin(upload).await;
+                uploaded.with_context(|| format!("the snapshot is only in {}", path.display()))?;
+                println!("{}", bucket.url(&name.to_string()));
+            }
+        }
+        SnapshotCommand::List {
+            dir,
+            output,
+            location,
+        } => {
+            if let Some(bucket) = location.into_config()? {
+                let stored = Box::pin(Remote::open(&bucket)?.list()).await?;
+                match output {
+                    Output::Table => print!("{}", s3_table(&stored)),
+                    Output::Json => println!("{:#}", s3_document(&bucket, &stored)),
+                }
+                return Ok(());
+            }
+            let found = backups::list(&dir)?;
+            match output {
+                Output::Table => print!("{}", table(&found)),
+                Output::Json => println!("{:#}", document(&found)),
+            }
+        }
+        SnapshotCommand::Verify {
+            file,
+            keys,
+            location,
+        } => {
+            let file = fetch(file, location.into_config()?).await?;
+            let read = tokio::task::spawn_blocking(move || {
+                let mut progress = Progress::begin();
+                backups::read((*file).as_ref(), &keys, &mut |stage| {
+                    said(&mut progress, stage)
+                })
+            });
+            println!("whole: {}", words(&read.await??.head));
+        }
+        SnapshotCommand::Restore {
+            file,
+            keys,
+            replace,
+            s3,
+            server,
+        } => {
+            let bucket = server.s3.clone().if_selected(s3)?;
+            let config = server::config(*server)?;
+            let file = fetch(file, bucket).await?;
+            let restored = tokio::task::spawn_blocking(move || {
+                let asked = Restore {
+                    file: (*file).as_ref(),
+                    keys: keys.as_deref(),
+                    replace,
+                };
+                let mut progress = Progress::begin();
+                backups::restore(&config, asked, &mut |stage| said(&mut progress, stage))
+            });
+            let (head, aside) = restored.await??;
+            println!("restored: {}", words(&head));
+            if let Some(aside) = aside {
+                println!("the store that was here is now {}", aside.display());
+            }
+            println!(
+                "start this server (on a new machine: `caravel install server`). For each other server, move its data directory away and run the command that `caravel member add` prints"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// The local file, or a download that is deleted when it is dropped.
+async fn fetch(
+    file: PathBuf,
+    bucket: Option<S3Config>,
+) -> anyhow::Result<Box<dyn AsRef<Path> + Send>> {
+    let name = file.to_string_lossy();
+    let Some(bucket) = bucket else {
+        anyhow::ensure!(!name.starts_with("s3://"), "{name} is in S3: add --s3");
+        return Ok(Box::new(file));
+    };
+    let remote = Remote::open(&bucket)?;
+    Ok(Box::new(Box::pin(remote.download(&name)).await?))
+}
+
+/// Writes what arrives into a file that is there only when it is whole.
+async fn save(
+    mut pieces: tonic::Streaming<caravel_rpc::cluster::v1::SaveSnapshotResponse>,
+    file: Option<PathBuf>,
+) -> anyhow::Result<(BackupHead, PathBuf)> {
+    let next = pieces.message().await;
+    let first = next
+        .map_err(|status| member::refused(&status))?
+        .context("the server sent nothing")?;
+    let info = first.info.context("the server sent no head")?;
+    let path = file.unwrap_or_else(|| backups::file_name(&head(&info)).into());
+    let part = path.with_extension("part");
+    let mut out = fs::OpenOptions::new()
+        .create(true)
+        .truncate(true)
+        .write(true)
+        .mode(0o600)
+        .open(&part)
+        .with_context(|| format!("write {}", part.display()))?;
+    let (mut bytes, mut progress) = (0, Progress::begin());
+    let mut piece = first.piece;
+    loop {
+        out.write_all(&piece)
+            .with_context(|| format!("write {}", part.display()))?;
+        bytes += piece.len();
+        progress.at(|| {
+            let (objects, revision) = (info.objects, info.revision);
+            let far = progress::of(bytes as u64, info.about_bytes.max(bytes as u64));
+            format!("saving revision {revision}, {objects} objects: about {far}")
+        });
+        match pieces.message().await {
+            Ok(Some(next)) => piece = next.piece,
+            Ok(None) => break,
+            Err(status) => {
+                // Half a backup is none.
+                let _ = fs::remove_file(&part);
+                return Err(member::refused(&status));
+            }
+        }
+    }
+    out.sync_all()?;
+    fs::rename(&part, &path).with_context(|| format!("write {}", path.display()))?;
+    drop(progress);
+    eprintln!("{} in {:.1} MiB", words(&head(&info)), mib(bytes as u64));
+    Ok((head(&info), path))
+}
+
+fn head(info: &SnapshotInfo) -> BackupHead {
+    BackupHead {
+        cluster: info.cluster.clone(),
+        revision: info.revision,
+        objects: info.objects,
+        created: info.created,
+    }
+}
+
+fn said(progress: &mut Progress, stage: Stage) {
+    match stage {
+        Stage::Read { bytes, of } => {
+            progress.at(|| format!("reading and checking: {}", progress::of(bytes, of)));
+        }
+        Stage::Write { objects: 0, of } => progress.turn(&format!("writing {of} objects")),
+        Stage::Write { objects, of } => {
+            progress.at(|| format!("writing: {objects} of {of} objects"));
+        }
+    }
+}
+
+fn words(head: &BackupHead) -> String {
+    format!(
+        "revision {}, {} objects, taken at {}",
+        head.revision,
+        head.objects,
+        when(head.created)
+    )
+}
+
+fn when(seconds: u64) -> String {
+    let at = i64::try_from(seconds)
+        .ok()
+        .and_then(|seconds| k8s_openapi::jiff::Timestamp::from_second(seconds).ok());
+    at.map_or_else(|| seconds.to_string(), |at| at.to_string())
+}
+
+fn table(found: &[backups::Found]) -> String {
+    let mut text = format!(
+        "{:<22} {:<12} {:<10} {:<10} FILE\n",
+        "TAKEN", "REVISION", "OBJECTS", "MIB"
+    );
+    for one in found {
+        let unknown = || "unreadable".to_owned();
+        let head = one.head.as_ref();
+        text.push_str(&format!(
+            "{:<22} {:<12} {:<10} {:<10.1} {}\n",
+            head.map_or_else(unknown, |head| when(head.created)),
+            head.map_or_else(String::new, |head| head.revision.to_string()),
+            head.map_or_else(String::new, |head| head.objects.to_string()),
+            mib(one.bytes),
+            one.path.display()
+        ));
+    }
+    text
+}
+
+fn document(found: &[backups::Found]) -> serde_json::Value {
+    let all = found.iter().map(|one| {
+        json!({
+            "path": one.path,
+            "bytes": one.bytes,
+            "snapshot": one.head,
+        })
+    });
+    json!({ "snapshots": all.collect::<Vec<_>>() })
+}
+
+fn s3_table(stored: &[Stored]) -> String {
+    let mut text = format!("{:<22} {:<12} {:<10} NAME\n", "TAKEN", "REVISION", "MIB");
+    for Stored { name, bytes } in stored {
+        let (taken, revision, size) = (when(name.created), name.revision, mib(*bytes));
+        text += &format!("{taken:<22} {revision:<12} {size:<10.1} {name}\n");
+    }
+    text
+}
+
+fn s3_document(bucket: &S3Config, stored: &[Stored]) -> serde_json::Value {
+    let all = stored.iter().map(|Stored { name, bytes }| {
+        json!({
+            "path": bucket.url(&name.to_string()),
+            "bytes": bytes,
+            "server": name.server,
+            "snapshot": {"cluster": name.cluster, "revision": name.revision, "created": name.created},
+        })
+    });
+    json!({ "snapshots": all.collect::<Vec<_>>() })
+}

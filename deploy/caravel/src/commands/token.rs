@@ -1,0 +1,125 @@
+//! `caravel token`: manages join tokens, which the cluster stores hashed in Secrets.
+
+use crate::cli::{AdminArgs, TokenCommand, TokenRole};
+use anyhow::{Context as _, bail, ensure};
+use caravel_auth::join::{self, DESCRIPTION, SECRET_NAMESPACE, SECRET_TYPE, Scope, StoredToken};
+use caravel_client::Api;
+use caravel_client::{Kubeconfig, connect, grpc};
+use caravel_diagnostics::plain::plain;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{DeleteParams, ListParams, PostParams};
+use std::time::{Duration, SystemTime};
+
+/// An election takes a second or two.
+const WITHIN: Duration = Duration::from_secs(20);
+
+pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
+    match command {
+        TokenCommand::Create {
+            admin,
+            role,
+            ttl_hours,
+            description,
+        } => {
+            let scope = match role {
+                TokenRole::Node => Scope::Node,
+                TokenRole::Server => Scope::Server,
+            };
+            println!("{}", make(&admin, scope, ttl_hours, &description).await?);
+        }
+        TokenCommand::List { admin } => {
+            let (_, secrets) = admin_api(&admin).await?;
+            let params = ListParams::default().fields(&format!("type={SECRET_TYPE}"));
+            let all = answered(secrets.list(&params))
+                .await?
+                .context("list join tokens")?;
+            println!("{:<14} {:<7} {:<20} DESCRIPTION", "ID", "ROLE", "EXPIRES");
+            for token in all.items.iter().filter_map(StoredToken::from_secret) {
+                let expires = token.expires.map_or_else(
+                    || "never".to_owned(),
+                    |at| format!("in {} min", remaining(at) / 60),
+                );
+                let role = token.scope.to_string();
+                println!(
+                    "{:<14} {role:<7} {expires:<20} {}",
+                    token.id,
+                    plain(&token.description)
+                );
+            }
+        }
+        TokenCommand::Delete { admin, id } => {
+            let (_, secrets) = admin_api(&admin).await?;
+            let (name, params) = (join::secret_name(&id), DeleteParams::default());
+            match answered(secrets.delete(&name, &params)).await? {
+                Err(kube::Error::Api(status)) if status.code == 404 => {
+                    bail!("there is no join token {id:?}; `caravel token list` shows them")
+                }
+                done => done.with_context(|| format!("revoke the join token {id:?}"))?,
+            }
+            println!("revoked the join token {id}");
+        }
+    }
+    Ok(())
+}
+
+/// A server that is silent, and one that can do nothing without the others, are a case for the doctor.
+async fn answered<T>(
+    asked: impl Future<Output = kube::Result<T>>,
+) -> anyhow::Result<kube::Result<T>> {
+    match tokio::time::timeout(WITHIN, asked).await {
+        Ok(Err(kube::Error::Api(status))) if status.code == 503 => {
+            bail!("{}; `caravel doctor` says more", status.message)
+        }
+        Ok(done) => Ok(done),
+        Err(_) => bail!(
+            "no server answered within {} s; `caravel doctor` says more",
+            WITHIN.as_secs()
+        ),
+    }
+}
+
+/// Makes a token for the cluster of this kubeconfig.
+pub async fn make(
+    admin: &AdminArgs,
+    scope: Scope,
+    ttl: std::time::Duration,
+    description: &str,
+) -> anyhow::Result<String> {
+    ensure!(
+        description.len() <= DESCRIPTION,
+        "--description has {} bytes, at most {DESCRIPTION} are kept",
+        description.len()
+    );
+    let (kubeconfig, secrets) = admin_api(admin).await?;
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
+    let expires = (!ttl.is_zero()).then(|| now + ttl.as_secs());
+    let hash = caravel_auth::certificate::hash_of_first(&kubeconfig.ca)
+        .context("the kubeconfig holds no CA certificate")?;
+    let (token, stored) = join::create(&hash, scope, expires, description);
+    let secret = stored.to_secret()?;
+    answered(secrets.create(&PostParams::default(), &secret))
+        .await?
+        .context("keep the join token")?;
+    Ok(token.to_string())
+}
+
+pub async fn admin_api(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, Api<Secret>)> {
+    let path = admin.kubeconfig.display();
+    let text = crate::commands::kubeconfig::load::text(admin)?;
+    let kubeconfig = Kubeconfig::parse(&text).with_context(|| format!("{path}"))?;
+    let config = kubeconfig.config();
+    let client = connect::client(&config, &grpc::answering(&config).await?)?;
+    Ok((kubeconfig, Api::namespaced(client, SECRET_NAMESPACE)))
+}
+
+fn remaining(at: u64) -> u64 {
+    at.saturating_sub(
+        SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs(),
+    )
+}

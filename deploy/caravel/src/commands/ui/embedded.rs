@@ -1,0 +1,41 @@
+//! The web UI's bundle, built from `ui/` by `make ui`, and the checks that its overview shows.
+
+use crate::cli::AdminArgs;
+use crate::commands::member;
+use caravel_diagnostics::doctor;
+use caravel_server::{UiConfig, UiFile};
+use futures::FutureExt as _;
+use std::sync::OnceLock;
+
+macro_rules! embed {
+    ($name:literal, $content_type:literal) => {
+        UiFile {
+            name: $name,
+            content_type: $content_type,
+            gzip: include_bytes!(concat!("../../../../../ui/dist/", $name, ".gz")),
+            plain: OnceLock::new(),
+        }
+    };
+}
+
+pub static FILES: [UiFile; 5] = [
+    embed!("index.html", "text/html; charset=utf-8"),
+    embed!("app.js", "text/javascript; charset=utf-8"),
+    embed!("app.css", "text/css; charset=utf-8"),
+    embed!("icon.svg", "image/svg+xml"),
+    embed!("licenses.txt", "text/plain; charset=utf-8"),
+];
+
+pub fn config() -> UiConfig {
+    UiConfig {
+        files: &FILES,
+        servers: Some(|kubeconfig| {
+            async { doctor::quorum::report(&member::kubeconfig(&AdminArgs { kubeconfig })?).await }
+                .boxed()
+        }),
+        doctor: Some(|kubeconfig| {
+            async { Ok(doctor::report(&member::kubeconfig(&AdminArgs { kubeconfig })?).await) }
+                .boxed()
+        }),
+    }
+}

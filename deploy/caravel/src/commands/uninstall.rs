@@ -1,0 +1,310 @@
+//! `caravel uninstall`: removes Caravel from this machine, but no file that Caravel did not create. Prompts before it deletes data.
+//!
+//! Processes that could restart others are stopped first. It is idempotent, and resumes an interrupted run. Labs are not touched:
+//! their hosts have their own network namespaces.
+
+use crate::cli::{Command, Part, UninstallArgs};
+use crate::commands::install::{COPIED, PROGRAM, UNITS, settings};
+use anyhow::Context as _;
+use caravel_bootstrap::joining;
+use caravel_lab::{cgroups, mounts};
+use caravel_runtime::state::Process;
+use owned::Owned;
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+mod owned;
+
+const DATA: &str = "/var/lib/caravel";
+const RUN: &str = "/run/caravel";
+const KUBELET: &str = "/var/lib/kubelet";
+const POD_LOGS: &str = "/var/log/pods";
+const DEFAULT_CGROUP: &str = "/caravel";
+const LOG_LINKS: &str = "/var/log/containers";
+/// A server hands over its leadership before it ends.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Where things lie on this machine, as its configuration has it.
+struct Places {
+    node: PathBuf,
+    pods: String,
+    bridge: String,
+    server: PathBuf,
+    etc: PathBuf,
+}
+
+impl Places {
+    fn read(config: &Path) -> anyhow::Result<Self> {
+        let text = match caravel_yaml::read_file(config) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            read => read.with_context(|| format!("read {}", config.display()))?,
+        };
+        let Command::Up(args) = settings::daemon("up", &text, config)? else {
+            anyhow::bail!("`caravel up` is not understood");
+        };
+        Ok(Self {
+            node: args.node.node_data_dir,
+            pods: format!("{}/kubepods", args.node.cgroup_parent.trim_end_matches('/')),
+            bridge: args.node.bridge,
+            server: args.server.server_data_dir,
+            etc: args.server.etc_dir,
+        })
+    }
+
+    /// What a node leaves, but for the data of its volumes: images, containers, pods' directories and logs.
+    fn of_the_node(&self) -> Vec<Owned> {
+        let mut all = owned::below(KUBELET, owned::KUBELET);
+        all.extend(owned::below(POD_LOGS, owned::POD_LOGS));
+        // Every kubelet names its pods' directories alike. Only the first of these records is complete; the others cover 0.2.0.
+        for owned in &mut all {
+            owned.pod_records = vec![
+                self.node.join("pods"),
+                self.node.join("network"),
+                Path::new(RUN).join("sandboxes"),
+            ];
+        }
+        all.extend(owned::below("/run", &["caravel"]));
+        all.extend(owned::below(&self.node, owned::NODE));
+        all
+    }
+
+    /// What is lost for good.
+    fn data(&self) -> Vec<Owned> {
+        let mut all = owned::below(&self.node, owned::VOLUMES);
+        all.extend(owned::below(&self.server, owned::SERVER));
+        all.extend(owned::below(&self.etc, owned::ETC));
+        all
+    }
+}
+
+pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode> {
+    anyhow::ensure!(
+        nix::unistd::geteuid().is_root(),
+        "what is to be removed belongs to root: run it as root"
+    );
+    let places = Places::read(config)?;
+    let (mut going, data) = (places.of_the_node(), places.data());
+    let loses_data = !args.keep_data && data.iter().any(|owned| !owned.paths().is_empty());
+    if !args.keep_data {
+        going.extend(data);
+    }
+    println!("This ends Caravel and all its containers on this machine, and removes:");
+    for owned in &going {
+        match owned.paths().as_slice() {
+            [] => {}
+            [path] => println!("    {}", path.display()),
+            all => println!(
+                "    {} ({})",
+                owned.root.join(owned.pattern).display(),
+                all.len()
+            ),
+        }
+    }
+    if args.dry_run {
+        println!("(nothing was done)");
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !args.yes && !confirmed(loses_data)? {
+        println!("nothing was done");
+        return Ok(ExitCode::FAILURE);
+    }
+    let copied = config.with_file_name(COPIED).exists();
+    let installed = stop_units()?;
+    end(&daemons(&["server", "node", "up"]), PATIENCE)?;
+    end(
+        &daemons(&["dns", "ingress", "balancer"]),
+        Duration::from_secs(2),
+    )?;
+    cgroups::kill_all(&places.pods, PATIENCE)?;
+    end(&shims(), Duration::from_secs(2))?;
+    // The daemon may have made more while the person was asked.
+    let paths: Vec<PathBuf> = going.iter().flat_map(Owned::paths).collect();
+    // A disk of a person's own at the very place, or beside it, stays mounted.
+    let inside = |point: &Path| {
+        paths
+            .iter()
+            .any(|path| point.starts_with(path) && point != path)
+    };
+    mounts::detach_below_but(Path::new("/"), |point| !inside(point))?;
+    cgroups::remove(&places.pods)?;
+    if places.pods.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
+        for directory in caravel_runtime::cgroup::Hierarchy::detect().directories(DEFAULT_CGROUP) {
+            let _ = fs::remove_dir(directory);
+        }
+    }
+    caravel_network::leave(&places.bridge, dns_address(&places.node)).await?;
+    for path in &paths {
+        remove(path)?;
+    }
+    links_to_logs()?;
+    if installed || copied {
+        remove(Path::new(PROGRAM))?;
+        remove(&config.with_file_name(COPIED))?;
+    }
+    let _ = fs::remove_dir(places.etc.join("static-pods"));
+    for name in caravel_agent::PLUGIN_SOCKETS {
+        let _ = fs::remove_file(Path::new(KUBELET).join(name));
+    }
+    for name in caravel_agent::PLUGIN_DIRECTORIES {
+        let _ = fs::remove_dir(Path::new(KUBELET).join(name));
+    }
+    for owned in &going {
+        owned.remove_empty_directories();
+    }
+    for if_empty in [DATA, LOG_LINKS] {
+        let _ = fs::remove_dir(if_empty);
+    }
+    let roots = going.iter().map(|owned| owned.root.as_path());
+    let has_files = |root: &&Path| fs::read_dir(root).is_ok_and(|mut all| all.next().is_some());
+    let left = roots
+        .filter(|root| *root != Path::new("/run"))
+        .filter(has_files);
+    for root in left.collect::<BTreeSet<_>>() {
+        println!("kept the other files in {}", root.display());
+    }
+    println!("Caravel is gone from this machine");
+    Ok(ExitCode::SUCCESS)
+}
+
+fn confirmed(data: bool) -> anyhow::Result<bool> {
+    anyhow::ensure!(
+        std::io::stdin().is_terminal(),
+        "nobody is there to ask: say --yes"
+    );
+    if data {
+        print!("The cluster's data on this machine is lost for good. ");
+    }
+    print!("Go on? [y/N] ");
+    std::io::stdout().flush()?;
+    let mut answer = String::new();
+    std::io::stdin().lock().read_line(&mut answer)?;
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+}
+
+/// Units that `caravel install` wrote go, and it is told whether there were any; those of a package are the package's.
+fn stop_units() -> anyhow::Result<bool> {
+    let mounts = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
+    // On a lab's host systemctl would speak to the machine around it.
+    if !Path::new("/run/systemd/system").is_dir() || mounts("1") != mounts("self") {
+        return Ok(false);
+    }
+    let mut installed = false;
+    let systemctl = |words: &[&str]| {
+        let output = std::process::Command::new("systemctl").args(words).output();
+        output.context("run systemctl")
+    };
+    for part in [Part::Server, Part::Node, Part::Up] {
+        // It fails for a unit that was never there.
+        systemctl(&["disable", "--now", part.unit()])?;
+        match fs::remove_file(Path::new(UNITS).join(part.unit())) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(error).context("remove the unit");
+            }
+            removed => installed |= removed.is_ok(),
+        }
+    }
+    systemctl(&["daemon-reload"])?;
+    Ok(installed)
+}
+
+/// Processes of this program that run one of `commands` in this machine's own network.
+fn daemons(commands: &[&str]) -> Vec<Process> {
+    let network = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/net")).ok();
+    let here = network("self");
+    let me = std::process::id().to_string();
+    let Ok(all) = fs::read_dir("/proc") else {
+        return Vec::new();
+    };
+    let pids = all
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok());
+    pids.filter(|pid| *pid != me && pid.bytes().all(|byte| byte.is_ascii_digit()))
+        .filter(|pid| {
+            let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+            // One that was replaced reads "caravel (deleted)".
+            let ours = program
+                .file_name()
+                .is_some_and(|name| name.to_string_lossy().starts_with("caravel"));
+            let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            let command = line.split('\0').skip(1).find(|word| !word.starts_with('-'));
+            ours && command.is_some_and(|command| commands.contains(&command))
+                && network(pid) == here
+        })
+        .filter_map(|pid| Process::of(pid.parse().ok()?))
+        .collect()
+}
+
+/// Who keeps a container, or a pod's namespaces, as the runtime wrote it down.
+fn shims() -> Vec<Process> {
+    let dirs = ["containers", "sandboxes"].map(|kind| Path::new(RUN).join(kind));
+    let entries = dirs
+        .iter()
+        .filter_map(|dir| fs::read_dir(dir).ok())
+        .flatten();
+    entries
+        .flatten()
+        .filter_map(|entry| fs::read(entry.path().join("shim.json")).ok())
+        .filter_map(|bytes| serde_json::from_slice::<Process>(&bytes).ok())
+        .filter(Process::is_alive)
+        .collect()
+}
+
+/// SIGTERM, and SIGKILL for who has not ended by then.
+fn end(processes: &[Process], patience: Duration) -> anyhow::Result<()> {
+    for process in processes {
+        process.signal(nix::libc::SIGTERM)?;
+    }
+    let end = Instant::now() + patience;
+    while processes.iter().any(Process::is_alive) {
+        if Instant::now() >= end {
+            for process in processes {
+                process.signal(nix::libc::SIGKILL)?;
+            }
+            let gone = Instant::now() + Duration::from_secs(5);
+            while processes.iter().any(Process::is_alive) {
+                anyhow::ensure!(Instant::now() < gone, "a process does not end");
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            return Ok(());
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
+fn dns_address(node: &Path) -> Option<IpAddr> {
+    let identity = fs::read(joining::identity_file(node)).ok()?;
+    let identity: serde_json::Value = serde_json::from_slice(&identity).ok()?;
+    identity["dns_ip"].as_str()?.parse().ok()
+}
+
+/// Links in the directory that log collectors read, where they led to pods' logs that are removed.
+fn links_to_logs() -> anyhow::Result<()> {
+    for entry in fs::read_dir(LOG_LINKS).into_iter().flatten().flatten() {
+        if fs::read_link(entry.path()).is_ok_and(|to| to.starts_with(POD_LOGS) && !to.exists()) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+fn remove(path: &Path) -> anyhow::Result<()> {
+    let is_directory = fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
+    let removed = if is_directory {
+        let emptied = fs::File::open(path).and_then(caravel_tree::empty);
+        emptied.and_then(|()| fs::remove_dir(path))
+    } else {
+        fs::remove_file(path)
+    };
+    match removed {
+        // A mount point of a person's own, or of the lab's host, is emptied and stays.
+        Err(error) if error.raw_os_error() == Some(nix::libc::EBUSY) => Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("remove {}", path.display())),
+    }
+}

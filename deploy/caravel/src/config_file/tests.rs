@@ -1,0 +1,246 @@
+//! Tests of the configuration file: precedence, errors and hazards.
+
+use super::*;
+use clap::CommandFactory as _;
+
+fn merged(args: &str, env: &[&str], text: &str) -> Result<String, String> {
+    let args = std::iter::once("caravel")
+        .chain(args.split_whitespace())
+        .map(OsString::from)
+        .collect();
+    let read = |path: &str| {
+        if path == "gone" || text.is_empty() {
+            Err(std::io::ErrorKind::NotFound.into())
+        } else {
+            Ok(text.to_owned())
+        }
+    };
+    let all = merge(
+        args,
+        &crate::cli::Cli::command(),
+        &|name| env.contains(&name),
+        &read,
+    )
+    .map_err(|e| e.to_string())?;
+    Ok(all
+        .args
+        .iter()
+        .skip(1)
+        .map(|a| a.to_string_lossy().into_owned())
+        .collect::<Vec<_>>()
+        .join(" "))
+}
+
+#[test]
+fn the_file_gives_what_flags_and_environment_do_not() {
+    let cases = [
+        ("server", "", "server"),
+        ("version", "junk: 1", "version"),
+        ("lab up", "name: a", "lab up"),
+        (
+            "token create --role server",
+            "name: a",
+            "token create --role server",
+        ),
+        ("--log node server", "name: a", "--log node server --name=a"),
+        (
+            "snapshot restore f",
+            "name: a\nmtu: 1",
+            "snapshot restore --name=a f",
+        ),
+        (
+            "server",
+            "https-listen-port: 7443\ntls-san: [a, b]\nlog-json: true\n",
+            "server --https-listen-port=7443 --tls-san=a --tls-san=b --log-json",
+        ),
+        (
+            "server --https-listen-port=1",
+            "https-listen-port: 7443",
+            "server --https-listen-port=1",
+        ),
+        ("server", "node-ip: 10.0.0.1", "server"),
+        (
+            "server",
+            "\u{feff}name: no\r\ntoken: 0123\r\nlog-json: yes\r\ncluster-init: off\r\n",
+            "server --name=no --token=0123 --log-json",
+        ),
+        (
+            "server --join=https://a:1 --token=t",
+            "token-file: /t\ncluster-init: true",
+            "server --join=https://a:1 --token=t",
+        ),
+        (
+            "server --token-file=/t",
+            "token: t",
+            "server --token-file=/t",
+        ),
+        (
+            "server --cluster-init",
+            "join: [https://a:1]",
+            "server --join=https://a:1 --cluster-init",
+        ),
+        (
+            "node",
+            "node-ip: 10.0.0.1\nserver: https://a:1",
+            "node --node-ip=10.0.0.1 --server=https://a:1",
+        ),
+    ];
+    for (args, text, expected) in cases {
+        assert_eq!(
+            merged(args, &[], text).as_deref(),
+            Ok(expected),
+            "{args} {text}"
+        );
+    }
+    assert_eq!(
+        merged(
+            "server",
+            &["CARAVEL_HTTPS_LISTEN_PORT"],
+            "https-listen-port: 1"
+        )
+        .as_deref(),
+        Ok("server")
+    );
+}
+
+#[test]
+fn mistakes_are_named() {
+    for (args, text, part) in [
+        (
+            "server",
+            "tls-sans: a",
+            "unknown key \"tls-sans\" (did you mean \"tls-san\"?)",
+        ),
+        (
+            "server",
+            "data-dir: a",
+            "\"node-data-dir\" or \"server-data-dir\"",
+        ),
+        ("server", "- a", "not a YAML mapping"),
+        ("server", "name: [a]", "must be a single value, not a list"),
+        ("server", "log-json: 7", "must be true or false, not 7"),
+        ("server --config gone", "x", "read the configuration gone"),
+    ] {
+        let error = merged(args, &[], text).unwrap_err();
+        assert!(error.contains(part), "{error}");
+    }
+}
+
+fn parsed(daemon: &str, text: &str) -> (crate::cli::Command, Merged) {
+    let args = ["caravel", daemon, "--config=c.yaml"]
+        .map(OsString::from)
+        .into();
+    let text = format!("{text}\netc-dir: /nonexistent");
+    let file = merge(args, &crate::cli::Cli::command(), &|_| false, &|_| {
+        Ok(text.clone())
+    })
+    .unwrap();
+    let cli: crate::cli::Cli = clap::Parser::try_parse_from(&file.args).unwrap();
+    (cli.command, file)
+}
+
+#[test]
+fn all_mistakes_are_reported_with_their_lines() {
+    let text = "# k3s\nwrite-kubeconfig-mode: '0644'\nsnapshot-interval: twice a day\n\ndisable:\n- traefik\n- servicelb\n\
+        etcd-s3-bucket: b\ntls-san+: [a]\njoin: https://a\ncluster-init: true\njoin: b";
+    let error = merged("server --config=c.yaml", &[], text).unwrap_err();
+    let expected = [
+        "c.yaml:2: unknown key \"write-kubeconfig-mode\" (a k3s key: remove it",
+        "c.yaml:3: snapshot-interval has an invalid value \"twice a day\": expected a duration",
+        "c.yaml:5: disable has an invalid value \"traefik\": expected one of ingress, load-balancer (k3s's traefik is \"ingress\" here)",
+        "c.yaml:8: unknown key \"etcd-s3-bucket\" (a k3s key: use \"s3-bucket\")",
+        "c.yaml:9: unknown key \"tls-san+\" (a k3s key: use \"tls-san\"",
+        "c.yaml:11: cluster-init cannot be used with join",
+        "c.yaml:12: duplicate key \"join\"",
+    ];
+    assert_eq!(error.matches("c.yaml:").count(), expected.len(), "{error}");
+    for start in expected {
+        assert!(error.contains(start), "{start}: {error}");
+    }
+    let error = merged("node", &[], "manifest-url: //ann:secret@host").unwrap_err();
+    assert!(
+        error.contains("manifest-url has an invalid value") && !error.contains("secret"),
+        "{error}"
+    );
+}
+
+#[test]
+fn lists_and_times_are_used_as_typed() {
+    for (text, expected) in [
+        ("name: 1.10\npeer-port: 0x10", "--name=1.10 --peer-port=16"),
+        (
+            "tls-san: a.test, b.test,",
+            "--tls-san=a.test --tls-san=b.test",
+        ),
+        (
+            "tls-san: ['a.test , b.test', c]",
+            "--tls-san=a.test --tls-san=b.test --tls-san=c",
+        ),
+        (
+            "cluster-cidr: 10.0.0.0/16, fd00::/48",
+            "--cluster-cidr=10.0.0.0/16,fd00::/48",
+        ),
+        (
+            "snapshot-interval: 30m\nelection-timeout: 1s",
+            "--snapshot-interval=30m --election-timeout=1s",
+        ),
+    ] {
+        assert_eq!(
+            merged("server", &[], text),
+            Ok(format!("server {expected}"))
+        );
+    }
+}
+
+#[test]
+fn a_later_error_names_the_line_of_its_setting() {
+    let (_, file) = parsed("server", "name: a\naudit-policy-file: /p");
+    assert_eq!(
+        file.locate("--audit-policy-file needs --audit-log-path, whatever its name"),
+        "--audit-policy-file needs --audit-log-path, whatever its name (audit-policy-file is set in c.yaml:2)"
+    );
+}
+
+#[test]
+fn k3s_join_keys_create_no_second_cluster() {
+    let used = tempfile::tempdir().unwrap();
+    std::fs::create_dir(used.path().join("db")).unwrap();
+    let other = "server: https://192.0.2.77:6443\ntoken: secret";
+    for (daemon, text, is_refused) in [
+        ("server", other, true),
+        ("up", other, true),
+        ("up", "token: K10aa::server:b", true),
+        ("server", "server: https://127.0.0.1:7443\ntoken: t", true),
+        ("node", other, false),
+        ("up", "token: secret", false),
+        ("server", "server: https://127.0.0.1:6443\ntoken: t", false),
+        (
+            "server",
+            "server: https://lb.test:6443\ntoken-file: /nonexistent/node-token",
+            false,
+        ),
+        ("server", &format!("{other}\ncluster-init: true"), false),
+        (
+            "server",
+            &format!("{other}\njoin: https://192.0.2.77:6443"),
+            false,
+        ),
+        (
+            "server",
+            &format!("{other}\nserver-data-dir: {}", used.path().display()),
+            false,
+        ),
+    ] {
+        let fresh = if text.contains("data-dir") {
+            ""
+        } else {
+            "\nserver-data-dir: /nonexistent"
+        };
+        let (command, file) = parsed(daemon, &format!("{text}{fresh}"));
+        assert_eq!(
+            hazards::refuse_second_cluster(&command, &file).is_err(),
+            is_refused,
+            "{daemon}: {text}"
+        );
+    }
+}

@@ -1,0 +1,11 @@
+//! The long-running processes: server, node, both in one, and the node's DNS server, Ingress proxy and API load balancer.
+
+pub(crate) mod api_address;
+pub(crate) mod balancer;
+pub(crate) mod dns;
+pub(crate) mod ingress;
+pub(crate) mod manifests;
+pub(crate) mod node;
+pub(crate) mod server;
+pub(crate) mod shutdown;
+pub(crate) mod up;

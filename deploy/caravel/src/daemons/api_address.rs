@@ -1,0 +1,75 @@
+//! `--api-address`: makes this server a candidate for the API's virtual IP while it can reach the quorum.
+
+use caravel_network::announce::{Delivery, Wanted, announce};
+use caravel_network::links::Links;
+use caravel_server::ServerConfig;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Longer than the election of a new leader, which must not move the address. The rest of three seconds is for the next holder.
+const CONTACT: Duration = Duration::from_millis(1600);
+const TICK: Duration = Duration::from_millis(50);
+
+/// Runs a server until `shutdown`, with the address if it has one.
+pub async fn run_server(config: ServerConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
+    let Some(address) = config.api_address else {
+        return caravel_server::run(config, shutdown).await;
+    };
+    let links = Links::open()?.interfaces().await?;
+    anyhow::ensure!(
+        !links.iter().any(|it| it.addresses.contains(&address)),
+        "api-address {address} is already configured on an interface of this machine: choose an unused address"
+    );
+    if !links.iter().any(|it| it.is_neighbour_of(address)) {
+        let message = format!(
+            "api-address {address} is on no network segment of this machine, which therefore cannot hold it"
+        );
+        caravel_exporter::warnings::Warning::notice(
+            message,
+            "choose an unused address of the servers' network",
+        )
+        .until_restart();
+    }
+    let (name, contact) = (
+        format!("server {}", config.name),
+        config.quorum_contact.subscribe(),
+    );
+    let longest = CONTACT.max(Duration::from_millis(config.election_ms.saturating_mul(4)));
+    let (wanted, owned) = (
+        watch::Sender::<Wanted>::default(),
+        watch::Sender::<BTreeSet<IpAddr>>::default(),
+    );
+    let follow = async {
+        let mut holds = false;
+        loop {
+            let is_in_touch = contact.borrow().is_some_and(|at| at.elapsed() < longest);
+            let addresses = is_in_touch.then_some((address, None)).into_iter().collect();
+            let new = Wanted {
+                addresses,
+                ..Wanted::default()
+            };
+            wanted.send_if_modified(|it| std::mem::replace(it, new.clone()) != new);
+            if holds == owned.borrow().is_empty() {
+                holds = !holds;
+                tracing::info!(%address, holds, "the API's address has moved");
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    };
+    let stop = shutdown.child_token();
+    let server = async {
+        let _stop = stop.clone().drop_guard();
+        caravel_server::run(config, shutdown).await
+    };
+    let hold = async {
+        tokio::select! {
+            () = follow => Ok(()),
+            ended = announce(&name, Delivery::Local, wanted.subscribe(), &owned, stop.cancelled()) => ended,
+        }
+    };
+    let (served, held) = tokio::join!(server, Box::pin(hold));
+    served.and(held.map_err(Into::into))
+}

@@ -1,0 +1,90 @@
+//! `caravel balancer`: the node's local load balancer over the ready API servers, for the node daemon and for pods.
+//!
+//! A separate process, so that pods reach the API while the daemon restarts. The daemon writes the list of servers
+//! ([`caravel_bootstrap::servers`]).
+
+use crate::cli::BalancerArgs;
+use anyhow::Context as _;
+use caravel_bootstrap::servers;
+use caravel_client::{Kubeconfig, balance};
+use caravel_lab::process::Process;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// How often it is looked whether the list of servers is another one.
+const LOOK: Duration = Duration::from_secs(1);
+/// How often the CA is read again. There is no hurry: the old CA still verifies the servers.
+const CA_PERIOD: Duration = Duration::from_secs(30);
+/// How long it goes on with the connections that it has, once a successor takes the new ones.
+pub const DRAIN: Duration = Duration::from_secs(60);
+
+pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
+    let ca = watch::Sender::new(read_ca(&args.kubeconfig)?);
+    let list = watch::Sender::new(servers::read(&args.servers)?);
+    let listen = |address| {
+        caravel_dns::listener(address).with_context(|| {
+            format!("listen on {address} for the API server load balancer (--balancer-port)")
+        })
+    };
+    let listeners = args.listen.into_iter().map(listen);
+    let listeners = listeners.collect::<anyhow::Result<_>>()?;
+    raise_files();
+    let end = CancellationToken::new();
+    caravel_bootstrap::signals::cancel_after(caravel_bootstrap::signals::terminated(), end.clone());
+    tokio::select! {
+        () = balance::run_with_changing_ca(listeners, list.subscribe(), ca.subscribe(), end.clone()) => {}
+        () = follow(|| servers::read(&args.servers), &list, LOOK) => {}
+        () = follow(|| read_ca(&args.kubeconfig), &ca, CA_PERIOD) => {}
+        () = async { end.cancelled().await; tokio::time::sleep(DRAIN).await } => {}
+    }
+    Ok(())
+}
+
+/// Whether another program listens where the balancer is about to.
+pub fn is_port_taken(address: SocketAddr, run_dir: &Path) -> bool {
+    let is_running = |file| Process::load(&run_dir.join(file)).is_some();
+    !["balancer.pid", "balancer.old"].into_iter().any(is_running)
+        && std::net::TcpListener::bind(address)
+            .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+}
+
+/// Two for each connection; a shell's usual limit is 1,024.
+pub fn raise_files() {
+    let raised = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
+    if let Err(error) = raised {
+        tracing::warn!(%error, "the limit of open files stays as it is");
+    }
+}
+
+fn read_ca(kubeconfig: &Path) -> anyhow::Result<String> {
+    let text = caravel_yaml::read_file(kubeconfig)
+        .with_context(|| format!("read {}", kubeconfig.display()))?;
+    Ok(Kubeconfig::parse(&text)?.ca)
+}
+
+async fn follow<T: PartialEq>(
+    read: impl Fn() -> anyhow::Result<T>,
+    value: &watch::Sender<T>,
+    period: Duration,
+) {
+    loop {
+        tokio::time::sleep(period).await;
+        match read() {
+            Ok(new) => {
+                value.send_if_modified(|old| {
+                    *old != new && {
+                        *old = new;
+                        true
+                    }
+                });
+            }
+            Err(error) => tracing::debug!("the last value stays in use: {error:#}"),
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! `caravel dns`: the node's DNS server, a separate process that outlives the node daemon, and its supervisor in that daemon.
+//!
+//! A successor takes over in three steps: it lists the cluster and listens, the firewall rules route to its port, and only then the
+//! predecessor exits. So no query is lost, also when the predecessor is of release 0.3.0 and listens on port 53 itself.
+
+use crate::cli::DnsArgs;
+use anyhow::Context as _;
+use caravel_agent::NodeConfig;
+use caravel_bootstrap::resident::{Resident, failures};
+use caravel_client::{Kubeconfig, connect};
+use caravel_dns::{DnsConfig, Nameservers, Status};
+use caravel_exporter::warnings::Warning;
+use caravel_lab::process::Process;
+use caravel_net::node::DNS_PORT;
+use caravel_network::services::DnsPorts;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Of each kind.
+const MAX_PROBLEMS: usize = 10;
+
+/// `dns.status` in the run directory, written by a process once it listens.
+#[derive(Debug, Serialize, Deserialize)]
+struct Serving {
+    pid: u32,
+    port: u16,
+    metrics_port: u16,
+    /// Messages with their remedies.
+    problems: Vec<(String, String)>,
+}
+
+pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
+    let text = caravel_yaml::read_file(&args.kubeconfig)
+        .with_context(|| format!("read {}", args.kubeconfig.display()))?;
+    let config = Kubeconfig::parse(&text)?.config();
+    let predecessor = failures::own_file("old").and_then(|file| Process::load(&file));
+    let dns = DnsConfig {
+        listen: args.listen.clone(),
+        metrics: args.metrics,
+        domain: args.domain.clone(),
+        nameservers: (args.resolv_conf.clone()).map_or_else(
+            || Nameservers::Fixed(args.upstream.clone()),
+            Nameservers::ResolvConf,
+        ),
+        // Not asked whether it answers: the server may be away just now, and the watch tries again.
+        client: connect::client(&config, &config.servers[0])?,
+        has_predecessor: predecessor.is_some(),
+    };
+    crate::daemons::balancer::raise_files();
+    let status = watch::Sender::default();
+    tokio::select! {
+        result = Box::pin(caravel_dns::run(dns, &status, caravel_bootstrap::signals::terminated())) => Ok(result?),
+        result = publish(&args, status.subscribe()) => result,
+    }
+}
+
+/// Keeps `dns.status` current.
+async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow::Result<()> {
+    let Some(file) = failures::own_file("status") else {
+        return std::future::pending().await;
+    };
+    let pid = std::process::id();
+    let part = file.with_extension(format!("status-{pid}"));
+    loop {
+        status.changed().await?;
+        let now = status.borrow_and_update().clone();
+        let successor = read(&file).filter(|other| other.pid != pid && is_newest(&file, other));
+        if !now.is_listening || successor.is_some() {
+            continue;
+        }
+        let (namespace, name) = caravel_dns::CONFIG_MAP;
+        let of_settings = now
+            .invalid_settings
+            .iter()
+            .take(MAX_PROBLEMS)
+            .map(|problem| {
+                (
+                    format!(
+                        "cluster DNS ignores a part of the ConfigMap {namespace}/{name}: {problem}"
+                    ),
+                    format!("kubectl --namespace {namespace} edit configmap {name}"),
+                )
+            });
+        let of_file = now
+            .ignored_nameservers
+            .iter()
+            .take(MAX_PROBLEMS)
+            .map(|line| {
+                (
+                    format!("cluster DNS cannot use {line:?}"),
+                    "correct that line of the node's resolv.conf".to_owned(),
+                )
+            });
+        let serving = Serving {
+            pid,
+            port: args.listen.first().map_or(0, SocketAddr::port),
+            metrics_port: args.metrics.map_or(0, |address| address.port()),
+            problems: of_settings.chain(of_file).collect(),
+        };
+        let written = std::fs::write(&part, serde_json::to_vec(&serving)?);
+        if let Err(error) = written.and_then(|()| std::fs::rename(&part, &file)) {
+            tracing::warn!(%error, file = %file.display(), "the DNS server's status is not written");
+        }
+    }
+}
+
+fn read(status: &Path) -> Option<Serving> {
+    serde_json::from_slice(&std::fs::read(status).ok()?).ok()
+}
+
+fn is_newest(status: &Path, serving: &Serving) -> bool {
+    Process::load(&status.with_extension("pid"))
+        .is_some_and(|newest| newest.pid.unsigned_abs() == serving.pid)
+}
+
+/// The ports that the rules must lead to: the predecessor's, until its successor listens.
+fn serving_ports(
+    wanted: DnsPorts,
+    predecessor: Option<u32>,
+    listening: Option<(&Serving, bool)>,
+) -> DnsPorts {
+    match (predecessor, listening) {
+        (None, _) | (_, Some((_, true))) => wanted,
+        (Some(pid), Some((serving, false))) if serving.pid == pid => DnsPorts {
+            dns: serving.port,
+            metrics: serving.metrics_port,
+        },
+        // Release 0.3.0 writes no status.
+        (Some(_), _) => DnsPorts {
+            dns: DNS_PORT,
+            ..wanted
+        },
+    }
+}
+
+/// Keeps the DNS server running until `shutdown`; the process goes on after it.
+pub fn keep(config: &NodeConfig, shutdown: CancellationToken) -> impl Future<Output = ()> + use<> {
+    let residents = config.residents.clone();
+    let wanted = *residents.dns_ports.borrow();
+    let address = |port| SocketAddr::new(config.cluster_dns, port);
+    // The process does not start in the daemon's working directory.
+    let resolv_conf = std::path::absolute(&config.resolv_conf).unwrap_or_default();
+    let arguments = vec![
+        format!("--listen={}", address(wanted.dns)),
+        format!("--metrics={}", address(wanted.metrics)),
+        format!("--domain={}", config.cluster_domain),
+        format!("--resolv-conf={}", resolv_conf.display()),
+    ];
+    let resident = Resident {
+        command: "dns",
+        arguments: Box::new(move || arguments.clone()),
+        program: config.program.clone(),
+        run_dir: config.run_dir.clone(),
+        client: config.client.clone(),
+        reloads_ca: false,
+        grace: Duration::from_secs(5),
+        residents: residents.clone(),
+    };
+    let file = config.run_dir.join("dns.status");
+    let mut problems = Vec::new();
+    let mut warnings = Vec::new();
+    let has_taken_over = move || {
+        let serving = read(&file);
+        let listening = serving
+            .as_ref()
+            .map(|serving| (serving, is_newest(&file, serving)));
+        let predecessor = Process::load(&file.with_extension("old"));
+        let ports = serving_ports(
+            wanted,
+            predecessor.map(|old| old.pid.unsigned_abs()),
+            listening,
+        );
+        residents
+            .dns_ports
+            .send_if_modified(|old| std::mem::replace(old, ports) != ports);
+        if let Some((serving, true)) = listening
+            && serving.problems != problems
+        {
+            problems.clone_from(&serving.problems);
+            warnings.clear();
+            warnings.extend(
+                problems
+                    .iter()
+                    .map(|(message, remedy)| Warning::problem(message, remedy)),
+            );
+        }
+        matches!(listening, Some((_, true))) && *residents.translated_to.borrow() == Some(wanted)
+    };
+    Box::pin(resident.keep_with(|| true, has_taken_over, shutdown))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rules_lead_to_the_process_that_listens() {
+        let wanted = DnsPorts {
+            dns: 7000,
+            metrics: 7001,
+        };
+        let serving = Serving {
+            pid: 5,
+            port: 6453,
+            metrics_port: 6454,
+            problems: Vec::new(),
+        };
+        for (story, predecessor, listening, expected) in [
+            ("a first start", None, None, 7000),
+            ("an upgrade from 0.3.0", Some(4), None, 53),
+            (
+                "the same after a rollback",
+                Some(4),
+                Some((&serving, false)),
+                53,
+            ),
+            ("a new port", Some(5), Some((&serving, false)), 6453),
+            (
+                "the successor listens",
+                Some(4),
+                Some((&serving, true)),
+                7000,
+            ),
+        ] {
+            assert_eq!(
+                serving_ports(wanted, predecessor, listening).dns,
+                expected,
+                "{story}"
+            );
+        }
+    }
+}

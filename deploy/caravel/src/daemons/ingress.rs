@@ -1,0 +1,66 @@
+//! `caravel ingress`: the node's Ingress proxy, a separate process that outlives the node daemon, and its supervisor in that daemon.
+
+use crate::cli::IngressArgs;
+use anyhow::Context as _;
+use caravel_agent::NodeConfig;
+use caravel_bootstrap::resident::Resident;
+use caravel_client::{Kubeconfig, connect};
+use caravel_lab::process::Process;
+use futures::StreamExt as _;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
+    let text = caravel_yaml::read_file(&args.kubeconfig)
+        .with_context(|| format!("read {}", args.kubeconfig.display()))?;
+    let config = Kubeconfig::parse(&text)?.config();
+    // The keeper writes the kubeconfig beside its other files.
+    let run_dir = args.kubeconfig.with_file_name("");
+    let config = caravel_ingress::Config {
+        node: args.node,
+        listen: args.listen,
+        run_dir: run_dir.clone(),
+        client: connect::client(&config, &config.servers[0])?,
+    };
+    crate::daemons::balancer::raise_files();
+    let shutdown = async {
+        caravel_bootstrap::signals::terminated().await;
+        let newest = Process::load(&run_dir.join("ingress.pid"));
+        newest.is_some_and(|it| it.pid.unsigned_abs() != std::process::id())
+    };
+    Box::pin(caravel_ingress::run(config, shutdown)).await
+}
+
+/// Keeps the proxy running while an Ingress needs it, until `shutdown`. The proxy exits by itself when none does.
+pub fn keep(
+    config: &NodeConfig,
+    shutdown: CancellationToken,
+) -> anyhow::Result<impl Future<Output = ()> + use<>> {
+    let client = connect::client(&config.client, &config.client.servers[0])?;
+    let arguments = vec![
+        format!("--node={}", config.name),
+        format!("--listen={}", config.listen.ip()),
+    ];
+    let resident = Resident {
+        command: "ingress",
+        arguments: Box::new(move || arguments.clone()),
+        program: config.program.clone(),
+        run_dir: config.run_dir.clone(),
+        client: config.client.clone(),
+        reloads_ca: false,
+        residents: config.residents.clone(),
+        grace: caravel_ingress::LONGEST_EXIT + Duration::from_secs(5),
+    };
+    Ok(Box::pin(async move {
+        let needed = AtomicBool::new(false);
+        let follow = caravel_ingress::demand(&client).for_each(|now| {
+            needed.store(now, Ordering::Relaxed);
+            std::future::ready(())
+        });
+        tokio::select! {
+            () = follow => {}
+            () = resident.keep_while(|| needed.load(Ordering::Relaxed), shutdown) => {}
+        }
+    }))
+}

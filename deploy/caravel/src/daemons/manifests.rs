@@ -1,0 +1,89 @@
+//! Decodes static pod manifests by the API server's rules, which the node agent does not depend on.
+
+use caravel_api::Kind;
+use caravel_yaml::Step;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::Value;
+
+/// The pods in YAML or JSON: one, several documents, or a list.
+pub fn decode(bytes: &[u8]) -> Result<Vec<Pod>, String> {
+    let is_string = |path: &[Step<'_>]| {
+        let in_pod = path.strip_prefix(&[Step::Key("items".into()), Step::Item]);
+        caravel_registry::is_string(caravel_registry::types(Pod::row()), in_pod.unwrap_or(path))
+    };
+    let mut pods = Vec::new();
+    for json in caravel_yaml::documents_to_json(bytes, &is_string).map_err(|e| e.to_string())? {
+        let mut value: Value = serde_json::from_slice(&json).map_err(|error| error.to_string())?;
+        match value["kind"].as_str() {
+            Some("Pod") => pods.push(pod(value)?),
+            Some("PodList" | "List") => {
+                for item in value["items"].as_array_mut().into_iter().flatten() {
+                    pods.push(pod(item.take())?);
+                }
+            }
+            _ => return Err("kind must be Pod or PodList".into()),
+        }
+    }
+    Ok(pods)
+}
+
+fn pod(value: Value) -> Result<Pod, String> {
+    let (row, rules) = (Pod::row(), caravel_registry::resource(Pod::row()));
+    let unknown = caravel_registry::unknown_fields(row, value.to_string().as_bytes());
+    if !unknown.is_empty() {
+        return Err(unknown.join(", "));
+    }
+    let mut pod = rules.from_value(value).map_err(|error| error.to_string())?;
+    pod.meta_mut()
+        .namespace
+        .get_or_insert_with(|| "default".into());
+    rules.apply_defaults(&mut *pod);
+    let errors = rules.validate(&*pod);
+    if !errors.is_empty() {
+        let name = pod.meta().name.as_deref().unwrap_or_default();
+        return Err(caravel_api::ApiError::invalid(row, name, &errors).message);
+    }
+    pod.typed::<Pod>().cloned().ok_or_else(|| "no Pod".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POD: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec:\n  containers: [{name: c, image: nginx}]\n";
+
+    #[test]
+    fn manifests_as_people_save_them() {
+        let list = r#"{"kind": "PodList", "items": [{"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}}]}"#;
+        for (text, count) in [
+            (format!("\u{feff}{}", POD.replace('\n', "\r\n")), 1),
+            (format!("---\n{POD}---\n{POD}---\n"), 2),
+            (list.to_owned(), 1),
+            (POD.replace("spec:", "spec:\n  hostUsers: false"), 1),
+            (POD.replace("nginx", "nginx, tty: no, args: [no, 0123]"), 1),
+            ("# none\n".to_owned(), 0),
+            (String::new(), 0),
+        ] {
+            assert_eq!(
+                decode(text.as_bytes()).map(|pods| pods.len()),
+                Ok(count),
+                "{text}"
+            );
+        }
+        let pod = decode(POD.as_bytes()).unwrap().remove(0);
+        assert_eq!(pod.spec.unwrap().restart_policy.as_deref(), Some("Always"));
+    }
+
+    #[test]
+    fn what_the_api_refuses_is_refused() {
+        for (from, to, expected) in [
+            ("kind: Pod", "kind: Service", "kind must be"),
+            ("image:", "imgae:", "unknown field"),
+            ("name: c", "name: C", "spec.containers[0].name"),
+            ("[", "[[", "line"),
+        ] {
+            let why = decode(POD.replace(from, to).as_bytes()).unwrap_err();
+            assert!(why.contains(expected), "{to}: {why}");
+        }
+    }
+}

@@ -1,0 +1,320 @@
+//! `caravel node`: joins the cluster and runs the node agent with the configuration that the flags give.
+
+use crate::cli::{NodeArgs, NodeSettings, Overlay};
+use crate::daemons::balancer::DRAIN;
+use crate::daemons::server::host_name;
+use anyhow::Context as _;
+use caravel_agent::{Drain, ImageThresholds, NodeConfig, Sysctls};
+use caravel_auth::join::JoinToken;
+use caravel_bootstrap::address::{lasting, own_address};
+use caravel_bootstrap::joining::{Identity, Joining, identity};
+use caravel_bootstrap::renewal::Renewal;
+use caravel_bootstrap::resident::Resident;
+use caravel_bootstrap::servers::Servers;
+use caravel_bootstrap::signals;
+use caravel_client::{Config, Credential};
+use caravel_net::{Cidrs, Family};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// How long the way to the servers may take to be open before the daemon tries all the same.
+const WAY_WITHIN: Duration = Duration::from_secs(5);
+
+pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
+    let token = match (&args.token, &args.token_file) {
+        (Some(token), _) => Some(token.clone()),
+        (None, Some(file)) => Some(
+            std::fs::read_to_string(file)
+                .with_context(|| format!("read the join token from {}", file.display()))?,
+        ),
+        (None, None) => None,
+    };
+    let token = token.map(|t| t.parse::<JoinToken>()).transpose()?;
+    let shutdown = CancellationToken::new();
+    let drain = Drain::new(args.settings.shutdown_grace_period);
+    signals::cancel_after(
+        crate::daemons::shutdown::requested(drain.clone()),
+        shutdown.clone(),
+    );
+    tokio::select! {
+        result = join_and_run(args.settings, &args.server, token, drain, shutdown.clone()) => result,
+        // Only while joining; the daemon itself ends in order.
+        () = ended_while_joining(shutdown) => Ok(()),
+    }
+}
+
+async fn ended_while_joining(shutdown: CancellationToken) {
+    shutdown.cancelled().await;
+    // The daemon has its own order of ending, and a minute for it.
+    tokio::time::sleep(Duration::from_secs(60)).await;
+}
+
+/// The daemon of this machine, until `shutdown`. `servers` and `token` matter at the first start only.
+pub async fn join_and_run(
+    settings: NodeSettings,
+    servers: &[String],
+    token: Option<JoinToken>,
+    drain: Drain,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
+    caravel_runtime::reset_umask();
+    let name = settings.node_name.clone().map_or_else(host_name, Ok)?;
+    let towards = || servers.first().and_then(|s| socket_of(s));
+    anyhow::ensure!(
+        settings.node_ip.len() < 2
+            || matches!(settings.node_ip[..], [a, b] if a.is_ipv4() != b.is_ipv4()),
+        "--node-ip: expected one address, or one IPv4 and one IPv6 address"
+    );
+    let mut address = match settings.node_ip.first() {
+        Some(address) => *address,
+        None => {
+            let source = own_address(towards()).context("--node-ip is not given, and")?;
+            lasting(source, true).await.unwrap_or(source)
+        }
+    };
+    let first = address;
+    let joining = Joining {
+        node: &name,
+        addresses: vec![address, IpAddr::from([127, 0, 0, 1])],
+        servers,
+        token,
+    };
+    let tls = caravel_bootstrap::joining::directory(&settings.node_data_dir);
+    let mut identity = tokio::select! {
+        identity = identity(&tls, joining) => identity?,
+        () = shutdown.cancelled() => return Ok(()),
+    };
+    // With new certificates or a new address the daemon begins anew in this process: its containers do not notice.
+    loop {
+        let renewal = Renewal {
+            dir: &tls,
+            address,
+            servers,
+        };
+        identity = tokio::select! {
+            identity = renewal.at_start(identity) => identity,
+            () = shutdown.cancelled() => return Ok(()),
+        };
+        let ranges = identity.cluster_cidr.parse::<Cidrs>().ok();
+        let detects = settings.node_ip.len() < 2
+            && ranges.is_some_and(|it| it.of(Family::of(address).other()).is_some());
+        let second_ip = (settings.node_ip.get(1).copied())
+            .or(lasting(address, false).await.filter(|_| detects));
+        let again = shutdown.child_token();
+        let running = run_as(
+            &settings,
+            &name,
+            (address, second_ip),
+            &identity,
+            servers,
+            &drain,
+            again.clone(),
+        );
+        let mut running = Box::pin(running);
+        let next = async {
+            let next = tokio::select! {
+                () = caravel_bootstrap::address::second_moved(address, second_ip), if detects => (identity.clone(), address),
+                new = renewal.when_due(&identity) => (new, address),
+                new = Box::pin(renewal.when_ca_changes(&identity, settings.balancer_port)) => (new, address),
+                new = caravel_bootstrap::address::moved(address, first, towards), if settings.node_ip.is_empty() => (identity.clone(), new),
+            };
+            // A daemon that is stopping its pods is not interrupted.
+            match drain.is_requested() {
+                true => std::future::pending().await,
+                false => next,
+            }
+        };
+        let next = tokio::select! {
+            result = &mut running => return result,
+            next = Box::pin(next) => next,
+        };
+        again.cancel();
+        if let Err(error) = (&mut running).await {
+            tracing::warn!("the daemon under the old certificates: {error:#}");
+        }
+        drop(running);
+        (identity, address) = next;
+    }
+}
+
+/// The daemon under one identity, until `shutdown`.
+async fn run_as(
+    settings: &NodeSettings,
+    name: &str,
+    (address, second_ip): (IpAddr, Option<IpAddr>),
+    identity: &Identity,
+    servers: &[String],
+    drain: &Drain,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
+    let tls = settings.node_data_dir.join("tls");
+    let way = SocketAddr::from(([127, 0, 0, 1], settings.balancer_port));
+    let (settings, name, identity) = (settings.clone(), name.to_owned(), identity.clone());
+    let mut config = config(settings, name, address, identity, servers, drain.clone())?;
+    config.second_ip = second_ip;
+    if config.node_ips().any(|it| it.is_ipv6()) {
+        config.listen.set_ip(Family::V6.unspecified());
+    }
+    caravel_agent::close_directories(&config)?;
+    let servers = Servers::open(&tls, &config.client.servers);
+    let direct = std::mem::replace(&mut config.client.servers, vec![format!("https://{way}")]);
+    let client = config.client.clone();
+    let balancer = balancer(&config, way, &servers);
+    let dns = crate::daemons::dns::keep(&config, shutdown.clone());
+    let ingress = crate::daemons::ingress::keep(&config, shutdown.clone())?;
+    if crate::daemons::balancer::is_port_taken(way, &config.run_dir) {
+        // The node can then say why it is not Ready.
+        config.client.servers = direct;
+    }
+    // These processes go on without us; only their keepers end here.
+    let (result, (), (), (), ()) = tokio::join!(
+        async {
+            until_open(way).await;
+            let result = Box::pin(caravel_agent::run(config, shutdown.clone())).await;
+            shutdown.cancel();
+            result
+        },
+        balancer.keep(shutdown.clone()),
+        dns,
+        ingress,
+        servers.keep(&client, shutdown.clone()),
+    );
+    result
+}
+
+fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident {
+    let arguments = vec![
+        format!("--listen={way},{}", config.api_for_pods),
+        format!("--servers={}", servers.file().display()),
+    ];
+    Resident {
+        command: "balancer",
+        arguments: Box::new(move || arguments.clone()),
+        program: config.program.clone(),
+        run_dir: config.run_dir.clone(),
+        // It looks into nothing that passes, and lives on when this node gets new certificates.
+        client: Config {
+            credential: Credential::Anonymous,
+            ..config.client.clone()
+        },
+        reloads_ca: true,
+        residents: config.residents.clone(),
+        grace: DRAIN + Duration::from_secs(5),
+    }
+}
+
+/// The daemon's first request shall not come too early, and then wait for its second try.
+async fn until_open(way: SocketAddr) {
+    let open = async {
+        while tokio::net::TcpStream::connect(way).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    if tokio::time::timeout(WAY_WITHIN, open).await.is_err() {
+        tracing::warn!(%way, "the API server load balancer is not listening yet");
+    }
+}
+
+fn socket_of(url: &str) -> Option<SocketAddr> {
+    url.strip_prefix("https://")?
+        .trim_end_matches('/')
+        .to_socket_addrs()
+        .ok()?
+        .next()
+}
+
+fn config(
+    settings: NodeSettings,
+    name: String,
+    address: IpAddr,
+    identity: Identity,
+    servers: &[String],
+    drain: Drain,
+) -> anyhow::Result<NodeConfig> {
+    // Given servers first: an administrator may have moved one.
+    let mut all: Vec<String> = servers.to_vec();
+    all.extend(
+        identity
+            .servers
+            .iter()
+            .filter(|s| !servers.contains(s))
+            .cloned(),
+    );
+    let network = |what: &str, text: &str| {
+        text.parse()
+            .map_err(|why: String| anyhow::anyhow!(why))
+            .with_context(|| format!("the cluster's {what} {text:?}"))
+    };
+    let cluster_dns = identity
+        .dns_ip
+        .parse()
+        .with_context(|| format!("the cluster's DNS address {:?}", identity.dns_ip))?;
+    Ok(NodeConfig {
+        name,
+        node_ip: address,
+        second_ip: None,
+        client: Config {
+            servers: all,
+            ca: identity.ca.clone(),
+            credential: Credential::Certificate {
+                cert: identity.client_cert,
+                key: identity.client_key,
+            },
+            namespace: None,
+        },
+        labels: settings.node_label.iter().cloned().collect(),
+        taints: settings.node_taint,
+        data_dir: settings.node_data_dir,
+        kubelet_dir: "/var/lib/kubelet".into(),
+        pod_logs: "/var/log/pods".into(),
+        run_dir: "/run/caravel".into(),
+        image_dirs: settings.image_dir,
+        image_thresholds: thresholds(
+            settings.image_gc_high_threshold,
+            settings.image_gc_low_threshold,
+        )?,
+        registries: settings.registries,
+        image_settings: settings.images.settings()?,
+        program: caravel_lab::daemon::program()?,
+        cgroup_parent: settings.cgroup_parent,
+        cluster_domain: identity.domain,
+        cluster_cidr: network("cluster-cidr", &identity.cluster_cidr)?,
+        cluster_dns,
+        api_for_pods: SocketAddr::new(cluster_dns, settings.balancer_port),
+        residents: caravel_agent::Residents::new(settings.dns.ports(settings.balancer_port)?),
+        bridge: settings.bridge,
+        mtu: settings.mtu,
+        vxlan_port: settings.vxlan_port,
+        tunnels: (settings.overlay != Overlay::Auto).then_some(settings.overlay == Overlay::Always),
+        allow_blocked_pods: settings.allow_blocked_pods,
+        resolv_conf: settings.resolv_conf,
+        listen: SocketAddr::from(([0, 0, 0, 0], settings.kubelet_port)),
+        serving_cert: identity.server_cert,
+        serving_key: identity.server_key,
+        client_ca: identity.ca,
+        manifests: caravel_agent::Manifests {
+            directory: settings.pod_manifest_path,
+            url: settings.manifest_url,
+            decode: crate::daemons::manifests::decode,
+        },
+        eviction: settings.eviction.into_policy()?,
+        drain,
+        pod_max_pids: Some(settings.pod_max_pids).filter(|most| *most > 0),
+        max_pods: settings.max_pods,
+        sysctls: Sysctls::allowing(&settings.allowed_unsafe_sysctls)
+            .context("--allowed-unsafe-sysctls")?,
+        reserved_cpu_milli: 0,
+        reserved_memory: 0,
+        lease_renew: Duration::from_secs(10),
+        status_report: Duration::from_secs(300),
+    })
+}
+
+fn thresholds(high: u8, low: u8) -> anyhow::Result<ImageThresholds> {
+    anyhow::ensure!(
+        low < high,
+        "--image-gc-low-threshold {low} must be below --image-gc-high-threshold {high}"
+    );
+    Ok(ImageThresholds { high, low })
+}

@@ -1,0 +1,55 @@
+//! Distinguishes a shutdown of the machine from a stop of the daemon. Only the first stops pods.
+//!
+//! systemd sends SIGTERM for both, so its state is queried. Other init systems, and the lab, send SIGPWR for a shutdown.
+
+use caravel_agent::Drain;
+use caravel_bootstrap::signals;
+use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
+/// What the daemon needs beyond the pods' time.
+const EXIT_TIME: Duration = Duration::from_secs(30);
+
+/// Returns when the daemon is to exit. If the machine shuts down, its pods have stopped by then.
+pub async fn requested(drain: Drain) {
+    let power = async {
+        match signal(SignalKind::from_raw(nix::libc::SIGPWR)) {
+            Ok(mut signals) => signals.recv().await,
+            Err(_) => None,
+        }
+    };
+    let machine_stops = tokio::select! {
+        () = signals::terminated() => systemd_is_stopping().await,
+        Some(()) = power => true,
+    };
+    if machine_stops {
+        tracing::info!("the machine is shutting down");
+        extend_stop_timeout(drain.grace.saturating_add(EXIT_TIME));
+        drain.run().await;
+    }
+}
+
+async fn systemd_is_stopping() -> bool {
+    if !Path::new("/run/systemd/system").is_dir() {
+        return false;
+    }
+    let mut command = tokio::process::Command::new("systemctl");
+    let state = command.arg("is-system-running").kill_on_drop(true).output();
+    let state = tokio::time::timeout(SYSTEMD_TIMEOUT, state).await;
+    matches!(state, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
+}
+
+/// Overrides the unit's `TimeoutStopSec`; see sd_notify(3).
+fn extend_stop_timeout(by: Duration) {
+    let Some(address) = std::env::var_os("NOTIFY_SOCKET") else {
+        return;
+    };
+    let message = format!("EXTEND_TIMEOUT_USEC={}", by.as_micros());
+    let sent = UnixDatagram::unbound().and_then(|it| it.send_to(message.as_bytes(), address));
+    if let Err(error) = sent {
+        tracing::warn!(%error, "systemd's stop timeout is not extended");
+    }
+}

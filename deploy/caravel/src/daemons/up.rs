@@ -1,0 +1,112 @@
+//! `caravel up`: a server and a node on this machine, in one process. The node joins like any other, by a token.
+
+use crate::cli::UpArgs;
+use crate::{daemons::node, daemons::server};
+use anyhow::Context as _;
+use caravel_agent::Drain;
+use caravel_auth::join::JoinToken;
+use caravel_bootstrap::{control_plane_label, signals};
+use caravel_client::{Kubeconfig, connect};
+use std::path::Path;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+pub async fn run(args: UpArgs) -> anyhow::Result<()> {
+    let detects = server::detects_address(&args.server);
+    let mut config = server::config(args.server)?;
+    let detected = detects.then_some(config.advertise);
+    config.node_beside = true;
+    let (kubeconfig, url, token_file) = (
+        config.kubeconfig_path(),
+        config.node_url(),
+        config.node_token_path(),
+    );
+    let own = config.local_url();
+    let shutdown = CancellationToken::new();
+    // The server stays up while the node stops its pods.
+    let drain = Drain::new(args.node.shutdown_grace_period);
+    signals::cancel_after(
+        crate::daemons::shutdown::requested(drain.clone()),
+        shutdown.clone(),
+    );
+    let node = async {
+        let token = tokio::select! {
+            token = server_and_token(&kubeconfig, &own, &token_file) => token?,
+            () = shutdown.cancelled() => return Ok(()),
+        };
+        tracing::info!("kubectl --kubeconfig {} get nodes", kubeconfig.display());
+        let name = args
+            .node
+            .node_name
+            .clone()
+            .map_or_else(server::host_name, Ok)?;
+        let identity = caravel_bootstrap::joining::identity_file(&args.node.node_data_dir);
+        let label = Box::pin(control_plane_label::keep(
+            &kubeconfig,
+            &own,
+            &name,
+            &identity,
+        ));
+        let urls = [url];
+        let node = Box::pin(node::join_and_run(
+            args.node,
+            &urls,
+            Some(token),
+            drain,
+            shutdown.clone(),
+        ));
+        tokio::select! {
+            result = node => result,
+            never = label => match never {},
+        }
+    };
+    // Either's failure ends both.
+    let both = async {
+        let (server, node) = tokio::join!(
+            async {
+                let result = Box::pin(crate::daemons::api_address::run_server(
+                    config,
+                    shutdown.clone(),
+                ))
+                .await;
+                shutdown.cancel();
+                result
+            },
+            async {
+                let result = Box::pin(node).await;
+                shutdown.cancel();
+                result
+            }
+        );
+        server.context("the server")?;
+        node.context("the node")
+    };
+    caravel_bootstrap::address::restart_on_move(detected, shutdown.clone(), both).await
+}
+
+/// Waits for the server, and reads the join token that it keeps for its machine.
+async fn server_and_token(kubeconfig: &Path, own: &str, token: &Path) -> anyhow::Result<JoinToken> {
+    let wait = async {
+        while ready(kubeconfig, own).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, wait)
+        .await
+        .with_context(|| format!("the server is not ready after {} s", PATIENCE.as_secs()))?;
+    let text =
+        std::fs::read_to_string(token).with_context(|| format!("read {}", token.display()))?;
+    text.parse().with_context(|| format!("{}", token.display()))
+}
+
+/// `own` is the URL of this machine's server: no other's answer counts.
+pub async fn ready(path: &Path, own: &str) -> anyhow::Result<()> {
+    let kubeconfig = Kubeconfig::parse(&std::fs::read_to_string(path)?)?;
+    connect::connect(&kubeconfig.at(own).config())
+        .await?
+        .apiserver_version()
+        .await?;
+    Ok(())
+}
