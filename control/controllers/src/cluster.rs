@@ -150,6 +150,12 @@ impl Cluster {
         decoded(self.0.list(&K::row().prefix(namespace)))
     }
 
+    /// The names of all `K` in a namespace, for the wake after a change of the namespace itself.
+    pub(crate) fn names_to_wake<K: Kind>(&self, namespace: &str) -> Vec<ObjectName> {
+        let entries = self.0.list(&K::row().prefix(Some(namespace)));
+        entries.map(|entry| entry.key.object()).collect()
+    }
+
     /// The contents of a namespace or CRD that is being deleted, for the controller that deletes them all.
     pub(crate) fn contents_to_delete(
         &self,

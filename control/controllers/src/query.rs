@@ -1,5 +1,6 @@
 //! Indexes and views that several controllers share.
 
+pub mod namespaces;
 pub mod ownership;
 pub mod selectors;
 pub mod summary;

@@ -120,6 +120,23 @@ async fn every_controller_is_exercised() {
     );
 }
 
+#[tokio::test]
+async fn a_namespace_that_is_created_late_wakes_its_workloads() {
+    let objects = [parse(SHARED), application(1)].concat();
+    let (namespaces, others): (Vec<_>, Vec<_>) = objects
+        .iter()
+        .partition(|object| object["kind"] == "Namespace");
+    let mut harness = Harness::new().await;
+    for batch in [others, namespaces] {
+        for object in batch {
+            harness.put(object).await;
+        }
+        harness.settle().await;
+    }
+    let missed = harness.plans_without_a_wake();
+    assert!(missed.is_empty(), "{missed:#?}");
+}
+
 /// Changes one stored object, or restores one of `originals`. Returns what it did.
 async fn mutate(harness: &mut Harness, originals: &[Value], random: &mut StdRng) -> String {
     let original = originals.choose(random).unwrap();

@@ -18,7 +18,7 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Deletion, Note, Plan, Propagation, name_of, reference};
 use crate::engine::controller::{Controller, ReconcileContext, its_controller, itself, on};
 use crate::engine::events::EventRecord;
-use crate::identity::service_account::is_active;
+use crate::query::namespaces::{self, is_active};
 use crate::query::ownership::OwnerId;
 use crate::workload::adoption;
 use daylight_saving::Timetable;
@@ -29,7 +29,11 @@ pub const CONTROLLER: Controller = Controller {
     name: "cronjob",
     identity: IDENTITY,
     workers: 5,
-    wakes: &[on::<CronJob>(itself), on::<Job>(its_controller::<CronJob>)],
+    wakes: &[
+        on::<CronJob>(itself),
+        namespaces::on_activity::<CronJob>(),
+        on::<Job>(its_controller::<CronJob>),
+    ],
     reconcile,
 };
 

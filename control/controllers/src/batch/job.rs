@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-use crate::identity::service_account::is_active;
+use crate::query::namespaces::{self, is_active};
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::{adoption, pods};
@@ -42,7 +42,11 @@ pub const CONTROLLER: Controller = Controller {
     name: "job",
     identity: IDENTITY,
     workers: 5,
-    wakes: &[on::<Job>(itself), on::<Pod>(controller_or_adopters::<Job>)],
+    wakes: &[
+        on::<Job>(itself),
+        namespaces::on_activity::<Job>(),
+        on::<Pod>(controller_or_adopters::<Job>),
+    ],
     reconcile,
 };
 

@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::identity::service_account::is_active;
+use crate::query::namespaces::is_active;
 
 pub const CONTROLLER: Controller = Controller {
     name: "root-ca",

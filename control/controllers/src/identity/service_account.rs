@@ -8,6 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::query::namespaces::is_active;
 
 pub const CONTROLLER: Controller = Controller {
     name: "serviceaccount",
@@ -26,13 +27,6 @@ fn lost(changed: &Changed<'_>) -> Vec<ObjectName> {
     } else {
         Vec::new()
     }
-}
-
-/// A namespace that may be given things.
-pub fn is_active(cluster: &Cluster, namespace: &str) -> bool {
-    cluster
-        .entry(&Namespace::row().key("", namespace))
-        .is_some_and(|entry| !entry.meta.is_terminating())
 }
 
 fn reconcile(

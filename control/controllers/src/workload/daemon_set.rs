@@ -15,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Note, Plan, name_of, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-use crate::identity::service_account::is_active;
+use crate::query::namespaces::{self, is_active};
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::revision::{self, RevisionSpec, Revisions, SetChange};
@@ -33,6 +33,7 @@ pub const CONTROLLER: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<DaemonSet>(itself),
+        namespaces::on_activity::<DaemonSet>(),
         on::<Pod>(controller_or_adopters::<DaemonSet>),
         on::<ControllerRevision>(controller_or_adopters::<DaemonSet>),
         on::<Node>(all_sets),

@@ -15,7 +15,7 @@ use crate::engine::action::{Action, Note, Plan, name_of, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
 use crate::engine::outcomes::Verb;
-use crate::identity::service_account::is_active;
+use crate::query::namespaces::{self, is_active};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
@@ -27,6 +27,7 @@ pub const CONTROLLER: Controller = Controller {
     workers: 5,
     wakes: &[
         on::<Deployment>(itself),
+        namespaces::on_activity::<Deployment>(),
         on::<ReplicaSet>(controller_or_adopters::<Deployment>),
         on::<Pod>(of_ended_pod),
     ],

@@ -15,7 +15,7 @@ use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 use crate::engine::deferred::BURST;
 use crate::engine::outcomes::Verb;
-use crate::identity::service_account::is_active;
+use crate::query::namespaces::{self, is_active};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
@@ -27,6 +27,7 @@ pub const CONTROLLER: Controller = Controller {
     workers: 5,
     wakes: &[
         on::<ReplicaSet>(itself),
+        namespaces::on_activity::<ReplicaSet>(),
         on::<Pod>(controller_or_adopters::<ReplicaSet>),
     ],
     reconcile,

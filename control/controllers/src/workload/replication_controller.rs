@@ -15,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
+use crate::query::namespaces;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::replica_set;
 
@@ -24,6 +25,7 @@ pub const CONTROLLER: Controller = Controller {
     workers: 5,
     wakes: &[
         on::<ReplicationController>(itself),
+        namespaces::on_activity::<ReplicationController>(),
         on::<Pod>(controller_or_adopters::<ReplicationController>),
     ],
     reconcile,

@@ -20,7 +20,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::identity::service_account::is_active;
+use crate::query::namespaces::{self, is_active};
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::revision::{self, RevisionSpec, Revisions, SetChange};
@@ -41,6 +41,7 @@ pub const CONTROLLER: Controller = Controller {
     workers: 5,
     wakes: &[
         on::<StatefulSet>(itself),
+        namespaces::on_activity::<StatefulSet>(),
         on::<Pod>(controller_or_adopters::<StatefulSet>),
         on::<ControllerRevision>(controller_or_adopters::<StatefulSet>),
         on::<PersistentVolumeClaim>(its_set),

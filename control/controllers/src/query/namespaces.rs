@@ -1,0 +1,80 @@
+//! Tells whether a namespace accepts new objects, and wakes the controllers that read this when it changes.
+
+use caravel_api::{Kind, ObjectName};
+use k8s_openapi::api::core::v1::Namespace;
+
+use crate::cluster::Cluster;
+use crate::engine::controller::{Changed, Wake, on};
+
+/// The namespace exists and is not terminating. A controller of a namespaced kind that reads this needs [`on_activity`].
+pub fn is_active(cluster: &Cluster, namespace: &str) -> bool {
+    cluster
+        .entry(&Namespace::row().key("", namespace))
+        .is_some_and(|entry| !entry.meta.is_terminating())
+}
+
+/// Wakes every `K` of a namespace when [`is_active`] changes for it.
+pub const fn on_activity<K: Kind>() -> Wake {
+    on::<Namespace>(contents::<K>)
+}
+
+fn contents<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let before = changed
+        .previous
+        .or(changed.deleted.then_some(changed.entry));
+    let was_active = before.is_some_and(|entry| !entry.meta.is_terminating());
+    let is_active = !changed.deleted && !changed.meta().is_terminating();
+    if was_active == is_active {
+        return Vec::new();
+    }
+    changed.cluster.names_to_wake::<K>(&changed.meta().name)
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::ConfigMap;
+
+    use super::*;
+    use crate::testing::cluster;
+
+    #[tokio::test]
+    async fn only_a_change_of_activity_wakes_the_contents() {
+        let (store, _) = cluster(&[
+            "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}",
+            "{apiVersion: v1, kind: ConfigMap, metadata: {name: inside, namespace: a, uid: i}}",
+            "{apiVersion: v1, kind: ConfigMap, metadata: {name: outside, namespace: ab, uid: o}}",
+        ])
+        .await;
+        let (later, _) = cluster(&[
+            "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a, deletionTimestamp: 2026-01-01T00:00:00Z}}",
+        ])
+        .await;
+        let key = Namespace::row().key("", "a");
+        let cluster = Cluster::from(store.snapshot());
+        let active = cluster.entry(&key).unwrap();
+        let terminating = later.snapshot().entry(&key).unwrap();
+        for (case, previous, entry, deleted, wakes) in [
+            ("created", None, &active, false, true),
+            ("edited", Some(&active), &active, false, false),
+            ("terminating", Some(&active), &terminating, false, true),
+            (
+                "still terminating",
+                Some(&terminating),
+                &terminating,
+                false,
+                false,
+            ),
+            ("finalized", Some(&terminating), &terminating, true, false),
+            ("deleted at once", None, &active, true, true),
+        ] {
+            let changed = Changed {
+                entry,
+                previous,
+                deleted,
+                cluster: &cluster,
+            };
+            let expected = Vec::from_iter(wakes.then(|| ObjectName::new("a", "inside")));
+            assert_eq!(contents::<ConfigMap>(&changed), expected, "{case}");
+        }
+    }
+}
