@@ -4,5 +4,6 @@ pub(crate) mod accept;
 pub(crate) mod activity;
 pub(crate) mod body;
 pub(crate) mod outbox;
+mod pacer;
 pub(crate) mod peer;
 pub(crate) mod unread;

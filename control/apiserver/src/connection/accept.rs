@@ -8,6 +8,7 @@
 use crate::connection::activity::Activity;
 use crate::connection::body::BoxError;
 use crate::connection::outbox::Client;
+use crate::connection::pacer::Pacer;
 use crate::connection::peer::Peer;
 use crate::filters::audit;
 use crate::server::ApiServer;
@@ -103,6 +104,11 @@ pub(crate) async fn serve(
     let cores = caravel_threads::cores();
     let limit = Arc::new(Semaphore::new(CONNECTIONS_PER_CORE * cores.max(2)));
     let tracker = TaskTracker::new();
+    let pacer = Arc::new(Pacer::new(cores));
+    // Not in the tracker: responses need it until the end of the grace period.
+    let mut pacing = tokio::task::JoinSet::new();
+    let running = pacer.clone();
+    pacing.spawn(async move { running.run().await });
     tracker.spawn(sweep(api.clone(), shutdown.clone()));
     loop {
         let permit = tokio::select! {
@@ -124,8 +130,9 @@ pub(crate) async fn serve(
             }
         };
         let (api, acceptor, shutdown) = (api.clone(), acceptor.clone(), shutdown.clone());
+        let pacer = pacer.clone();
         tracker.spawn(async move {
-            if let Err(error) = connection(api, stream, address, acceptor, shutdown).await {
+            if let Err(error) = connection(api, pacer, stream, address, acceptor, shutdown).await {
                 tracing::debug!(%error, %address, "connection ended");
             }
             drop(permit);
@@ -148,6 +155,7 @@ pub(crate) async fn serve(
 
 async fn connection(
     api: Arc<ApiServer>,
+    pacer: Arc<Pacer>,
     stream: TcpStream,
     address: SocketAddr,
     acceptor: tokio_rustls::TlsAcceptor,
@@ -173,10 +181,12 @@ async fn connection(
         hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
             let (api, open) = (api.clone(), Activity::open(&asked));
             let client = client.clone();
+            let pacer = pacer.clone();
             request.extensions_mut().insert(peer.clone());
             let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
             async move {
                 let response = api.handle(request).await;
+                let response = response.map(|body| pacer.pace(body));
                 let stream = STREAM.try_with(Clone::clone);
                 let stream = stream.unwrap_or_else(|_| client.end.clone());
                 let response = api.outbox.send(response, &client, stream);

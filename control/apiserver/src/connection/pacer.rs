@@ -1,0 +1,217 @@
+//! Limits how many lists and watches are runnable at once, so that short requests do not queue behind thousands of them.
+//!
+//! The runtime runs its tasks in order. When every node lists, or one event goes to every node, a Lease renewal would wait for all
+//! of them at each of its steps. So streams share a budget of bytes for each round of the runtime, and wait here in order when it is
+//! spent. No stream holds a permit, so a client that stops reading delays no other. A watch that waits sends its events in one batch.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http_body::{Frame, SizeHint};
+use http_body_util::BodyExt;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use crate::connection::body::{Body, BoxError};
+
+/// Bytes per core and round: a few milliseconds of work.
+const BUDGET: usize = 512 << 10;
+/// A write of any size costs about as much as encrypting this many bytes.
+const WRITE: usize = 8 << 10;
+
+pub(crate) struct Pacer {
+    budget: usize,
+    state: Mutex<State>,
+    spent: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    used: usize,
+    waiting: VecDeque<(usize, oneshot::Sender<()>)>,
+}
+
+impl Pacer {
+    pub(crate) fn new(cores: usize) -> Self {
+        Self {
+            budget: BUDGET * cores,
+            state: Mutex::default(),
+            spent: Notify::new(),
+        }
+    }
+
+    /// The first frame never waits, so neither does a response of one frame.
+    pub(crate) fn pace(self: Arc<Self>, body: Body) -> Body {
+        let paced = Paced {
+            body,
+            pacer: self,
+            turn: None,
+        };
+        paced.boxed_unsync()
+    }
+
+    /// Counts a write. If this returns a receiver, the stream waits for it before it produces more.
+    fn charge(&self, bytes: usize) -> Option<oneshot::Receiver<()>> {
+        let mut state = self.state.lock();
+        if state.used < self.budget {
+            state.used += bytes + WRITE;
+            return None;
+        }
+        let (sender, receiver) = oneshot::channel();
+        if state.waiting.is_empty() {
+            self.spent.notify_one();
+        }
+        state.waiting.push_back((bytes + WRITE, sender));
+        Some(receiver)
+    }
+
+    /// Resumes the waiting streams, a round at a time. Never returns.
+    pub(crate) async fn run(&self) {
+        loop {
+            self.spent.notified().await;
+            while self.next_round() {
+                // The resumed streams run first, and the sockets are polled.
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Whether it resumed any stream.
+    fn next_round(&self) -> bool {
+        let mut resumed = Vec::new();
+        let mut state = self.state.lock();
+        state.used = 0;
+        while state.used < self.budget
+            && let Some((cost, sender)) = state.waiting.pop_front()
+        {
+            state.used += cost;
+            resumed.push(sender);
+        }
+        drop(state);
+        let any = !resumed.is_empty();
+        for sender in resumed {
+            // The client may have disconnected.
+            let _ = sender.send(());
+        }
+        any
+    }
+}
+
+struct Paced {
+    body: Body,
+    pacer: Arc<Pacer>,
+    turn: Option<oneshot::Receiver<()>>,
+}
+
+impl http_body::Body for Paced {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if let Some(turn) = &mut self.turn {
+            let _ = ready!(Pin::new(turn).poll(context));
+            self.turn = None;
+        }
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        if let Some(Ok(frame)) = &frame
+            && let Some(data) = frame.data_ref()
+            && !self.body.is_end_stream()
+        {
+            self.turn = self.pacer.charge(data.len());
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use futures::{FutureExt, StreamExt};
+    use http_body_util::{Full, StreamBody};
+    use tokio::task::{JoinSet, yield_now};
+
+    use super::*;
+
+    const PIECE: usize = 64 << 10;
+
+    /// How many pieces `streams` endless responses write while another task takes ten steps.
+    async fn written_during_a_request(streams: usize) -> usize {
+        let pacer = Arc::new(Pacer::new(1));
+        let written = Arc::new(AtomicUsize::new(0));
+        let mut tasks = JoinSet::new();
+        let running = pacer.clone();
+        tasks.spawn(async move { running.run().await });
+        for _ in 0..streams {
+            let pieces = futures::stream::repeat(Bytes::from_static(&[0; PIECE]));
+            let frames = pieces.map(|piece| Ok(Frame::data(piece)));
+            let mut body = pacer.clone().pace(StreamBody::new(frames).boxed_unsync());
+            let written = written.clone();
+            tasks.spawn(async move {
+                while body.frame().await.is_some() {
+                    written.fetch_add(1, Relaxed);
+                }
+            });
+        }
+        while written.load(Relaxed) < 2 * streams {
+            yield_now().await;
+        }
+        let request = tokio::spawn(async move {
+            let before = written.load(Relaxed);
+            for _ in 0..10 {
+                yield_now().await;
+            }
+            written.load(Relaxed) - before
+        });
+        request.await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_work_ahead_of_a_request_does_not_grow_with_the_streams() {
+        for streams in [1, 100, 10_000] {
+            let written = written_during_a_request(streams).await;
+            assert!(
+                (1..=20 * BUDGET / PIECE).contains(&written),
+                "{streams}: {written}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_response_of_one_frame_never_waits() {
+        let pacer = Arc::new(Pacer::new(1));
+        assert!(pacer.charge(BUDGET).is_none());
+        let body = Full::new(Bytes::from_static(b"{}")).map_err(BoxError::from);
+        let body = pacer.pace(body.boxed_unsync());
+        assert!(body.collect().now_or_never().is_some());
+    }
+
+    #[test]
+    fn streams_resume_in_order_even_if_earlier_ones_are_stuck_or_gone() {
+        let pacer = Pacer::new(1);
+        assert!(pacer.charge(BUDGET).is_none());
+        let [_stuck, gone, mut last] = [(); 3].map(|()| pacer.charge(BUDGET).unwrap());
+        drop(gone);
+        for _ in 0..3 {
+            assert!(last.try_recv().is_err());
+            assert!(pacer.next_round());
+        }
+        assert!(last.try_recv().is_ok());
+        assert!(!pacer.next_round());
+        assert!(pacer.charge(BUDGET).is_none());
+    }
+}
