@@ -27,7 +27,7 @@ use crate::pressure::eviction;
 use crate::pressure::image_collection;
 use crate::scraping::{self, Scraped};
 use crate::server::{self, Certificates};
-use crate::sources::api::Api;
+use crate::sources::api::{Api, Transport};
 use crate::sources::bound::Bound;
 use crate::sources::objects::ObjectCache;
 use crate::sources::static_pods;
@@ -115,7 +115,7 @@ pub async fn run_with(
     // 2. The cluster.
     let api = tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
-        api = Api::connect(config.client.clone()) => api,
+        api = Api::connect(config.client.clone(), Transport::Multiplexed) => api,
     };
     let (changed, nodes_changed) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let (services, services_writer) = network::store::<Service>();

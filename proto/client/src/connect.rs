@@ -3,13 +3,15 @@
 //! A client stays with its server. Who sees its requests fail connects again, and so moves to a living one.
 
 use crate::kubeconfig::Kubeconfig;
+use crate::multiplex::Multiplexer;
 use http::{Request, Response, StatusCode};
 use kube::client::retry::RetryPolicy;
-use kube::client::{Body, ClientBuilder};
+use kube::client::{Body, ClientBuilder, ConfigExt as _};
+use rustls::pki_types::ServerName;
 use std::time::Duration;
-use tower::BoxError;
 use tower::buffer::BufferLayer;
 use tower::retry::{Policy, RetryLayer};
+use tower::{BoxError, Service};
 
 /// Servers are asked in order, each for this long.
 const PROBE: Duration = Duration::from_secs(3);
@@ -62,8 +64,37 @@ pub async fn connect(config: &Config) -> Result<kube::Client, ConnectError> {
     client(config, &server)
 }
 
-/// A client of this server, without asking whether it answers.
+/// As [`connect`], for a process with many watches: see [`multiplexed_client`].
+pub async fn connect_multiplexed(config: &Config) -> Result<kube::Client, ConnectError> {
+    let server = first_reachable(&config.servers).await?;
+    multiplexed_client(config, &server)
+}
+
+/// An HTTP/1.1 client of this server, which it does not contact yet. Every open request has its own connection.
 pub fn client(config: &Config, server: &str) -> Result<kube::Client, ConnectError> {
+    let stack = ClientBuilder::try_from(kube_config(config, server)?).map_err(setup_failed)?;
+    with_retries(stack)
+}
+
+/// As [`client`], but requests and watches share an HTTP/2 connection. It cannot upgrade a connection.
+pub fn multiplexed_client(config: &Config, server: &str) -> Result<kube::Client, ConnectError> {
+    let kube = kube_config(config, server)?;
+    let host = kube.cluster_url.host().unwrap_or_default();
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+    let transport = Multiplexer::new(
+        authority(server)?,
+        name.map_err(setup_failed)?,
+        kube.rustls_client_config().map_err(setup_failed)?,
+    );
+    let service = tower::ServiceBuilder::new()
+        .layer(kube.base_uri_layer())
+        .option_layer(kube.auth_layer().map_err(setup_failed)?)
+        .layer(kube.extra_headers_layer().map_err(setup_failed)?)
+        .service(transport);
+    with_retries(ClientBuilder::new(service, kube.default_namespace))
+}
+
+fn kube_config(config: &Config, server: &str) -> Result<kube::Config, ConnectError> {
     install_crypto();
     let uri: http::Uri = server.parse().map_err(|e: http::uri::InvalidUri| {
         ConnectError::Address(server.to_owned(), e.to_string())
@@ -93,9 +124,21 @@ pub fn client(config: &Config, server: &str) -> Result<kube::Client, ConnectErro
         Credential::Token(token) => kube.auth_info.token = Some(token.clone().into()),
         Credential::Anonymous => {}
     }
-    let failed = |error: &dyn std::fmt::Display| ConnectError::Client(error.to_string());
-    let again = RetryPolicy::new(SOONEST, LATEST, TRIES, true).map_err(|error| failed(&error))?;
-    let stack = ClientBuilder::try_from(kube).map_err(|error| failed(&error))?;
+    Ok(kube)
+}
+
+fn setup_failed(error: impl std::fmt::Display) -> ConnectError {
+    ConnectError::Client(error.to_string())
+}
+
+fn with_retries<S, B>(stack: ClientBuilder<S>) -> Result<kube::Client, ConnectError>
+where
+    S: Service<Request<Body>, Response = Response<B>, Error = BoxError> + Send + 'static,
+    S::Future: Send,
+    B: hyper::body::Body<Data = hyper::body::Bytes> + Send + 'static,
+    B::Error: Into<BoxError>,
+{
+    let again = RetryPolicy::new(SOONEST, LATEST, TRIES, true).map_err(setup_failed)?;
     Ok(stack
         .with_layer(&BufferLayer::new(UNDER_WAY))
         .with_layer(&RetryLayer::new(Refused(again)))

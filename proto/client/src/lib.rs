@@ -8,11 +8,12 @@ pub mod connect;
 pub mod grpc;
 pub mod join;
 pub mod kubeconfig;
+mod multiplex;
 mod raw;
 mod spawn;
 
 pub use api::{Api, List};
-pub use connect::{Config, ConnectError, Credential, connect};
+pub use connect::{Config, ConnectError, Credential, connect, connect_multiplexed};
 pub use join::{JoinError, JoinTarget, join, join_server, renew};
 pub use kubeconfig::Kubeconfig;
 pub use raw::Raw;

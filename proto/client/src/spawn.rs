@@ -13,3 +13,12 @@ pub(crate) fn owned(task: impl Future<Output = ()> + Send + 'static) -> JoinSet<
 pub(crate) fn spawn(set: &mut JoinSet<()>, task: impl Future<Output = ()> + Send + 'static) {
     set.spawn(task);
 }
+
+/// Drives an HTTP connection. It ends when the peer closes it, or when its senders and responses are dropped.
+pub(crate) fn connection(connection: impl Future<Output = hyper::Result<()>> + Send + 'static) {
+    tokio::spawn(async {
+        if let Err(error) = connection.await {
+            tracing::debug!(%error, "the connection to the API server ended");
+        }
+    });
+}

@@ -47,7 +47,7 @@ pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
             Nameservers::ResolvConf,
         ),
         // Not asked whether it answers: the server may be away just now, and the watch tries again.
-        client: connect::client(&config, &config.servers[0])?,
+        client: connect::multiplexed_client(&config, &config.servers[0])?,
         has_predecessor: predecessor.is_some(),
     };
     crate::daemons::balancer::raise_files();

@@ -21,7 +21,7 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
         node: args.node,
         listen: args.listen,
         run_dir: run_dir.clone(),
-        client: connect::client(&config, &config.servers[0])?,
+        client: connect::multiplexed_client(&config, &config.servers[0])?,
     };
     crate::daemons::balancer::raise_files();
     let shutdown = async {
@@ -37,7 +37,7 @@ pub fn keep(
     config: &NodeConfig,
     shutdown: CancellationToken,
 ) -> anyhow::Result<impl Future<Output = ()> + use<>> {
-    let client = connect::client(&config.client, &config.client.servers[0])?;
+    let client = connect::multiplexed_client(&config.client, &config.client.servers[0])?;
     let arguments = vec![
         format!("--node={}", config.name),
         format!("--listen={}", config.listen.ip()),

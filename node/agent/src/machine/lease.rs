@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::heartbeat::Heartbeat;
-use crate::sources::api::{Api, code};
+use crate::sources::api::{Api, Transport, code};
 
 const NAMESPACE: &str = "kube-node-lease";
 /// Seconds after which the node counts as gone.
@@ -51,7 +51,7 @@ impl Renewer {
 }
 
 async fn keep(renewer: Renewer) {
-    let api = Api::connect(renewer.client).await;
+    let api = Api::connect(renewer.client, Transport::Exclusive).await;
     let mut failures = 0;
     let mut period = renewer.period;
     loop {

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use caravel_client::ConnectError;
 use k8s_openapi::NamespaceResourceScope;
 use kube::Client;
 use kube::api::{Patch, PatchParams};
@@ -22,8 +23,26 @@ const RECONNECT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct Api(Arc<Inner>);
 
+#[derive(Clone, Copy)]
+pub(crate) enum Transport {
+    /// One HTTP/2 connection for all requests and watches.
+    Multiplexed,
+    /// HTTP/1.1, where a request that times out closes its connection. The Lease must not wait for a ping to fail.
+    Exclusive,
+}
+
+impl Transport {
+    async fn connect(self, config: &caravel_client::Config) -> Result<Client, ConnectError> {
+        match self {
+            Self::Multiplexed => caravel_client::connect_multiplexed(config).await,
+            Self::Exclusive => caravel_client::connect(config).await,
+        }
+    }
+}
+
 struct Inner {
     config: caravel_client::Config,
+    transport: Transport,
     client: RwLock<Client>,
     sought: tokio::sync::Mutex<Option<Instant>>,
     last_slow: RwLock<Option<Instant>>,
@@ -31,12 +50,13 @@ struct Inner {
 
 impl Api {
     /// Waits for a server as long as it takes.
-    pub async fn connect(config: caravel_client::Config) -> Self {
+    pub async fn connect(config: caravel_client::Config, transport: Transport) -> Self {
         loop {
-            match caravel_client::connect(&config).await {
+            match transport.connect(&config).await {
                 Ok(client) => {
                     return Self(Arc::new(Inner {
                         config,
+                        transport,
                         client: RwLock::new(client),
                         sought: tokio::sync::Mutex::default(),
                         last_slow: RwLock::default(),
@@ -132,7 +152,7 @@ impl Api {
         if sought.is_some_and(|at| at.elapsed() < RECONNECT) {
             return;
         }
-        if let Ok(client) = caravel_client::connect(&self.0.config).await {
+        if let Ok(client) = self.0.transport.connect(&self.0.config).await {
             *self.0.client.write() = client;
         }
         *sought = Some(Instant::now());

@@ -1,0 +1,163 @@
+//! An HTTP/2 transport for `kube`, so that all watches of a process share one connection.
+//!
+//! With HTTP/1.1 every open watch costs the server a socket and its TLS buffers. hyper's own pool keeps one HTTP/2 connection per
+//! host and queues requests beyond the server's stream limit, where they would wait for a watch to end. This pool opens another
+//! connection instead, as client-go does. It cannot carry upgraded connections (exec, port forwarding).
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use hyper::body::{Bytes, Frame, Incoming};
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use kube::client::Body;
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio_rustls::TlsConnector;
+use tower::BoxError;
+
+use crate::spawn;
+
+/// Open requests per connection. The server allows 250, and counts a cancelled one until it has seen the reset.
+const STREAMS: usize = 200;
+/// Bytes that the server may send ahead of a reader.
+const STREAM_WINDOW: u32 = 1 << 20;
+/// Large enough that readers which stall cannot block the other streams.
+const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (STREAMS as u32 + 1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection that is silent for this long is pinged, and closed if the reply takes `PING_TIMEOUT`. client-go's figures.
+const PING_AFTER: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Clone)]
+pub(crate) struct Multiplexer(Arc<Pool>);
+
+struct Pool {
+    /// `host:port`
+    address: String,
+    name: ServerName<'static>,
+    tls: TlsConnector,
+    connections: Mutex<Vec<Connection>>,
+}
+
+struct Connection {
+    sender: SendRequest<Body>,
+    streams: Arc<Semaphore>,
+}
+
+impl Multiplexer {
+    pub(crate) fn new(
+        address: String,
+        name: ServerName<'static>,
+        mut tls: rustls::ClientConfig,
+    ) -> Self {
+        tls.alpn_protocols = vec![b"h2".to_vec()];
+        Self(Arc::new(Pool {
+            address,
+            name,
+            tls: Arc::new(tls).into(),
+            connections: Mutex::default(),
+        }))
+    }
+}
+
+impl Pool {
+    async fn send(&self, request: Request<Body>) -> Result<Response<Stream>, BoxError> {
+        let (mut sender, mut permit) = self.reserve().await?;
+        let response = match sender.try_send_request(request).await {
+            Ok(response) => response,
+            Err(mut error) => {
+                // The connection closed before the request was written.
+                let Some(request) = error.take_message() else {
+                    return Err(error.into_error().into());
+                };
+                (sender, permit) = self.reserve().await?;
+                sender.send_request(request).await?
+            }
+        };
+        Ok(response.map(|body| Stream {
+            body,
+            _permit: permit,
+        }))
+    }
+
+    /// A free stream of the oldest connection that has one. The server closes the others when they are idle.
+    async fn reserve(&self) -> Result<(SendRequest<Body>, OwnedSemaphorePermit), BoxError> {
+        // The timeout includes the wait for other callers' attempts.
+        let reservation = async {
+            let mut connections = self.connections.lock().await;
+            connections.retain(|connection| !connection.sender.is_closed());
+            loop {
+                for Connection { sender, streams } in connections.iter() {
+                    if let Ok(permit) = streams.clone().try_acquire_owned() {
+                        return Ok((sender.clone(), permit));
+                    }
+                }
+                connections.push(self.connect().await?);
+            }
+        };
+        let result = tokio::time::timeout(CONNECT_TIMEOUT, reservation).await;
+        result.map_err(|_| format!("connecting to {} timed out", self.address))?
+    }
+
+    async fn connect(&self) -> Result<Connection, BoxError> {
+        let stream = TcpStream::connect(&self.address).await?;
+        stream.set_nodelay(true)?;
+        let stream = self.tls.connect(self.name.clone(), stream).await?;
+        let (sender, connection) = Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .keep_alive_interval(PING_AFTER)
+            .keep_alive_timeout(PING_TIMEOUT)
+            .keep_alive_while_idle(true)
+            .handshake(TokioIo::new(stream))
+            .await?;
+        spawn::connection(connection);
+        Ok(Connection {
+            sender,
+            streams: Arc::new(Semaphore::new(STREAMS)),
+        })
+    }
+}
+
+impl tower::Service<Request<Body>> for Multiplexer {
+    type Response = Response<Stream>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let pool = self.0.clone();
+        Box::pin(async move { pool.send(request).await })
+    }
+}
+
+/// A response body, which occupies its stream until it is dropped.
+pub(crate) struct Stream {
+    body: Incoming,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl hyper::body::Body for Stream {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+}
+
+#[cfg(test)]
+mod tests;
