@@ -53,9 +53,6 @@ pub struct Args {
     /// The length of the steady state. The zone failure gets twice as long, and listing at most that
     #[arg(long)]
     window_seconds: u64,
-    /// Multiplex the requests of each process of a node on one connection
-    #[arg(long)]
-    http2: bool,
 }
 
 pub async fn run(args: Args) -> Result<()> {
@@ -72,7 +69,6 @@ pub async fn run(args: Args) -> Result<()> {
         server,
         token: token.trim().parse()?,
         nodes: args.nodes,
-        http2: args.http2,
         version: watch::Sender::default(),
         relist: watch::Sender::default(),
         leases: DedicatedThread::start("leases")?,
@@ -122,8 +118,7 @@ fn admin(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {
     Ok(Client::new(&Target {
         server,
         source: Ipv4Addr::LOCALHOST,
-        tls: client::tls(&config.ca, cert, key, true)?,
-        http2: true,
+        tls: client::tls(&config.ca, cert, key)?,
     }))
 }
 

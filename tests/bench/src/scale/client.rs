@@ -10,9 +10,8 @@ use caravel_auth::certificate::parse_pem;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
+use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use parking_lot::Mutex;
 use rustls::pki_types::{PrivateKeyDer, ServerName, pem::PemObject as _};
 use serde_json::Value;
 use tokio::net::{TcpSocket, TcpStream};
@@ -35,10 +34,9 @@ pub struct Target {
     pub server: SocketAddr,
     pub source: Ipv4Addr,
     pub tls: TlsConnector,
-    pub http2: bool,
 }
 
-pub fn tls(ca: &str, cert: &str, key: &str, http2: bool) -> Result<TlsConnector> {
+pub fn tls(ca: &str, cert: &str, key: &str) -> Result<TlsConnector> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(parse_pem(ca));
     let mut config = rustls::ClientConfig::builder()
@@ -47,30 +45,25 @@ pub fn tls(ca: &str, cert: &str, key: &str, http2: bool) -> Result<TlsConnector>
             parse_pem(cert),
             PrivateKeyDer::from_pem_slice(key.as_bytes())?,
         )?;
-    if http2 {
-        config.alpn_protocols = vec![b"h2".to_vec()];
-    }
+    config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config).into())
 }
 
-/// With HTTP/1.1, every open request has a connection of its own. With HTTP/2, all share one.
+/// All requests share one HTTP/2 connection.
 pub struct Client {
     target: Target,
-    idle: Mutex<Vec<http1::SendRequest<Body>>>,
     shared: tokio::sync::Mutex<Option<http2::SendRequest<Body>>>,
 }
 
 pub struct Response {
     pub status: StatusCode,
     pub body: Incoming,
-    connection: Option<http1::SendRequest<Body>>,
 }
 
 impl Client {
     pub fn new(target: &Target) -> Arc<Self> {
         Arc::new(Self {
             target: target.clone(),
-            idle: Mutex::default(),
             shared: tokio::sync::Mutex::default(),
         })
     }
@@ -130,7 +123,6 @@ impl Client {
         while let Some(chunk) = response.chunk().await? {
             body.extend_from_slice(&chunk[..chunk.len().min(kept - body.len())]);
         }
-        self.idle.lock().extend(response.connection);
         Ok((response.status, body))
     }
 
@@ -154,33 +146,13 @@ impl Client {
                 format,
             );
         let server = self.target.server;
-        let (response, connection) = if self.target.http2 {
-            let request = request.uri(format!("https://{server}{path}"));
-            let mut sender = Box::pin(self.http2()).await?;
-            (sender.send_request(request.body(body.into())?).await?, None)
-        } else {
-            let request = request.uri(path).header("host", server.to_string());
-            let mut sender = Box::pin(self.http1()).await?;
-            let response = sender.send_request(request.body(body.into())?).await?;
-            (response, Some(sender))
-        };
+        let request = request.uri(format!("https://{server}{path}"));
+        let mut sender = Box::pin(self.http2()).await?;
+        let response = sender.send_request(request.body(body.into())?).await?;
         Ok(Response {
             status: response.status(),
             body: response.into_body(),
-            connection,
         })
-    }
-
-    async fn http1(&self) -> Result<http1::SendRequest<Body>> {
-        let idle = || self.idle.lock().pop();
-        while let Some(mut sender) = idle() {
-            if sender.ready().await.is_ok() {
-                return Ok(sender);
-            }
-        }
-        let (sender, connection) = http1::handshake(self.connect().await?).await?;
-        drive(connection);
-        Ok(sender)
     }
 
     async fn http2(&self) -> Result<http2::SendRequest<Body>> {
@@ -189,7 +161,11 @@ impl Client {
             return Ok(sender.clone());
         }
         let stream = self.connect().await?;
-        let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+        let (sender, connection) = http2::Builder::new(TokioExecutor::new())
+            .initial_stream_window_size(1 << 20)
+            .initial_connection_window_size(1 << 28)
+            .handshake(stream)
+            .await?;
         drive(connection);
         Ok(shared.insert(sender).clone())
     }

@@ -14,7 +14,6 @@ use super::stats::{Class, STATS};
 
 const VERSION: &[u8] = b"\"resourceVersion\":\"";
 const CONTINUE: &[u8] = b"\"continue\":\"";
-pub const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 
 pub struct Informer {
     pub client: Arc<Client>,
@@ -46,7 +45,7 @@ impl Informer {
             Some(version) => version,
             None => self.list().await,
         };
-        self.watch(JSON, &mut version).await;
+        self.watch(&mut version).await;
     }
 
     async fn list(&self) -> String {
@@ -84,9 +83,9 @@ impl Informer {
     }
 
     /// Resumes interrupted watches, and returns when the version has expired.
-    pub async fn watch(&self, accept: &str, version: &mut String) {
+    async fn watch(&self, version: &mut String) {
         loop {
-            match self.watch_once(accept, version).await {
+            match self.watch_once(version).await {
                 Ok(true) => {}
                 Ok(false) => {
                     STATS.expired.add(1);
@@ -101,12 +100,12 @@ impl Informer {
     }
 
     /// Whether it can be resumed.
-    async fn watch_once(&self, accept: &str, version: &mut String) -> Result<bool> {
+    async fn watch_once(&self, version: &mut String) -> Result<bool> {
         let path = format!(
             "{}watch=true&timeoutSeconds=290&allowWatchBookmarks=true&resourceVersion={version}",
             self.path
         );
-        let mut response = Box::pin(self.client.send("GET", &path, accept, Bytes::new())).await?;
+        let mut response = Box::pin(self.client.send("GET", &path, JSON, Bytes::new())).await?;
         if response.status == 410 {
             return Ok(false);
         }

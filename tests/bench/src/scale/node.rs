@@ -51,7 +51,6 @@ pub struct Cluster {
     pub server: SocketAddr,
     pub token: JoinToken,
     pub nodes: usize,
-    pub http2: bool,
     /// Once it is set, nodes watch `CLUSTER_WIDE` from this version.
     pub version: watch::Sender<Option<String>>,
     pub relist: watch::Sender<()>,
@@ -130,13 +129,7 @@ async fn join(cluster: &Cluster, name: &str, index: usize) -> Result<Target> {
     Ok(Target {
         server: cluster.server,
         source: Ipv4Addr::from(u32::from(Ipv4Addr::new(127, 1, 0, 1)) + index as u32),
-        tls: client::tls(
-            &signed.ca_certificates,
-            &signed.client_certificate,
-            &key,
-            cluster.http2,
-        )?,
-        http2: cluster.http2,
+        tls: client::tls(&signed.ca_certificates, &signed.client_certificate, &key)?,
     })
 }
 

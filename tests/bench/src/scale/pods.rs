@@ -8,11 +8,9 @@ use anyhow::{Context as _, Result};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
 use super::client::{Client, JSON, RETRY, STRATEGIC};
 use super::event::{Claim, Event, Metadata, Pod};
-use super::informer::{Informer, METADATA};
 use super::stats::{Class, STATS};
 
 const ROOT_CA: &str = "kube-root-ca.crt";
@@ -21,8 +19,6 @@ const ATTEMPTS: usize = 3;
 /// Handles one pod at a time. `subnet` is the first address of the node's /24.
 pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiver<Event>) {
     let mut started = HashSet::new();
-    let mut namespaces = HashSet::new();
-    let mut watches = JoinSet::new();
     let mut hosts = (2..255).cycle();
     while let Some(Event { r#type, object }) = events.recv().await {
         let Metadata {
@@ -47,9 +43,6 @@ pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiv
                 );
             }
         } else if started.insert(uid.clone()) {
-            if namespaces.insert(namespace.clone()) {
-                watches.spawn(watch_root_ca(client.clone(), namespace.clone()));
-            }
             let address = Ipv4Addr::from(u32::from(subnet) + hosts.next().unwrap_or_default());
             for _ in 0..ATTEMPTS {
                 if Box::pin(start(&client, &object, &path, address))
@@ -62,20 +55,6 @@ pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiv
                 tokio::time::sleep(RETRY).await;
             }
         }
-    }
-}
-
-/// The ConfigMap in every pod's service account volume.
-async fn watch_root_ca(client: Arc<Client>, namespace: String) {
-    let informer = Informer {
-        client,
-        path: format!(
-            "/api/v1/namespaces/{namespace}/configmaps?fieldSelector=metadata.name%3D{ROOT_CA}&"
-        ),
-        pods: None,
-    };
-    loop {
-        informer.watch(METADATA, &mut "0".to_owned()).await;
     }
 }
 
