@@ -113,6 +113,11 @@ impl Queue {
         }
     }
 
+    /// Restarts the key's back-off.
+    pub fn forget(&mut self, key: &ObjectName) {
+        self.failures.remove(key);
+    }
+
     /// Adds the key at `at`, unless it is due sooner.
     pub fn later(&mut self, key: &ObjectName, at: Instant) {
         if let Some(before) = self.delays.get(key) {

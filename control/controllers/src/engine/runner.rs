@@ -158,6 +158,8 @@ struct Worked {
     key: ObjectName,
     last: Last,
     success: bool,
+    /// It wrote something before it lost a race. A key with many objects may do so often, and is not failing.
+    progressed: bool,
     again: Option<Instant>,
     took: Duration,
 }
@@ -188,6 +190,9 @@ async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox
                     if !worked.last.is_empty() {
                         last.insert(worked.key.clone(), worked.last);
                     }
+                    if worked.progressed {
+                        queue.forget(&worked.key);
+                    }
                     queue.done(&worked.key, worked.success, worked.again, Instant::now());
                 }
                 Err(error) => tracing::error!(controller = controller.name, %error, "a worker ended badly"),
@@ -208,6 +213,7 @@ async fn work(
         let (leader, key, outcomes) = (leader.clone(), key.clone(), last.outcomes(began));
         move || decide(controller, &leader, &key, &outcomes)
     };
+    let before = leader.store.snapshot().revision();
     let plan = leader.offload.run(decision).await.unwrap_or_else(|Panicked| {
         tracing::error!(controller = controller.name, %key, "the reconcile panicked; this is a bug");
         None
@@ -217,6 +223,7 @@ async fn work(
             key,
             last,
             success: false,
+            progressed: false,
             again: None,
             took: began.elapsed(),
         };
@@ -243,11 +250,14 @@ async fn work(
         .at_least(done.revision, Instant::now() + SHOWN_WITHIN)
         .await;
     let success = done.outcomes.refused.is_empty();
+    let mut refusals = done.outcomes.refused.iter();
+    let progressed = done.revision > before && refusals.all(|(_, error)| error.is_conflict());
     last.outcomes = done.outcomes;
     Worked {
         key,
         last,
         success,
+        progressed,
         again,
         took: began.elapsed(),
     }
