@@ -216,6 +216,41 @@ fn remove_field(object: &mut Value, part: &str, pick: usize) {
 }
 
 #[tokio::test]
+async fn a_claim_that_two_volumes_chose_releases_one() {
+    let mut harness = cluster([]).await;
+    harness.races = true;
+    let spec = "storageClassName: manual, accessModes: [ReadWriteOnce]";
+    let volume = |name: &str| {
+        format!(
+            "{{apiVersion: v1, kind: PersistentVolume, metadata: {{name: {name}}}, spec: {{{spec}, capacity: {{storage: 1Gi}}, \
+             claimRef: {{namespace: a, name: c, uid: PersistentVolumeClaim-c}}}}}}"
+        )
+    };
+    let claim = format!(
+        "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: c, namespace: a}}, \
+         spec: {{{spec}, resources: {{requests: {{storage: 1Gi}}}}}}}}"
+    );
+    let objects = [volume("v1"), volume("v2"), claim].map(|yaml| parse(&yaml).remove(0));
+    for object in &objects {
+        harness.put(object).await;
+    }
+    harness.settle().await;
+    // As when the claim is bound after both volumes were reconciled.
+    let [_, spare, claim] = objects.each_ref().map(testing::key_of);
+    let unbind = |claim: &mut Value| {
+        claim["spec"]["volumeName"] = Value::Null;
+        claim["metadata"]["annotations"] = json!({});
+    };
+    harness.edit(&claim, unbind).await;
+    let promise = |volume: &mut Value| volume["spec"] = objects[1]["spec"].clone();
+    harness.edit(&spare, promise).await;
+    harness.settle().await;
+    assert_eq!(harness.plans_without_a_wake(), []);
+    let spare = harness.stored(&spare).unwrap();
+    assert_eq!(spare["spec"]["claimRef"]["uid"], Value::Null);
+}
+
+#[tokio::test]
 async fn a_reconcile_that_was_not_woken_would_plan_nothing() {
     let seeds = std::env::var("CARAVEL_SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
     let originals = [parse(SHARED), application(1), application(2)].concat();
@@ -223,6 +258,7 @@ async fn a_reconcile_that_was_not_woken_would_plan_nothing() {
     for seed in 0..seeds {
         let random = &mut StdRng::seed_from_u64(seed);
         let mut harness = cluster([1, 2]).await;
+        harness.races = seed % 2 == 1;
         for _ in 0..60 {
             let change = mutate(&mut harness, &originals, random).await;
             harness.settle().await;

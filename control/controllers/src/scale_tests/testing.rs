@@ -29,6 +29,8 @@ pub struct Harness {
     woken: BTreeSet<Item>,
     /// Every key that was ever reconciled, and whether the runner would come back to it by itself: for a timer or a retry.
     requeued: BTreeMap<Item, bool>,
+    /// Whether the keys of a round are all planned on one snapshot, as concurrent workers may.
+    pub races: bool,
     /// By controller, the most entries visited in one wake or reconcile.
     pub peak_visits: BTreeMap<&'static str, u64>,
 }
@@ -68,6 +70,7 @@ impl Harness {
             },
             woken: BTreeSet::new(),
             requeued: BTreeMap::new(),
+            races: false,
             peak_visits: BTreeMap::new(),
         }
     }
@@ -125,9 +128,16 @@ impl Harness {
     pub async fn settle(&mut self) {
         self.dispatch();
         for _ in 0..MAX_ROUNDS {
+            if self.races {
+                let cluster = Cluster::from(self.store.snapshot());
+                for item in std::mem::take(&mut self.woken) {
+                    self.work(&cluster, item).await;
+                }
+                continue;
+            }
             for item in self.woken.clone() {
                 self.woken.remove(&item);
-                self.work(item).await;
+                self.work(&Cluster::from(self.store.snapshot()), item).await;
             }
         }
     }
@@ -166,9 +176,9 @@ impl Harness {
         (CONTROLLERS[*at].reconcile)(cluster, key, &context).ok()
     }
 
-    async fn work(&mut self, item: Item) {
-        let cluster = Cluster::from(self.store.snapshot());
-        let (plan, visited) = measured(|| self.reconcile(&cluster, &item));
+    async fn work(&mut self, cluster: &Cluster, item: Item) {
+        let before = self.store.snapshot().revision();
+        let (plan, visited) = measured(|| self.reconcile(cluster, &item));
         self.note(item.0, visited);
         let mut requeued = plan.as_ref().is_none_or(|plan| plan.again_at.is_some());
         let epoch = self.store.leadership().borrow().unwrap();
@@ -177,11 +187,14 @@ impl Harness {
         for action in actions {
             if self.executor.apply(epoch, "test", action).await.is_err() {
                 requeued = true;
+                if before != cluster.revision() {
+                    self.woken.insert(item.clone());
+                }
                 break;
             }
         }
         // An action outside the store, such as one on a node's disk, leaves the plan as it was.
-        requeued |= wrote && self.store.snapshot().revision() == cluster.revision();
+        requeued |= wrote && self.store.snapshot().revision() == before;
         self.requeued.insert(item, requeued);
         self.dispatch();
     }

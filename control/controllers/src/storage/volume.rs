@@ -32,7 +32,7 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The volume that a claim has or had. One that was never bound may have been promised any.
+/// The volume that a claim names or named, and those that name it: several may have chosen it at the same time.
 fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut names = Vec::new();
     for entry in [Some(changed.entry), changed.previous]
@@ -44,10 +44,8 @@ fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
             names.push(ObjectName::cluster(name));
         }
     }
-    if changed.deleted && names.is_empty() {
-        let promised = volumes_of(changed.cluster, &changed.name());
-        names.extend(promised.map(|volume| name_of(&*volume)));
-    }
+    let promised = volumes_of(changed.cluster, &changed.name());
+    names.extend(promised.map(|volume| name_of(&*volume)));
     names.dedup();
     names
 }
